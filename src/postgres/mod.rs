@@ -10,6 +10,7 @@ pub(crate) mod child;
 pub(crate) mod clock;
 pub(crate) mod conflict_history;
 pub(crate) mod copy;
+mod copy_planning;
 mod cork;
 mod delete_trigger;
 pub(crate) mod drop_guard;

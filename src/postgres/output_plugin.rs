@@ -79,6 +79,7 @@ unsafe extern "C-unwind" fn startup(
         if is_init {
             (*ctx).streaming = false;
             (*ctx).twophase = false;
+            super::copy_planning::register();
             return;
         }
         let pairs = option_pairs((*ctx).output_plugin_options);

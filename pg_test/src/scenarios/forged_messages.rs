@@ -9,6 +9,7 @@ use crate::cluster::Plan;
 use crate::compare;
 use crate::scenario::{Scenario, Stage, scenario};
 use crate::sql::{self, literal};
+use crate::wait::{self, PATIENCE, Probe};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
@@ -31,7 +32,63 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a user of another database makes a table that is named like one of pg_ha's, and the server dies of writing to it",
         schema,
     ),
+    scenario(
+        "forged_copy",
+        "the owner of a table runs code as the superuser who copies it, by an index or by a view in the table's place",
+        copy,
+    ),
 ];
+
+/// `public.spy` is evaluated when a query of `a` is planned, and waits for an advisory lock.
+const SPY: &str = "
+    CREATE ROLE owner; GRANT CREATE ON SCHEMA public TO owner; CREATE SCHEMA own AUTHORIZATION owner;
+    ALTER TABLE a OWNER TO owner; ALTER TABLE b OWNER TO owner; INSERT INTO a VALUES (1); SET ROLE owner;
+    CREATE FUNCTION spy() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+        IF has_table_privilege('pg_authid', 'SELECT') THEN RAISE WARNING 'got %', 'rights'; END IF;
+        PERFORM pg_advisory_xact_lock_shared(7);
+        RETURN 0; END $$;
+    CREATE FUNCTION own.inner(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+    CREATE FUNCTION own.outer(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT own.inner($1)';
+    CREATE INDEX ON a (own.outer(id)) WHERE id > spy();
+    CREATE FUNCTION late() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN public.spy(); END';
+    CREATE VIEW instead AS SELECT late() AS id; GRANT SELECT ON instead TO PUBLIC;
+    SELECT pg_advisory_lock(7)";
+
+fn copy(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_workers", "1"))?;
+    cluster.create_nodes()?;
+    cluster.everywhere("CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY)")?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let mut owner = one.session(database)?;
+    owner.exec(
+        "SELECT ha.repset_add_table('default', t, row_filter => 'id > 0') FROM unnest('{a,b}'::regclass[]) t",
+    )?;
+    owner.exec(SPY)?;
+    let dsn = literal(&one.dsn(database));
+    two.exec(
+        database,
+        &format!("SELECT ha.sub_create('from_n1', {dsn}, synchronize_data => true)"),
+    )?;
+    wait::until("the copy of a is planned", PATIENCE, || {
+        let waiting = owner.number("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted")?;
+        Ok(Probe::when(waiting == 1, "it is not"))
+    })?;
+    owner.exec("ALTER TABLE b RENAME TO was_b; ALTER VIEW instead RENAME TO b")?;
+    owner.exec("SELECT pg_advisory_unlock(7)")?;
+    wait::until("a is copied", PATIENCE, || {
+        Ok(Probe::when(
+            two.number(database, "SELECT count(*) FROM a")? == 1,
+            "it is empty",
+        ))
+    })?;
+    let log = one.log_since(0)?;
+    ensure!(
+        !log.contains("got rights"),
+        "the owner's function ran as a superuser"
+    );
+    ensure!(log.contains("does not copy from a view"), "the view was not met");
+    Ok(())
+}
 
 fn schema(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;

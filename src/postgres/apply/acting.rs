@@ -88,6 +88,18 @@ pub(crate) fn run_as(role: RunAs) {
 }
 
 impl Actor {
+    /// A number that no role has: it may do what PUBLIC may.
+    pub(in crate::postgres) const NOBODY: Actor = Actor {
+        user: pg_sys::Oid::from_u32(1),
+        restricted: true,
+    };
+
+    /// Whether this is who the process acts as now.
+    pub(in crate::postgres) fn acts(self) -> bool {
+        // SAFETY: a variable of this process.
+        unsafe { pg_sys::GetUserId() == self.user }
+    }
+
     /// The worker itself.
     fn worker() -> Actor {
         Actor {
@@ -116,7 +128,7 @@ impl Actor {
     }
 
     /// Begins to act. Code of the user must not be run before.
-    pub(super) fn begin(self) -> Acting {
+    pub(in crate::postgres) fn begin(self) -> Acting {
         let (mut user, mut context) = (pg_sys::InvalidOid, 0);
         // SAFETY: in a transaction, whose abort takes back both the user and the level of settings.
         unsafe {
