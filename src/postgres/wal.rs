@@ -56,15 +56,31 @@ fn recovery_waits_for_wal() -> bool {
         pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM,
         pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
     ];
-    // SAFETY: the array has as many elements as its head says, and lives as long as the server. What a process waits for
-    // is one word, which it writes without a lock; nobody but the startup process waits for these.
+    recovery_waits(|event| WAITS.contains(&event))
+}
+
+/// Whether the startup process waits for a session: for its lock, its pin of a buffer, its snapshot or its files.
+pub(crate) fn recovery_waits_for_reads() -> bool {
+    // The second one's name is not the same in all versions.
+    const CLASSES: [u32; 2] = [pg_sys::PG_WAIT_LOCK, 0x0400_0000];
+    const WAITS: [u32; 2] = [
+        pg_sys::WaitEventIPC::WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT,
+        pg_sys::WaitEventIPC::WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE,
+    ];
+    recovery_waits(|event| CLASSES.contains(&(event & 0xFF00_0000)) || WAITS.contains(&event))
+}
+
+/// Whether the startup process waits for something that none of the server's other own processes ever waits for.
+fn recovery_waits(is_meant: impl Fn(u32) -> bool) -> bool {
+    // SAFETY: the array has as many elements as its head says, those of sessions and workers first, and lives as long as the
+    // server. What a process waits for is one word, which it writes without a lock.
     unsafe {
         let Some(header) = pg_sys::ProcGlobal.as_ref() else {
             return false;
         };
-        (0..header.allProcCount as usize)
+        (pg_sys::MaxBackends as usize..header.allProcCount as usize)
             .map(|index| std::ptr::read_volatile(&raw const (*header.allProcs.add(index)).wait_event_info))
-            .any(|event| WAITS.contains(&event))
+            .any(is_meant)
     }
 }
 

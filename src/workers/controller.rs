@@ -21,6 +21,7 @@ mod observe;
 mod packet;
 mod perform;
 mod pulse;
+mod readers;
 mod requests;
 mod snapshot_files;
 mod talk;
@@ -106,6 +107,7 @@ struct Controller {
     status: ServerStatus,
     /// A promotion that is under way.
     promoting: Option<Promotion>,
+    held_up: readers::HeldUp,
     fence_told: FenceTold,
     last_tick: Instant,
     hurry_until: Instant,
@@ -161,6 +163,7 @@ impl Controller {
             names: Names::default(),
             status: ServerStatus::unknown(),
             promoting: None,
+            held_up: None,
             fence_told: FenceTold::default(),
             last_tick: Instant::now(),
             hurry_until: Instant::now(),
@@ -533,6 +536,7 @@ impl Controller {
     /// What is, and what the rules make of it.
     fn decide(&mut self, actions: &mut Vec<Action>) {
         self.finish_promotion();
+        self.cancel_reads_in_the_way();
         let Some(part) = &mut self.part else {
             self.status = self.observer.look(None, &mut self.names);
             return;

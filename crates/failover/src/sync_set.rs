@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{GroupState, SyncRule};
+use pg_ha_model::group::{GroupState, Reign, SyncRule};
 use pg_ha_model::{Lsn, NodeId};
 
 /// What a primary should do next about its sync set.
@@ -46,6 +46,23 @@ pub fn desired(state: &GroupState, primary: NodeId, streaming: &BTreeSet<NodeId>
         present
     };
     SyncRule::of(settings.sync_policy, primary, &named, settings.sync_count)
+}
+
+/// Whether commits wait, or are on fewer standbys than the group asks for, as long as this member does not stream.
+pub fn misses(state: &GroupState, standby: NodeId) -> bool {
+    let rule = match &state.reign {
+        Reign::Chosen { rule, .. } => Some(rule),
+        _ => state.confirmed().and(state.coverage.last()),
+    };
+    rule.is_some_and(|rule| {
+        let is_able = desired(state, rule.primary, &BTreeSet::from([standby]))
+            .standbys
+            .contains(&standby);
+        let others = rule.standbys.iter().filter(|node| **node != standby).count();
+        // Under `sync_strict` the others may be named without being there.
+        let is_named = state.settings.sync_strict && others < rule.standbys.len();
+        is_able && (others < state.settings.sync_count as usize || is_named)
+    })
 }
 
 /// Whether a rule keeps what `sync_strict` promises.
@@ -88,6 +105,7 @@ pub fn step(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::choice::tests::{look, member};
     use pg_ha_model::group::SyncPolicy;
 
     fn node(number: u32) -> NodeId {
@@ -120,6 +138,33 @@ mod tests {
                 SyncStep::Done,
             ]
         );
+    }
+
+    #[test]
+    fn a_standby_is_missed_where_the_others_are_too_few() {
+        let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
+        let reign = Reign::Confirmed {
+            node: node(1),
+            timeline: pg_ha_model::Timeline(1),
+        };
+        look(&group, reign, &[], |field| {
+            let missed = |standbys: &[u32], change: fn(&mut GroupState)| {
+                let mut state = field.state.clone();
+                state.coverage = vec![rule(standbys, 1)];
+                change(&mut state);
+                misses(&state, node(2))
+            };
+            assert!(missed(&[], |_| ()) && missed(&[2], |_| ()));
+            assert!(!missed(&[3], |_| ()) && !missed(&[2, 3], |_| ()));
+            assert!(missed(&[3], |state| state.settings.sync_count = 2));
+            assert!(missed(&[2, 3], |state| state.settings.sync_strict = true));
+            assert!(!missed(&[], |state| state.settings.sync_policy = SyncPolicy::Async));
+            assert!(!missed(&[], |state| state
+                .members
+                .get_mut(&node(2))
+                .unwrap()
+                .nosync = true));
+        });
     }
 
     #[test]

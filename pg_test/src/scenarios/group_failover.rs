@@ -102,11 +102,19 @@ fn freeze_under_readers(trial: &Trial<'_>, old: &Node) -> Result<()> {
     let readers = trial.readers_in_the_way(old)?;
     old.freeze()?;
     let new = group::other_primary(&trial.cluster, old)?;
-    let cancelled = readers
-        .into_iter()
-        .filter_map(|(node, mut reader)| (node == new.number).then(|| reader.exec("SELECT 1")))
-        .any(|answer| answer.is_err());
-    ensure!(cancelled, "the query on {} was not in the way", new.name);
+    // Else what it acknowledges is on it alone.
+    let waited_for = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    wait::until(
+        "commits wait for the other standby",
+        Duration::from_secs(15),
+        || Ok(Probe::when(new.number(database, waited_for)? == 1, "they do not")),
+    )?;
+    for (node, mut reader) in readers {
+        ensure!(
+            reader.exec("SELECT 1").is_err(),
+            "the query on n{node} was not in the way"
+        );
+    }
     new.exec(database, "SELECT count(*) FROM held")
 }
 

@@ -38,35 +38,8 @@ pub(super) struct Promotion {
     timeline: Timeline,
     /// When it was given, or came nearer last.
     moved: Instant,
-    /// Up to where was replayed, and since when.
-    replayed: (Lsn, Instant),
-}
-
-impl Promotion {
-    fn new(ticket: u64, timeline: Timeline) -> Promotion {
-        let now = Instant::now();
-        Promotion {
-            ticket,
-            timeline,
-            moved: now,
-            replayed: (Lsn(0), now),
-        }
-    }
-
-    /// Whether replay has stood still for a while, with more to come.
-    fn is_held_up(&mut self) -> bool {
-        const PATIENCE: Duration = Duration::from_millis(500);
-        let replayed = wal::replayed();
-        if self.replayed.0 != replayed {
-            self.replayed = (replayed, Instant::now());
-            self.moved = self.replayed.1;
-        }
-        let held_up = replayed < wal::end().lsn && self.replayed.1.elapsed() >= PATIENCE;
-        if held_up {
-            self.replayed.1 = Instant::now();
-        }
-        held_up
-    }
+    /// Up to where was replayed then.
+    replayed: Lsn,
 }
 
 /// Longest wait until the postmaster tells its service manager nothing any more.
@@ -282,7 +255,12 @@ impl Controller {
         }
         wal::reserve_timeline(current, timeline).map_err(failed)?;
         restart::promote().map_err(failed)?;
-        self.promoting = Some(Promotion::new(ticket, timeline));
+        self.promoting = Some(Promotion {
+            ticket,
+            timeline,
+            moved: Instant::now(),
+            replayed: wal::replayed(),
+        });
         Ok(())
     }
 
@@ -336,7 +314,7 @@ impl Controller {
     }
 
     /// Whether a member was heard a moment ago: a server that ends would wait for one that is gone without a word.
-    fn answers(&self, node: NodeId) -> bool {
+    pub(super) fn answers(&self, node: NodeId) -> bool {
         let state = self.part.as_ref().and_then(Part::state);
         let lease = state.map_or(2000, |state| state.settings.lease_duration.0);
         self.heard
@@ -431,7 +409,10 @@ impl Controller {
         let Some(promotion) = &mut self.promoting else {
             return;
         };
-        let is_held_up = promotion.is_held_up();
+        let replayed = wal::replayed();
+        if promotion.replayed != replayed {
+            (promotion.replayed, promotion.moved) = (replayed, Instant::now());
+        }
         let part = self.part.as_ref();
         let wanted = part
             .and_then(|part| Some((part.me.node, &part.state()?.reign)))
@@ -447,10 +428,6 @@ impl Controller {
             self.observer.done = self.observer.done.max(promotion.ticket);
             self.promoting = None;
             self.upkeep.checkpoint_wanted();
-        } else if is_held_up {
-            // Nobody can write until it is through: that weighs more than a query on a standby.
-            log!("pg_ha controller: reads that hold up the promotion are cancelled");
-            wal::cancel_reads();
         }
     }
 
