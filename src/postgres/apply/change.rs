@@ -116,8 +116,7 @@ impl OpenTable {
                     Write::Insert => {
                         self.tell(target, &plan, found, change, judge);
                         if routed.is_some() {
-                            self.remember(target, &plan, change, judge)?;
-                            return Ok(Updated::ToInsert(outcome));
+                            return Ok(Updated::ToInsert(plan));
                         }
                         self.compose_plan(target, &plan, change, new, judge)?;
                         self.put(target, change, plan.version, judge)?;
@@ -139,8 +138,7 @@ impl OpenTable {
                             self.tell(target, &plan, found, change, judge);
                             routed.take(self.new_row);
                             self.remove();
-                            self.remember(target, &plan, change, judge)?;
-                            return Ok(Updated::Moves(outcome));
+                            return Ok(Updated::Moves(plan));
                         }
                         if direct && !self.null_columns.is_empty() {
                             // What is relayed in its place could not be taken back.

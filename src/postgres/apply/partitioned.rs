@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use pg_ha_replication::codec::{OldKind, Tuple};
 use pg_ha_replication::conflict::ConflictType;
-use pg_ha_replication::convergence::{Kind, Outcome, Plan, RowVersion, Write};
+use pg_ha_replication::convergence::{Kind, Outcome, Plan, Write};
 use pgrx::pg_sys;
 use pgrx::{PgSqlErrorCode, PgTryBuilder};
 
@@ -234,6 +234,11 @@ impl PartitionedTable {
     ) -> Result<Outcome, ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
+            let change = KeyChange {
+                kind,
+                search,
+                new: Some(new),
+            };
             let before = self.root.deaths(target);
             let outcome = match self.locate(target, search.0, search.1)? {
                 Some(place) => {
@@ -252,47 +257,27 @@ impl PartitionedTable {
                     outcome?
                 }
                 None => {
-                    let change = KeyChange {
-                        kind,
-                        search,
-                        new: Some(new),
-                    };
                     let outcome = self.without_partition(target, change, is_incomplete(new), judge)?;
                     match outcome {
-                        Outcome::Do(plan) if plan.write == Write::Insert => Updated::ToInsert(outcome),
+                        Outcome::Do(plan) if plan.write == Write::Insert => Updated::ToInsert(plan),
                         _ => Updated::Done(outcome),
                     }
                 }
             };
-            let outcome = match outcome {
+            let plan = match outcome {
                 Updated::Done(outcome) => return Ok(outcome),
-                Updated::ToInsert(outcome) => {
-                    let change = KeyChange {
-                        kind,
-                        search,
-                        new: Some(new),
-                    };
-                    if let Outcome::Do(plan) = &outcome {
-                        self.root.compose_plan(target, plan, change, new, judge)?;
-                    }
+                Updated::ToInsert(plan) => {
+                    self.root.compose_plan(target, &plan, change, new, judge)?;
                     if let Some(column) = self.root.lacks {
                         return Err(target.incomplete(column));
                     }
-                    outcome
+                    plan
                 }
                 // The old row is deleted, the new one stands in the root's slot.
-                Updated::Moves(outcome) => outcome,
+                Updated::Moves(plan) => plan,
             };
-            let version = match &outcome {
-                Outcome::Do(plan) => plan.version,
-                _ => None,
-            };
-            let change = KeyChange {
-                kind,
-                search,
-                new: Some(new),
-            };
-            self.put(target, change, version, judge)?;
+            self.put(target, change, &plan, judge)?;
+            let outcome = Outcome::Do(plan);
             self.root.nothing_died(target, before, change, outcome, judge)?;
             Ok(outcome)
         }
@@ -409,6 +394,7 @@ impl PartitionedTable {
                 );
                 if stays {
                     leaf.table.replace(&leaf.target, here, arrives.version, judge)?;
+                    leaf.table.remember(&leaf.target, &arrives, here, judge)?;
                 } else {
                     let routed = Routed {
                         slot,
@@ -419,18 +405,18 @@ impl PartitionedTable {
                     leaf.table.remove();
                 }
                 leaf.table.remember(&leaf.target, &leaves, away, judge)?;
-                leaf.table.remember(&leaf.target, &arrives, here, judge)?;
                 Ok(stays)
             })();
             leaf.table.leave(entered);
             if !outcome? {
-                self.put(target, here, arrives.version, judge)?;
+                self.put(target, here, &arrives, judge)?;
             }
             Ok(Outcome::Do(arrives))
         }
     }
 
-    /// Puts the row that stands in the root's slot into its partition, unless it has to wait.
+    /// Puts the row that stands in the root's slot into its partition, unless it has to wait, with what is to be
+    /// remembered of it there.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -438,7 +424,7 @@ impl PartitionedTable {
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
-        version: Option<RowVersion>,
+        plan: &Plan,
         judge: &mut dyn Judge,
     ) -> Result<(), ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
@@ -453,9 +439,13 @@ impl PartitionedTable {
                 lacks: None,
             };
             let entered = leaf.table.enter();
+            let nulls = self.root.null_columns.iter();
+            let nulls = nulls.filter_map(|number| leaf.places[*number as usize - 1]);
+            leaf.table.null_columns = nulls.map(|place| place as i16 + 1).collect();
             let put = leaf
                 .table
-                .put_routed(&leaf.target, change, version, &routed, judge);
+                .put_routed(&leaf.target, change, plan.version, &routed, judge)
+                .and_then(|()| leaf.table.remember(&leaf.target, plan, change, judge));
             leaf.table.leave(entered);
             put
         }

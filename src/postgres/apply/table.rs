@@ -1,7 +1,7 @@
 //! A target table, opened for the current transaction, and the three changes of a row.
 
 use pg_ha_replication::codec::{Column, OldKind, Tuple};
-use pg_ha_replication::convergence::{Kind, Outcome};
+use pg_ha_replication::convergence::{Kind, Outcome, Plan};
 use pgrx::pg_sys;
 
 use super::acting::{Acting, Actor};
@@ -107,9 +107,9 @@ pub(super) fn is_incomplete(row: &Tuple<'_>) -> bool {
 pub(super) enum Updated {
     Done(Outcome),
     /// The row is to be inserted, in a partition that has to be found.
-    ToInsert(Outcome),
+    ToInsert(Plan),
     /// The row was deleted here, and what it becomes stands in the slot of the table above.
-    Moves(Outcome),
+    Moves(Plan),
 }
 
 /// A change of one key.
@@ -294,9 +294,8 @@ impl OpenTable {
                     None => {
                         let search = old.unwrap_or((OldKind::Full, new));
                         match self.update(target, Kind::Update, search, new, None, judge) {
-                            Ok(
-                                Updated::Done(outcome) | Updated::ToInsert(outcome) | Updated::Moves(outcome),
-                            ) => Ok(outcome),
+                            Ok(Updated::Done(outcome)) => Ok(outcome),
+                            Ok(Updated::ToInsert(plan) | Updated::Moves(plan)) => Ok(Outcome::Do(plan)),
                             Err(error) => Err(error),
                         }
                     }
