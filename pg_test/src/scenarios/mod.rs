@@ -51,6 +51,7 @@ mod group_silent;
 mod group_slots;
 mod least_privilege_tls;
 mod many_tables;
+mod merge_order;
 mod merge_rules;
 mod merge_settings;
 mod merge_tpcb;
@@ -139,6 +140,7 @@ const FAMILIES: &[&[Scenario]] = &[
     converges_unique::SCENARIOS,
     conflict_history::SCENARIOS,
     merge_rules::SCENARIOS,
+    merge_order::SCENARIOS,
     merge_settings::SCENARIOS,
     merge_tpcb::SCENARIOS,
     false_missing::SCENARIOS,

@@ -4,7 +4,7 @@
 //! along, and otherwise the provider is asked for the row, by its key.
 //!
 //! What the provider answers is newer than the place of the stream: so all of the row is taken, with its true version. A
-//! row that is not there any more was deleted, or got another key: then it is deleted here too.
+//! row that is not there any more was deleted, or got another key: `Change::gone` tells what follows.
 //!
 //! Newer it is only once sessions of the provider see the change's own transaction. Until then that transaction holds the
 //! row, and what is seen is the row as it found it: with the very values that it left alone, which are taken from there.

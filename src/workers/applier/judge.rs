@@ -451,7 +451,7 @@ impl Judge for Judging<'_> {
         };
         let change = match self.answer {
             Some(Answer::Row(version)) if kind != Kind::MoveAway => change.with_row(version),
-            Some(Answer::Gone) if kind != Kind::MoveAway => change.gone(None, &self.rules),
+            Some(Answer::Gone) if kind != Kind::MoveAway => change.gone(),
             _ => change,
         };
         let known = self.knowledge(&standing, incomplete || standing.row.is_none());
@@ -478,7 +478,8 @@ impl Judge for Judging<'_> {
         let standing = self.standing(found);
         match standing.row {
             Some(RowVersion::Known(version)) => {
-                version == self.own || self.knowledge(&standing, true).certain
+                // Of a life that is over changes are left out here and there, see `Change::gone`.
+                version == self.own || !self.rules.merges && self.knowledge(&standing, true).certain
             }
             _ => false,
         }

@@ -96,22 +96,15 @@ impl Change {
         }
     }
 
-    /// The change when the provider has no row of its key any more, after [`Outcome::NeedRow`]: a delete. It cannot be
-    /// left out: its writer's next change tells that it has been seen. `death` is the newest delete that the provider
-    /// remembers; without one (in tables without merge columns it may be forgotten already) it is as if the change
-    /// itself had deleted, since a later delete is on its way.
-    pub fn gone(self, death: Option<Death>, rules: &Rules) -> Change {
-        let death = death
-            .filter(|death| rules.merges || death.version >= self.version)
-            .unwrap_or(Death {
-                version: self.version,
-                step: self.step,
-            });
+    /// The change when the provider has no row of its key any more, after [`Outcome::NeedRow`]. A delete that beats it is
+    /// on its way.
+    ///
+    /// Without merge columns it is as if the change itself had deleted. It cannot be left out: a newer change may bring the
+    /// row back, and tell that it has seen this one. With merge columns it does nothing. Nothing brings its life back; and
+    /// the true delete may be the older one, so that one at the change's version would end the next life too.
+    pub fn gone(self) -> Change {
         Change {
             kind: Kind::Gone,
-            version: death.version,
-            row_version: RowVersion::Known(death.version),
-            step: death.step,
             incomplete: false,
             ..self
         }

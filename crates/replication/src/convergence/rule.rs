@@ -13,6 +13,9 @@ pub fn resolve(change: &Change, standing: &Standing, rules: &Rules, known: &Know
     if beyond_horizon(change, standing, rules, known) {
         return Outcome::Refuse(Refusal::BeyondHorizon);
     }
+    if change.kind == Kind::Gone && rules.merges {
+        return Outcome::Do(nothing(standing));
+    }
     if change.kind.deletes() {
         return delete(change, standing, rules, known);
     }

@@ -289,7 +289,7 @@ fn c9_an_unchanged_column_is_taken_only_from_the_row_that_the_writer_saw() {
     };
     assert_eq!(plan(&old, newer, PLAIN, BLIND).write, Write::Nothing);
     // The provider has none any more: what is here goes too, and stays away.
-    let gone = update.gone(None, &PLAIN);
+    let gone = update.gone();
     let plan = plan(&gone, standing, PLAIN, BLIND);
     assert_eq!(
         (plan.write, plan.death.unwrap().version),

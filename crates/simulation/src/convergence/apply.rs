@@ -132,7 +132,7 @@ impl World {
                     change = change.with_row(row.version);
                     brought = row;
                 }
-                None => change = change.gone(there.and_then(|node| node.death(step.key)), &rules),
+                None => change = change.gone(),
             }
             // What is written here from now on has seen the answer.
             let learned = change.row_version.timestamp().0;

@@ -1,0 +1,83 @@
+//! Failure story: changes of a counter's row reach a third node in an order in which nobody made them, and it ends with
+//! another row than their writers.
+
+use anyhow::Result;
+
+use super::forwarding::write;
+use super::merge_rules::expect;
+use super::support::{add_everywhere, disable, enable};
+use crate::cluster::Plan;
+use crate::scenario::{Scenario, Stage, scenario};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "merge_order_null",
+        "a counter in a partition is made NULL before its row has come, and shows 0",
+        null,
+    ),
+    scenario(
+        "merge_order_gone",
+        "a row that is asked for has been deleted, and the next row with its key is taken for as dead",
+        gone,
+    ),
+];
+
+enum Step {
+    /// A node writes.
+    On(usize, &'static str),
+    /// What one node has written reaches another one.
+    Pass(usize, usize),
+}
+use Step::{On, Pass};
+
+/// Three nodes with `t`, between which nothing flows but what the steps say, and in the end everything.
+fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(3), schema)?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    for (from, to) in cluster.pairs() {
+        disable(&cluster, from, to)?;
+    }
+    for step in steps {
+        match *step {
+            On(node, statement) => write(&cluster, node, statement)?,
+            Pass(from, to) => {
+                enable(&cluster, cluster.node(from)?, cluster.node(to)?)?;
+                cluster.sync(from, to)?;
+                disable(&cluster, cluster.node(from)?, cluster.node(to)?)?;
+            }
+        }
+    }
+    for (from, to) in cluster.pairs() {
+        enable(&cluster, from, to)?;
+    }
+    cluster.sync_all()?;
+    expect(&cluster, "SELECT t::text FROM t", wanted)
+}
+
+fn null(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+        CREATE TABLE part (n int, id int NOT NULL); ALTER TABLE t ATTACH PARTITION part DEFAULT";
+    let steps = [
+        On(1, "INSERT INTO t VALUES (1, 5)"),
+        Pass(1, 2),
+        On(2, "UPDATE t SET n = NULL"),
+        Pass(2, 3),
+    ];
+    play(stage, schema, &steps, "(1,)")
+}
+
+fn gone(stage: &Stage) -> Result<()> {
+    let schema =
+        "CREATE TABLE t (id int PRIMARY KEY, n int, big text); ALTER TABLE t ALTER big SET STORAGE EXTERNAL";
+    let steps = [
+        On(2, "INSERT INTO t VALUES (1, 5, repeat('x', 9000))"),
+        Pass(2, 1),
+        On(2, "DELETE FROM t"),
+        On(1, "UPDATE t SET n = n + 1"),
+        Pass(2, 1),
+        Pass(1, 3),
+        On(2, "INSERT INTO t VALUES (1, 7, 'again')"),
+    ];
+    play(stage, schema, &steps, "(1,7,again)")
+}
