@@ -2,6 +2,7 @@
 
 use pg_ha_replication::conflict::Version;
 
+use super::relations::with_partitions;
 use super::row_memory::{LaterLives, time as sql_time};
 use super::subscription_tables::{as_owner, rows_of};
 use super::{Error, read, read_one};
@@ -14,10 +15,15 @@ use crate::shared_state;
 /// Whether foreign keys of other tables lead to the table or its partitions.
 pub(crate) fn is_referenced(qualified_name: &str) -> Result<bool, Error> {
     read_one(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_constraint \
-                         WHERE contype = 'f' AND conrelid <> confrelid \
-                           AND (confrelid = $1::pg_catalog.regclass OR confrelid IN \
-                                (SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))))",
+        // By what depends on them: no index leads to constraints by the table that they refer to.
+        &format!(
+            "SELECT pg_catalog.count(*) > 0 FROM pg_catalog.pg_depend d \
+              WHERE refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND refobjid = ANY ({}) \
+                AND classid = 'pg_catalog.pg_constraint'::pg_catalog.regclass \
+                AND (SELECT confrelid = d.refobjid AND conrelid <> confrelid \
+                       FROM pg_catalog.pg_constraint WHERE oid = d.objid)",
+            with_partitions("$1::pg_catalog.regclass")
+        ),
         &[qualified_name.into()],
         |row| row.get(1),
     )?
