@@ -6,7 +6,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::{self, conflict_history, exceptions};
 use crate::postgres::worker;
-use crate::settings;
+use crate::{settings, shared_state};
 
 /// Time between two looks,
 const LOOK: Duration = Duration::from_secs(10);
@@ -39,6 +39,10 @@ impl History {
         let now = Instant::now();
         if now < self.next {
             return self.next - now;
+        }
+        if shared_state::area().is_some_and(|area| shared_state::fence::closed(&area.fence).is_some()) {
+            // As for a moment after each promotion: nothing to complain of.
+            return LOOK;
         }
         let most = settings::max_conflicts();
         let milliseconds = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
