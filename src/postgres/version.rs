@@ -388,6 +388,25 @@ pub(crate) unsafe fn update_tuple(
     }
 }
 
+/// Pins a buffer if it holds this page of the table.
+///
+/// # Safety
+/// In a transaction; the relation is open, and `buffer` the number of a shared one.
+pub(crate) unsafe fn pin_if_there(
+    relation: pg_sys::Relation,
+    block: pg_sys::BlockNumber,
+    buffer: pg_sys::Buffer,
+) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe {
+        #[cfg(feature = "pg15")]
+        let file = (*relation).rd_node;
+        #[cfg(not(feature = "pg15"))]
+        let file = (*relation).rd_locator;
+        pg_sys::ReadRecentBuffer(file, pg_sys::ForkNumber::MAIN_FORKNUM, block, buffer)
+    }
+}
+
 /// Makes index entries for an updated row.
 ///
 /// # Safety

@@ -7,21 +7,64 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 
+use super::forwarding::{read, write};
 use super::support::add_everywhere;
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
 use crate::node::Node;
-use crate::scenario::{Scenario, Stage};
+use crate::scenario::{Scenario, Stage, scenario};
 use crate::wait;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "false_missing",
-    story: "a row that is being updated locally is taken for missing, and the remote update of it is thrown away",
-    run,
-    needs: &[],
-    stock: false,
-    weight: 2,
-}];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "false_missing",
+        story: "a row that is being updated locally is taken for missing, and the remote update of it is thrown away",
+        run,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    scenario(
+        "false_place",
+        "a row is looked for where it was left, and another one stands there, or the table does not reach that far any more",
+        place,
+    ),
+];
+
+fn place(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    cluster
+        .everywhere("CREATE TABLE t (id serial PRIMARY KEY, v int DEFAULT 0); INSERT INTO t VALUES (1)")?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    cluster.subscribe(1, 2)?;
+    for (meanwhile, others) in [
+        ("SELECT", 0),
+        ("DELETE FROM t; VACUUM t", 0),
+        (
+            "DELETE FROM t; VACUUM (TRUNCATE off) t; INSERT INTO t SELECT generate_series(2, 21)",
+            20,
+        ),
+        ("UPDATE t SET id = 0, v = 0 WHERE id = 1", 21),
+        ("VACUUM FULL t", 21),
+    ] {
+        meanwhile
+            .split("; ")
+            .try_for_each(|statement| write(&cluster, 2, statement))?;
+        for _ in 0..2 {
+            write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+        }
+        cluster.sync(1, 2)?;
+        let wanted = format!("{} {others}", read(&cluster, 1, "SELECT v FROM t")?);
+        let found = read(
+            &cluster,
+            2,
+            "SELECT sum(v) || ' ' || count(*) FILTER (WHERE id <> 1) FROM t",
+        )?;
+        ensure!(found == wanted, "after {meanwhile}: {found} instead of {wanted}");
+    }
+    Ok(())
+}
 
 // The indexed column changes with every update, so that no update is HOT and each adds index entries.
 const TABLE: &str = "CREATE TABLE hot (id int PRIMARY KEY, v bigint, pad text); CREATE INDEX ON hot (v)";

@@ -21,7 +21,6 @@ pub(super) struct OpenIndex {
     /// The target's scan keys.
     keys: *mut pg_sys::ScanKeyData,
     count: usize,
-    has_null: bool,
 }
 
 impl OpenIndex {
@@ -46,7 +45,6 @@ impl OpenIndex {
                 scan,
                 keys,
                 count,
-                has_null: false,
             }
         }
     }
@@ -62,18 +60,35 @@ impl OpenIndex {
         }
     }
 
-    /// Sets what to look for in one key column; a null is never found.
-    pub(super) fn set_key(&mut self, place: usize, value: Option<pg_sys::Datum>) {
-        self.has_null |= value.is_none();
-        debug_assert!(place < self.count);
-        // SAFETY: the target has as many scan keys as key columns, and `place` is one of them.
-        unsafe { (*self.keys.add(place)).sk_argument = value.unwrap_or(pg_sys::Datum::from(0)) };
+    /// The buffer in which the last row was found; 0 in a table that is no heap.
+    pub(super) fn buffer(&self) -> pg_sys::Buffer {
+        // SAFETY: the scan is open, and has the state of its table's access method.
+        unsafe {
+            match (*(*(*self.scan).heapRelation).rd_rel).relam == pg_sys::HEAP_TABLE_AM_OID {
+                true => (*(*self.scan).xs_heapfetch.cast::<pg_sys::IndexFetchHeapData>()).xs_cbuf,
+                false => 0,
+            }
+        }
     }
+}
 
-    /// Forgets the keys of the row before.
-    pub(super) fn clear_keys(&mut self) {
-        self.has_null = false;
-    }
+/// Whether a row has these values in the columns of these numbers, by their bytes.
+///
+/// # Safety
+/// `row` holds a row of a table that has such columns.
+pub(super) unsafe fn has_values(
+    row: *mut pg_sys::TupleTableSlot,
+    mut values: impl Iterator<Item = (i16, pg_sys::Datum)>,
+) -> bool {
+    values.all(|(attribute, value)| {
+        let mut null = false;
+        // SAFETY: the caller's promise.
+        unsafe {
+            let other = pg_sys::slot_getattr(row, i32::from(attribute), &mut null);
+            let column = version::attribute((*row).tts_tupleDescriptor, attribute as usize - 1);
+            !null && same_image(value, other, column.attbyval, column.attlen)
+        }
+    })
 }
 
 /// Finds the row with the index's keys and locks it, if wanted; it then stands in `row`.
@@ -86,9 +101,6 @@ pub(super) unsafe fn by_index(
     row: *mut pg_sys::TupleTableSlot,
     locked: bool,
 ) -> bool {
-    if index.has_null {
-        return false;
-    }
     // SAFETY: scans of an open index; slots are materialised before the scan moves on.
     unsafe {
         loop {
@@ -150,18 +162,9 @@ impl Key {
     /// # Safety
     /// In that transaction; `row` holds a row of the table.
     pub(in crate::postgres) unsafe fn is_of(&self, row: *mut pg_sys::TupleTableSlot) -> bool {
-        self.attributes
-            .iter()
-            .zip(&self.values)
-            .all(|(attribute, value)| {
-                let mut null = false;
-                // SAFETY: the caller's promise: the columns are the table's.
-                unsafe {
-                    let other = pg_sys::slot_getattr(row, i32::from(*attribute), &mut null);
-                    let column = version::attribute((*row).tts_tupleDescriptor, *attribute as usize - 1);
-                    !null && same_image(*value, other, column.attbyval, column.attlen)
-                }
-            })
+        let values = self.attributes.iter().copied().zip(self.values.iter().copied());
+        // SAFETY: the caller's promise: the columns are the table's.
+        unsafe { has_values(row, values) }
     }
 
     /// Shows a row that has the key and nothing else.

@@ -16,6 +16,7 @@ pub(crate) mod memory;
 pub(crate) mod merge;
 mod partitioned;
 mod raw;
+mod recent;
 pub(crate) mod relay;
 pub(crate) mod remote_json;
 pub(crate) mod rivals;

@@ -32,6 +32,8 @@ unsafe extern "C-unwind" {
     pub(super) fn CommitTransactionCommand();
     pub(super) fn AfterTriggerFireDeferred();
     pub(super) fn ExecStoreVirtualTuple(slot: *mut pg_sys::TupleTableSlot) -> *mut pg_sys::TupleTableSlot;
+    pub(super) fn heap_page_prune_opt(relation: pg_sys::Relation, buffer: pg_sys::Buffer);
+    pub(super) fn ReleaseBuffer(buffer: pg_sys::Buffer);
     pub(super) fn LockRelationOid(relation: pg_sys::Oid, lock: pg_sys::LOCKMODE);
     pub(super) fn GetTopTransactionIdIfAny() -> pg_sys::TransactionId;
 }

@@ -1,8 +1,11 @@
 //! A target table, opened for the current transaction, and the three changes of a row.
 
+use std::hash::Hasher;
+
 use pg_ha_replication::codec::{Column, OldKind, Tuple};
 use pg_ha_replication::convergence::{Kind, Outcome, Plan};
 use pgrx::pg_sys;
+use rustc_hash::FxHasher;
 
 use super::acting::{Acting, Actor};
 use super::compose::datum_of;
@@ -10,6 +13,7 @@ use super::deferred::{self, Deferred};
 use super::find::{self, OpenIndex};
 use super::kept;
 use super::raw;
+use super::recent::Search;
 use super::target::{Key, Target};
 use super::waiting::{self, Named, Waits};
 use super::{ApplyError, Found, Judge, memory, versions};
@@ -31,6 +35,8 @@ pub(crate) struct OpenTable {
     pub(super) search_row: *mut pg_sys::TupleTableSlot,
     /// What rows are found by, from the first search on.
     pub(super) index: Option<OpenIndex>,
+    /// The last search by it.
+    pub(super) search: Search,
     pub(super) defaults: Vec<(usize, *mut pg_sys::ExprState)>,
     /// A column whose value did not come with the row composed last, by its place among those that come.
     pub(super) lacks: Option<usize>,
@@ -228,6 +234,7 @@ impl OpenTable {
                 local_row,
                 search_row,
                 index: None,
+                search: Search::default(),
                 defaults,
                 lacks: None,
                 null_columns: Vec::new(),
@@ -381,6 +388,23 @@ impl OpenTable {
                     columns,
                     scan_keys,
                 } if !target.partitioned => {
+                    let keys = core::slice::from_raw_parts_mut(*scan_keys, columns.len());
+                    let Some(hash) = set_keys(target, columns, keys, (kind, row))? else {
+                        return Ok(Found::Missing);
+                    };
+                    self.search = Search { hash, buffer: 0 };
+                    let numbers = columns
+                        .iter()
+                        .map(|position| target.columns[*position].index as i16 + 1);
+                    if !lock
+                        && self.search.guess(self.relation, self.local_row)
+                        && find::has_values(
+                            self.local_row,
+                            numbers.zip(keys.iter().map(|key| key.sk_argument)),
+                        )
+                    {
+                        return Ok(Found::Row(find::version_of(self.local_row)));
+                    }
                     let index = match &mut self.index {
                         Some(index) => index,
                         none => {
@@ -390,21 +414,11 @@ impl OpenTable {
                             none.insert(opened)
                         }
                     };
-                    index.clear_keys();
-                    for (position, value) in row.columns().enumerate() {
-                        // A key row has the key columns alone.
-                        let position = match kind {
-                            OldKind::Full => position,
-                            OldKind::Key => target.key_columns.get(position).copied().unwrap_or(usize::MAX),
-                        };
-                        if let Some(place) = columns.iter().position(|remote| *remote == position) {
-                            index.set_key(place, datum_of(target, &target.columns[position], &value)?);
-                        }
-                    }
                     // The scan keeps what it allocates from row to row.
                     let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
                     let found = find::by_index(self.relation, index, self.local_row, lock);
                     pg_sys::MemoryContextSwitchTo(previous);
+                    self.search.buffer = index.buffer();
                     found
                 }
                 Key::Full => {
@@ -526,6 +540,42 @@ impl OpenTable {
         let death = memory::newest_death(root, target.oid, &key, &mut newest);
         Ok(death.map_or(Found::Missing, Found::Deleted))
     }
+}
+
+/// Sets what to look for in an index over these of the columns that come, and returns a hash of it. None: a null, which is never
+/// found.
+///
+/// # Safety
+/// Within [`OpenTable::apply`].
+unsafe fn set_keys(
+    target: &Target,
+    columns: &[usize],
+    keys: &mut [pg_sys::ScanKeyData],
+    (kind, row): (OldKind, &Tuple<'_>),
+) -> Result<Option<u32>, ApplyError> {
+    let mut hash = FxHasher::default();
+    hash.write_u32(target.oid.to_u32());
+    let mut left = columns.len();
+    for (position, value) in row.columns().enumerate() {
+        // A key row has the key columns alone.
+        let position = match kind {
+            OldKind::Full => position,
+            OldKind::Key => target.key_columns.get(position).copied().unwrap_or(usize::MAX),
+        };
+        if let Some(place) = columns.iter().position(|remote| *remote == position) {
+            // SAFETY: the caller's promise.
+            let Some(datum) = (unsafe { datum_of(target, &target.columns[position], &value) })? else {
+                return Ok(None);
+            };
+            keys[place].sk_argument = datum;
+            hash.write(value.bytes().unwrap_or_default());
+            left -= 1;
+            if left == 0 {
+                break;
+            }
+        }
+    }
+    Ok(Some(hash.finish() as u32))
 }
 
 /// Adapts a table's own copy of its triggers to changes that come from elsewhere: which columns an update set is not

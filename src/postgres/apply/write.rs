@@ -183,6 +183,9 @@ impl OpenTable {
                 version::insert_index_entries(self.result, self.new_row, self.estate, which);
             }
             pg_sys::MemoryContextSwitchTo(previous);
+            if updated.is_some() {
+                self.search.moved_to((*self.new_row).tts_tid);
+            }
             updated.is_some()
         }
     }
