@@ -7,8 +7,8 @@
 //! puts an end to all that was kept before it: cheaper than to tell which one matters (an index that becomes ready for
 //! inserts is not announced as a change of its table), and definitions do not change often.
 //!
-//! Only of plain tables, with nothing that holds more than it shows: no triggers that fire, no checks, defaults, generated columns,
-//! no partitions, and only B-tree indexes of columns.
+//! Only of plain tables, with nothing that holds more than it shows: no triggers that fire, no checks, generated columns or
+//! defaults that have to be computed here, no partitions, and only B-tree indexes of columns.
 
 use pgrx::pg_sys;
 
@@ -69,14 +69,12 @@ pub(super) unsafe fn may_be_kept(target: &Target, relation: pg_sys::Relation) ->
     // SAFETY: the caller's promise.
     unsafe {
         let constraints = (*(*relation).rd_att).constr;
-        let plain = constraints.is_null()
-            || (*constraints).num_check == 0
-                && (*constraints).num_defval == 0
-                && !(*constraints).has_generated_stored;
+        let plain =
+            constraints.is_null() || (*constraints).num_check == 0 && !(*constraints).has_generated_stored;
         plain
             && !target.partitioned
             && target.defaulted.is_empty()
-            && matches!(target.key, Key::Index { .. })
+            && !matches!(target.key, Key::Full)
             && !triggers_matter((*relation).trigdesc)
             && !(*(*relation).rd_rel).relispartition
     }
