@@ -13,27 +13,44 @@ use crate::console::Step;
 const TRANSACTIONS: usize = 1000;
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) fn run(pair: &Pair, round: usize) -> Result<Measure> {
-    let mut step = Step::begin(&format!("{}: latency", pair.kind.name()));
-    let mut writer = Session::open(&pair.provider, DATABASE)?;
-    let mut reader = Session::open(&pair.subscriber, DATABASE)?;
-    let mut latencies = Vec::with_capacity(TRANSACTIONS);
-    let mut next = Instant::now();
-    for number in 0..TRANSACTIONS {
-        let id = round * 1_000_000 + number;
-        writer.ask(&format!("INSERT INTO bench_latency VALUES ({id}) RETURNING id"))?;
-        let acknowledged = Instant::now();
-        reader.wait_for(
-            &format!("SELECT EXISTS (SELECT FROM bench_latency WHERE id = {id})"),
-            Duration::ZERO,
-            LIMIT,
-        )?;
-        latencies.push(acknowledged.elapsed().as_secs_f64() * 1e3);
-        next += PAUSE;
-        sleep(next.saturating_duration_since(Instant::now()));
-        step.progress("");
+/// So many on one pair, then the next pair has its turn: a machine's speed changes by more within seconds than kinds differ.
+const TURN: usize = 50;
+
+/// One round of all pairs.
+pub(super) fn run(pairs: &[Pair], round: usize) -> Result<Vec<Measure>> {
+    let mut step = Step::begin("latency");
+    let mut sessions = Vec::new();
+    for pair in pairs {
+        let open = |server| Session::open(server, DATABASE);
+        sessions.push((open(&pair.provider)?, open(&pair.subscriber)?, Vec::new()));
+    }
+    for first in (0..TRANSACTIONS).step_by(TURN) {
+        for (writer, reader, latencies) in &mut sessions {
+            let mut next = Instant::now();
+            for number in first..first + TURN {
+                let id = round * 1_000_000 + number;
+                writer.ask(&format!("INSERT INTO bench_latency VALUES ({id}) RETURNING id"))?;
+                let acknowledged = Instant::now();
+                reader.wait_for(
+                    &format!("SELECT EXISTS (SELECT FROM bench_latency WHERE id = {id})"),
+                    Duration::ZERO,
+                    LIMIT,
+                )?;
+                latencies.push(acknowledged.elapsed().as_secs_f64() * 1e3);
+                next += PAUSE;
+                sleep(next.saturating_duration_since(Instant::now()));
+            }
+            step.progress("");
+        }
     }
     step.erase();
+    Ok(sessions
+        .into_iter()
+        .map(|(_, _, latencies)| percentiles(latencies))
+        .collect())
+}
+
+fn percentiles(mut latencies: Vec<f64>) -> Measure {
     latencies.sort_by(f64::total_cmp);
     let at = |share: usize| {
         latencies
@@ -41,5 +58,5 @@ pub(super) fn run(pair: &Pair, round: usize) -> Result<Measure> {
             .copied()
             .unwrap_or(f64::NAN)
     };
-    Ok(Measure(vec![at(50), at(99)]))
+    Measure(vec![at(50), at(99)])
 }

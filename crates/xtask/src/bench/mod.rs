@@ -128,12 +128,14 @@ impl Workload {
         }
     }
 
-    fn run(self, pair: &Pair, round: usize) -> Result<Measure> {
+    /// One round: what was found of each pair.
+    fn run(self, pairs: &[Pair], round: usize) -> Result<Vec<Measure>> {
+        let each = pairs.iter();
         match self {
-            Workload::Drain(backlog) => drain::run(pair, backlog, round),
-            Workload::Large => large::run(pair, round),
-            Workload::Latency => latency::run(pair, round),
-            Workload::Copy(what) => copy::run(pair, what, round),
+            Workload::Drain(backlog) => each.map(|pair| drain::run(pair, backlog, round)).collect(),
+            Workload::Large => each.map(|pair| large::run(pair, round)).collect(),
+            Workload::Latency => latency::run(pairs, round),
+            Workload::Copy(what) => each.map(|pair| copy::run(pair, what, round)).collect(),
         }
     }
 }
@@ -292,8 +294,7 @@ fn compare(workload: Workload, pairs: &[Pair], rounds: usize) -> Result<Results>
     );
     let mut of: Vec<(Kind, Vec<Measure>)> = pairs.iter().map(|pair| (pair.kind, Vec::new())).collect();
     for round in 1..=rounds {
-        for (pair, (kind, measures)) in pairs.iter().zip(&mut of) {
-            let measure = workload.run(pair, round)?;
+        for (measure, (kind, measures)) in workload.run(pairs, round)?.into_iter().zip(&mut of) {
             let cells: Vec<String> = workload
                 .columns()
                 .iter()
