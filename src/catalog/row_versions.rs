@@ -6,15 +6,6 @@ use pgrx::pg_sys::Oid;
 use super::row_memory::time;
 use super::{Error, execute, read_one};
 
-/// The version of a row, by its table and the digest of its key.
-pub(crate) struct RowVersion {
-    pub(crate) relation: Oid,
-    pub(crate) key: Vec<u8>,
-    /// TimestampTz, microseconds since 2000.
-    pub(crate) committed_at: i64,
-    pub(crate) origin: u16,
-}
-
 /// The table, for COPY.
 pub(crate) fn table() -> Result<Oid, Error> {
     read_one("SELECT 'ha.row_versions'::regclass::oid", &[], |row| row.get(1))?
@@ -26,29 +17,6 @@ pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.row_versions WHERE relation = $1",
         &[relation.into()],
-    )?;
-    Ok(())
-}
-
-/// Notes versions of rows that the open transaction writes, beside those that are known: the newest counts.
-pub(crate) fn note(versions: Vec<RowVersion>) -> Result<(), Error> {
-    let mut relations = Vec::with_capacity(versions.len());
-    let mut keys = Vec::with_capacity(versions.len());
-    let mut times = Vec::with_capacity(versions.len());
-    let mut origins = Vec::with_capacity(versions.len());
-    for version in versions {
-        relations.push(version.relation);
-        keys.push(version.key);
-        times.push(version.committed_at);
-        origins.push(i32::from(version.origin));
-    }
-    execute(
-        "INSERT INTO ha.row_versions (relation, key, committed_at, origin) \
-         SELECT relation, key, '2000-01-01 00:00:00+00'::timestamptz + at * interval '1 microsecond', origin \
-           FROM ROWS FROM (pg_catalog.unnest($1::oid[]), pg_catalog.unnest($2::bytea[]), \
-                           pg_catalog.unnest($3::bigint[]), pg_catalog.unnest($4::integer[])) \
-                AS v (relation, key, at, origin)",
-        &[relations.into(), keys.into(), times.into(), origins.into()],
     )?;
     Ok(())
 }

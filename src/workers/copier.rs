@@ -11,6 +11,7 @@
 //! snapshot. The true versions of younger rows come along, into `ha.row_versions`: a change that the provider had, and
 //! overwritten, before the copy does not win here when it arrives late from a third node.
 
+mod beside;
 mod catch_up;
 mod others;
 mod provider;
@@ -29,13 +30,11 @@ use super::applier::complete::CompleteError;
 use crate::catalog::emptying;
 use crate::catalog::plan::{self, PlannedSubscription};
 use crate::catalog::subscription_tables::{self as catalog, ExistingRows, PendingTable};
-use crate::catalog::{
-    self as catalogs, copied_progress, deferred_indexes, origins, row_memory, row_versions, waiting_rows,
-};
+use crate::catalog::{self as catalogs, copied_progress, deferred_indexes, origins};
 use crate::durable::events::{self, Severity};
 use crate::postgres::apply::context::take_place;
 use crate::postgres::apply::target::Target;
-use crate::postgres::apply::versions::{self, KeyExpression};
+use crate::postgres::apply::versions;
 use crate::postgres::apply::{self, ApplyError};
 use crate::postgres::copy::{self as copy_in, Format};
 use crate::postgres::origin::{self, Origin};
@@ -43,9 +42,9 @@ use crate::postgres::walreceiver::{Connection, StreamError};
 use crate::postgres::{clock, latch, server, worker};
 use crate::settings;
 use crate::shared_state::copies::Phase;
-use crate::shared_state::{self, copies, layout, memory, subscription};
+use crate::shared_state::{self, copies, layout, subscription};
 use catch_up::CatchUp;
-use provider::{Described, Moment};
+use provider::Moment;
 
 /// Why a copy ended without success.
 #[derive(Debug, thiserror::Error)]
@@ -346,7 +345,7 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
     work.at.set(None);
     connection.command("COMMIT").map_err(Failure::Refused)?;
 
-    let end = CatchUp::new(work, start, moment.others, &mut progress).run(connection, &slot)?;
+    let end = CatchUp::new(work, &moment, &mut progress).run(connection, &slot)?;
     // What is written here from now on has seen these rows, and has to be newer.
     clock::raise(moment.now);
     // The applier waits from here on: rather start over than wait for a session that holds on to the catalog's row.
@@ -426,7 +425,7 @@ fn bring_rows(
     let (rewritten, before) = described.rewritten(connection)?;
     piece.rewritten.replace(rewritten);
     piece.rewritten_before.set(before);
-    bring_versions(work, piece, &described, &target, connection, moment)?;
+    beside::bring_versions(work, piece, &described, &target, connection, moment)?;
     drop(target);
     if !unchecked.is_empty() || !deferred.is_empty() {
         piece.copy.set_phase(Phase::Indexing);
@@ -446,86 +445,6 @@ fn bring_rows(
         worker::with_latest_snapshot(|| deferred_indexes::build(index))?;
     }
     piece.copy.set_phase(Phase::CatchingUp);
-    Ok(())
-}
-
-/// The versions of those rows of a table that may still meet concurrent changes, or compete with rows that wait. Of two nodes
-/// alone, neither has changes of the other's rows that the other does not know.
-fn bring_versions(
-    work: &Work,
-    piece: &Piece,
-    described: &Described,
-    target: &Target,
-    connection: &mut Connection,
-    moment: &Moment,
-) -> Result<(), Failure> {
-    let Some(key) = versions::key_expression(target) else {
-        return Ok(());
-    };
-    if piece.table.existing_rows != ExistingRows::Keep {
-        worker::with_latest_snapshot(|| row_versions::forget(key.relation))?;
-        worker::with_latest_snapshot(|| waiting_rows::forget(key.relation))?;
-    }
-    let waits = bring_waiting(described, &key, connection)?;
-    if moment.others {
-        bring_deaths(work, described, &key, connection, moment)?;
-    } else if !waits {
-        return Ok(());
-    }
-    let most = settings::max_row_versions();
-    if most == 0 {
-        return Ok(());
-    }
-    let command = described.versions_command(&key, moment.horizon, most, work.provider, moment.copied);
-    connection.start_copy(&command).map_err(Failure::Refused)?;
-    let table = worker::with_latest_snapshot(row_versions::table)?;
-    let brought = copy_in::into_columns(table, &[0, 1, 2, 3], Format::Text, connection, &mut |_| ());
-    if brought >= most.unsigned_abs().into() {
-        log!(
-            "pg_ha copied only {brought} versions of rows of table {}, as ha.max_row_versions says; its other rows count as \
-             older than ha.conflict_horizon",
-            piece.table.qualified_name()
-        );
-    }
-    Ok(())
-}
-
-/// The rows that wait on the provider: they are not in its table, and belong to it as well. False if there are none.
-fn bring_waiting(
-    described: &Described,
-    key: &KeyExpression,
-    connection: &mut Connection,
-) -> Result<bool, Failure> {
-    let command = described.waiting_command(key);
-    connection.start_copy(&command).map_err(Failure::Refused)?;
-    let table = worker::with_latest_snapshot(waiting_rows::table)?;
-    let columns: Vec<usize> = (0..10).collect();
-    let brought = copy_in::into_columns(table, &columns, Format::Text, connection, &mut |_| ());
-    if brought > 0 {
-        worker::with_latest_snapshot(|| waiting_rows::number_columns(key.relation))?;
-        memory::count_waiting(key.relation.to_u32());
-        apply::waiting::met();
-    }
-    Ok(brought > 0)
-}
-
-/// The deletes that the provider remembers: an older change of such a row may still arrive here.
-fn bring_deaths(
-    work: &Work,
-    described: &Described,
-    key: &KeyExpression,
-    connection: &mut Connection,
-    moment: &Moment,
-) -> Result<(), Failure> {
-    worker::with_latest_snapshot(|| row_memory::note_forgotten(&moment.forgotten))?;
-    row_memory::heed_forgotten(&moment.forgotten);
-    let command = described.deaths_command(key, work.provider);
-    connection.start_copy(&command).map_err(Failure::Refused)?;
-    let table = worker::with_latest_snapshot(row_memory::table)?;
-    let brought = copy_in::into_columns(table, &[0, 1, 2, 3, 4], Format::Text, connection, &mut |_| ());
-    if brought > 0 {
-        memory::count_death(key.relation.to_u32());
-    }
     Ok(())
 }
 

@@ -21,6 +21,7 @@ mod copies;
 mod copies_cut_off;
 mod copies_local_rows;
 mod copies_many;
+mod copies_meanwhile;
 mod copies_structure_cut;
 mod copies_versions;
 mod crash_anything;
@@ -110,6 +111,7 @@ const FAMILIES: &[&[Scenario]] = &[
     copies::SCENARIOS,
     copies_many::SCENARIOS,
     copies_versions::SCENARIOS,
+    copies_meanwhile::SCENARIOS,
     crash_anything::SCENARIOS,
     copies_cut_off::SCENARIOS,
     copies_local_rows::SCENARIOS,

@@ -9,7 +9,7 @@ use super::partitioned::Routed;
 use super::table::{KeyChange, Look, OpenTable, Updated, is_incomplete};
 use super::target::{Key, Target};
 use super::waiting::{self, Named};
-use super::{ApplyError, Found, Judge, memory, rivals, versions};
+use super::{ApplyError, Found, Judge, copying, memory, rivals, versions};
 use crate::postgres::error::Report;
 use crate::shared_state::memory as known;
 
@@ -372,7 +372,9 @@ impl OpenTable {
         let version = plan.version.filter(|version| {
             writes
                 && !self.steps_aside
-                && (*version != RowVersion::Known(own) || !self.null_columns.is_empty())
+                && (*version != RowVersion::Known(own)
+                    || !self.null_columns.is_empty()
+                    || copying::unnoted().is_some())
         });
         // In tables with lives each delete is noted, also where a later one is known: what follows it in its transaction
         // belongs to the life after it.
@@ -395,8 +397,8 @@ impl OpenTable {
         if let Some(death) = death
             && let Some((root, key)) = versions::name_as_owner(target, change.search)?
         {
-            let version =
-                (death.version != own).then(|| (death.version.timestamp.0, death.version.origin.get()));
+            let version = (death.version != own || copying::catches_up())
+                .then(|| (death.version.timestamp.0, death.version.origin.get()));
             memory::remember_death(root, &key, death.step, version);
         }
         if let (Some(version), Some(new)) = (version, change.new)

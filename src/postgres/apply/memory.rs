@@ -9,7 +9,7 @@ use std::cell::Cell;
 use pgrx::{FromDatum, IntoDatum, pg_sys};
 
 use super::find::{stamp_of, writer_of};
-use super::{Dead, Stamp};
+use super::{Dead, Stamp, copying};
 use crate::postgres::version;
 use crate::shared_state::memory;
 
@@ -24,7 +24,7 @@ thread_local! {
 const CROWD: usize = 8;
 
 /// Under this key stands what concerns all rows of a table: its TRUNCATE, or that they were written anew.
-const WHOLE_TABLE: &[u8] = &[];
+pub(super) const WHOLE_TABLE: &[u8] = &[];
 
 /// The relation of the extension's with this name and its index over (relation, key).
 ///
@@ -327,6 +327,13 @@ pub(super) unsafe fn noted_version(
     key: &[u8],
     xmin: pg_sys::TransactionId,
 ) -> Option<Stamp> {
+    let stamp = |(timestamp, node)| match node {
+        Some(node) => Stamp::True { timestamp, node },
+        None => Stamp::NotAfter { timestamp },
+    };
+    if let Some(row) = copying::gathered(root, key) {
+        return Some(stamp(row.version));
+    }
     let mut newest: Option<(i64, Option<u16>)> = None;
     let mut others = 0;
     // SAFETY: columns are those of the extension's table.
@@ -350,10 +357,7 @@ pub(super) unsafe fn noted_version(
             }
         }
     }
-    newest.map(|(timestamp, node)| match node {
-        Some(node) => Stamp::True { timestamp, node },
-        None => Stamp::NotAfter { timestamp },
-    })
+    newest.map(stamp)
 }
 
 /// The counters of a row that are NULL in its newest version although they show a number here, by their places in the
@@ -362,6 +366,9 @@ pub(super) unsafe fn noted_version(
 /// # Safety
 /// In a transaction.
 pub(super) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::TransactionId) -> Vec<i16> {
+    if let Some(row) = copying::gathered(root, key) {
+        return row.null_columns;
+    }
     let mut newest: Option<(i64, i32, Vec<i16>)> = None;
     // SAFETY: columns are those of the extension's table.
     unsafe {
@@ -400,6 +407,18 @@ pub(super) fn note_version(
     node: Option<u16>,
     null_columns: Vec<i16>,
 ) {
+    if copying::unnoted().is_some() {
+        let version = (time, node);
+        return copying::gather(
+            root,
+            key,
+            copying::Gathered {
+                table,
+                version,
+                null_columns,
+            },
+        );
+    }
     if let Some((of, row, holder)) = CROWDED.take()
         && (of, row.as_slice()) == (root, key)
     {

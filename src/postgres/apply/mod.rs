@@ -8,6 +8,7 @@ pub(crate) mod acting;
 mod change;
 mod compose;
 pub(crate) mod context;
+pub(crate) mod copying;
 mod deferred;
 pub(crate) mod emptied;
 pub(in crate::postgres) mod find;

@@ -17,7 +17,7 @@ use pgrx::{FromDatum, IntoDatum, pg_sys};
 
 use super::compose::datum_of;
 use super::target::Target;
-use super::{ApplyError, Dead, Stamp, find, memory};
+use super::{ApplyError, Dead, Stamp, copying, find, memory};
 use crate::postgres::invalidation;
 use crate::postgres::origin::Origin;
 use crate::postgres::publication::get_partition_ancestors;
@@ -84,7 +84,9 @@ pub(super) unsafe fn true_version(
     xmin: pg_sys::TransactionId,
     row: *mut pg_sys::TupleTableSlot,
 ) -> Option<Stamp> {
-    let copied = matches!(stamp, Stamp::Transaction { origin, .. } if origin != 0 && is_of_copies(origin));
+    let unnoted = matches!(stamp, Stamp::Own).then(copying::unnoted).flatten();
+    let copied = unnoted.is_some()
+        || matches!(stamp, Stamp::Transaction { origin, .. } if origin != 0 && is_of_copies(origin));
     // SAFETY: the slot's table is open; its columns are read as its own definition says.
     unsafe {
         let table = (*row).tts_tableOid;
@@ -92,7 +94,7 @@ pub(super) unsafe fn true_version(
             return None;
         }
         let key = key_columns(table)?;
-        memory::noted_version((key.root, table), &key.name_of_row(row)?, xmin)
+        memory::noted_version((key.root, table), &key.name_of_row(row)?, xmin).or(unnoted)
     }
 }
 

@@ -109,6 +109,11 @@ impl Completer {
         self.connection = None;
     }
 
+    /// The open transaction has rows that are as new as this, ahead of the streams.
+    pub(in crate::workers) fn learn(&mut self, time: PgTimestamp) {
+        self.learned = self.learned.max(Some(time));
+    }
+
     /// Before the commit: tells those to whom this node's changes go that they may rest on what was asked for.
     pub(in crate::workers) fn tell_learned(&mut self) -> Result<(), catalog::Error> {
         if let Some(learned) = self.learned.take() {
@@ -165,7 +170,7 @@ impl Completer {
                 };
             let own = RowVersion::Known(judging.own());
             if let Some(version) = version.filter(|version| *version != own) {
-                self.learned = self.learned.max(Some(version.timestamp()));
+                self.learn(version.timestamp());
             }
             judging.answered(Answer::Row(version.unwrap_or(own)));
             fetched = values;

@@ -82,8 +82,11 @@ impl Origins {
 
 /// What the writer of a transaction had seen.
 pub(in crate::workers) enum Witness<'w> {
-    /// Everything that is here.
-    All,
+    /// Everything that is here: it is a copy of the writer's table.
+    Copy {
+        /// And nothing else: its node has applied no changes of others since.
+        complete: bool,
+    },
     /// What its node's stream told.
     Stream {
         seen: &'w SeenVersions,
@@ -220,7 +223,7 @@ impl<'j> Judging<'j> {
             return version.timestamp <= self.own.timestamp;
         }
         match &self.witness {
-            Witness::All => true,
+            Witness::Copy { .. } => true,
             Witness::Stream { seen, forwarder, .. } => {
                 seen.covers(version) || *forwarder == Some(version.origin)
             }
@@ -245,7 +248,7 @@ impl<'j> Judging<'j> {
     /// All that the writer had seen is applied here.
     fn complete(&self) -> bool {
         match &self.witness {
-            Witness::All => true,
+            Witness::Copy { complete } => *complete,
             Witness::Stream {
                 seen,
                 forwarder,
@@ -318,7 +321,7 @@ impl<'j> Judging<'j> {
         // Here it matters whether the writer knew them, and beside what everybody had it told how far it was with each.
         horizon::forgotten_unless(|origin, timestamp| {
             origin.is_some_and(|origin| match &self.witness {
-                Witness::All => true,
+                Witness::Copy { .. } => true,
                 _ if origin == self.own.origin => timestamp <= self.own.timestamp,
                 Witness::Stream { seen, forwarder, .. } => {
                     seen.was_told(Version { timestamp, origin }) || *forwarder == Some(origin)
@@ -342,7 +345,7 @@ impl<'j> Judging<'j> {
         // node may tell no deletes any more which everybody had acknowledged, and this one counts them anew.
         let untold = match &self.witness {
             Witness::Stream { settled, .. } => *settled == PgTimestamp::BEGIN,
-            Witness::All => false,
+            Witness::Copy { .. } => true,
         };
         let foreign = death.filter(|death| death.version.origin != self.own.origin);
         let applied = foreign.filter(|death| untold && self.saw(death.version));
@@ -369,7 +372,7 @@ impl<'j> Judging<'j> {
     fn settled(&self) -> PgTimestamp {
         match &self.witness {
             Witness::Stream { settled, .. } => *settled,
-            Witness::All => PgTimestamp::BEGIN,
+            Witness::Copy { .. } => PgTimestamp::BEGIN,
         }
     }
 
@@ -433,7 +436,14 @@ impl Judge for Judging<'_> {
             return Outcome::Do(nothing(&standing, Some(kind)));
         }
         let own = match found {
-            Found::Deleted(dead) | Found::Reborn(_, dead) => dead.own,
+            Found::Deleted(dead) | Found::Reborn(_, dead) => match self.witness {
+                Witness::Stream { .. } => dead.own,
+                // The open transaction is that of all changes.
+                Witness::Copy { .. } => standing
+                    .death
+                    .filter(|death| death.version == self.own)
+                    .map(|death| death.step),
+            },
             Found::Missing | Found::Row(_) => None,
         };
         self.step = match own {

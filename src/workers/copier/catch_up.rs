@@ -4,25 +4,24 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
-use pg_ha_model::Lsn;
+use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::codec::{Decoder, Message, PROTOCOL_MAX, PROTOCOL_MIN, Truncate};
 use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::{Outcome, Write};
 use pg_ha_replication::once;
 use pg_ha_replication::options::PluginOptions;
 use pg_ha_replication::stream::StreamCheck;
 
+use super::provider::Moment;
 use super::{Failure, Piece, Work};
 use crate::catalog::copied_progress::NodeProgress;
-use crate::catalog::emptying;
-use crate::catalog::row_versions::{self, RowVersion};
 use crate::catalog::subscription_tables as catalog;
+use crate::catalog::{emptying, waiting_rows};
 use crate::postgres::apply::table::{Look, RowChange};
-use crate::postgres::apply::versions;
+use crate::postgres::apply::{copying, rivals};
 use crate::postgres::walreceiver::{Connection, Received, StatusSender};
 use crate::postgres::{clock, server, worker};
-use crate::shared_state;
 use crate::shared_state::copies::Phase;
+use crate::shared_state::{self, memory};
 use crate::workers::applier::complete::Completer;
 use crate::workers::applier::judge::{Judging, Origins, Witness};
 use crate::workers::applier::prior::Kept;
@@ -33,9 +32,6 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Time between two reports to the provider.
 const REPORT: Duration = Duration::from_secs(5);
-
-/// Versions that are gathered before they are noted.
-const GATHERED: usize = 10_000;
 
 /// Time between two looks whether the applier waits for this process instead of answering it.
 const LOOK_FOR_LOCKS: Duration = Duration::from_secs(2);
@@ -61,25 +57,28 @@ pub(super) struct CatchUp<'w> {
     position: u64,
     /// Where the last one that came ended.
     last: u64,
-    /// Whether anybody's changes may still be on their way that the rows have to be compared with.
-    note: bool,
-    /// The versions of the rows that were written, until they are noted.
-    versions: Vec<RowVersion>,
+    /// Whether there are third nodes, whose changes may be on their way here.
+    others: bool,
+    /// The provider has applied none of them since the snapshot, on which its own could rest.
+    complete: bool,
     /// What the copy holds of third nodes: more with each transaction that is forwarded.
     progress: &'w mut [NodeProgress],
 }
 
 impl<'w> CatchUp<'w> {
-    pub(super) fn new(
-        work: &'w Work,
-        start: u64,
-        note: bool,
-        progress: &'w mut [NodeProgress],
-    ) -> CatchUp<'w> {
+    pub(super) fn new(work: &'w Work, moment: &Moment, progress: &'w mut [NodeProgress]) -> CatchUp<'w> {
+        let (start, others) = (moment.start, moment.others);
+        let waits = memory::any_waiting();
+        copying::begin((others || waits).then_some(moment.horizon));
+        rivals::look(waits);
+        let mut completer = Completer::new(&work.subscription.dsn, work.provider);
+        if others {
+            completer.learn(PgTimestamp(moment.now));
+        }
         CatchUp {
             work,
             tables: Tables::new(work.subscription.id),
-            completer: Completer::new(&work.subscription.dsn, work.provider),
+            completer,
             check: StreamCheck::new(),
             prior: None,
             origins: Origins::new(work.here),
@@ -94,8 +93,8 @@ impl<'w> CatchUp<'w> {
             start,
             position: start,
             last: start,
-            note,
-            versions: Vec::new(),
+            others,
+            complete: true,
             progress,
         }
     }
@@ -121,7 +120,7 @@ impl<'w> CatchUp<'w> {
                     self.work.at.set(Some(number));
                     return Err(Failure::Rewritten);
                 }
-                self.note_versions()?;
+                copying::write_gathered();
                 self.completer.tell_learned()?;
                 return Ok(end);
             }
@@ -235,6 +234,14 @@ impl<'w> CatchUp<'w> {
             Message::Begin(begin) => {
                 clock::raise(begin.commit_ts.0);
                 self.completer.begin(begin.xid);
+                if self.others {
+                    self.completer.learn(begin.commit_ts);
+                    if begin.origin != self.work.provider || begin.seen.iter().next().is_some() {
+                        self.complete = false;
+                        // A value may be free there and not here.
+                        rivals::look(true);
+                    }
+                }
                 let origin = i32::from(begin.origin.get());
                 if let Some(known) = self.progress.iter_mut().find(|known| known.node_id == origin) {
                     known.lsn = known.lsn.max(begin.origin_lsn.0);
@@ -326,6 +333,13 @@ impl<'w> CatchUp<'w> {
             return Err(Failure::PartlyEmptied(name));
         }
         worker::with_latest_snapshot(|| emptying::empty(&name))?;
+        if let (Some(oid), Some(version)) = (
+            worker::with_latest_snapshot(|| catalog::oid_of(&name))?,
+            self.open,
+        ) {
+            copying::remember_truncate(oid, (version.timestamp.0, version.origin.get()));
+            worker::with_latest_snapshot(|| waiting_rows::truncated(oid, None, None))?;
+        }
         Ok(())
     }
 
@@ -340,41 +354,15 @@ impl<'w> CatchUp<'w> {
             remote,
             once::Verdict::Apply,
             target,
-            Witness::All,
+            Witness::Copy {
+                complete: self.complete,
+            },
             &mut self.origins,
         )
         .knowing(told.as_ref().and_then(Kept::prior));
-        let outcome = self
-            .completer
+        self.completer
             .apply(target, table, relation, change, &mut judging)?;
-        if self.note
-            && matches!(outcome, Outcome::Do(plan) if plan.write != Write::Nothing)
-            && let RowChange::Insert(new, _) | RowChange::Update(_, new) = change
-        {
-            let (target, ..) = self.tables.open(relation)?;
-            if let Some((relation, key)) = worker::with_latest_snapshot(|| versions::name_of(target, new))? {
-                self.versions.push(RowVersion {
-                    relation,
-                    key,
-                    committed_at: remote.timestamp.0,
-                    origin: remote.origin.get(),
-                });
-            }
-            if self.versions.len() >= GATHERED {
-                self.note_versions()?;
-            }
-        }
         self.work.at.set(None);
-        Ok(())
-    }
-
-    /// The rows bear the copy's own time; what they really are is noted beside them.
-    fn note_versions(&mut self) -> Result<(), Failure> {
-        if self.versions.is_empty() {
-            return Ok(());
-        }
-        let versions = core::mem::take(&mut self.versions);
-        worker::with_latest_snapshot(|| row_versions::note(versions))?;
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use crate::catalog::relations::with_partitions;
 use crate::catalog::row_memory::{Forgotten, micros};
 use crate::catalog::subscription_tables::{PendingTable, wanted};
 use crate::network::peer::literal;
-use crate::postgres::apply::target::{RemoteColumn, RemoteTable};
+use crate::postgres::apply::target::{RemoteColumn, RemoteTable, Target};
 use crate::postgres::apply::versions::KeyExpression;
 use crate::postgres::copy::Format;
 use crate::postgres::values::CANONICAL;
@@ -377,15 +377,15 @@ impl Described {
     }
 
     /// The statement by which the provider sends the versions of the youngest rows that are not older than the horizon,
-    /// as rows of `ha.row_versions`; at most so many. `provider`: whose the rows are that bear no origin. `copied`: the
-    /// provider itself got rows by a copy; of two versions of a row the newer one is the true one.
+    /// as rows of `ha.row_versions`; at most so many. `provider`: whose the rows are that bear no origin. Rows that
+    /// the provider itself got by a copy look older than they are: of them its entries come.
     pub(super) fn versions_command(
         &self,
+        target: &Target,
         key: &KeyExpression,
-        horizon: i64,
+        &Moment { horizon, copied, .. }: &Moment,
         most: i32,
         provider: NodeId,
-        copied: bool,
     ) -> String {
         let name = self.table.qualified_name();
         let only = if self.only { "ONLY " } else { "" };
@@ -402,9 +402,10 @@ impl Described {
         let written = format!(
             // Where a row's last writer is not who wrote it, its version is noted.
             "SELECT r.key, coalesce(v.committed_at, r.ha_at) AS at, \
-                    CASE WHEN v.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE v.origin END AS node \
-               FROM (SELECT {digest} AS key, ha_at, ha_origin, ha_xmin \
-                       FROM (SELECT {columns}, pg_catalog.pg_xact_commit_timestamp(xmin) AS ha_at, \
+                    CASE WHEN v.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE v.origin END AS node, \
+                    v.null_columns, r.ha_table \
+               FROM (SELECT {digest} AS key, ha_table, ha_at, ha_origin, ha_xmin \
+                       FROM (SELECT {columns}, tableoid AS ha_table, pg_catalog.pg_xact_commit_timestamp(xmin) AS ha_at, \
                                     pg_catalog.pg_xact_commit_timestamp_origin(xmin) AS ha_origin, xmin AS ha_xmin \
                                FROM {only}{name} \
                               WHERE pg_catalog.pg_xact_commit_timestamp(xmin) >= {since} AND ({condition}) AND {changed} \
@@ -416,18 +417,27 @@ impl Described {
         );
         let all = if copied {
             format!(
-                "SELECT DISTINCT ON (key) key, at, node FROM ({written} \
+                "SELECT DISTINCT ON (key) * FROM ({written} \
                   UNION ALL \
-                 SELECT v.key, v.committed_at, v.origin FROM ha.row_versions v \
+                 SELECT v.key, v.committed_at, v.origin, v.null_columns, NULL FROM ha.row_versions v \
                   WHERE v.committed_at >= {since} AND v.key <> '' \
                     AND v.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid)) both_kinds \
-                  ORDER BY key, at DESC, node DESC LIMIT {most}"
+                  ORDER BY key, ha_table IS NULL, at DESC, node DESC LIMIT {most}"
             )
         } else {
             written
         };
+        let numbers: Vec<String> = target
+            .columns
+            .iter()
+            .map(|column| format!("({}, {})", literal(&column.name), column.index + 1))
+            .collect();
+        let numbers = numbers.join(", ");
         format!(
-            "COPY (SELECT {}::oid, key, at, node FROM ({all}) found) TO STDOUT",
+            "COPY (SELECT {}::oid, key, at, node, CASE WHEN null_columns IS NOT NULL THEN ARRAY( \
+                          SELECT number FROM pg_catalog.pg_attribute JOIN (VALUES {numbers}) here (name, number) ON name = attname \
+                           WHERE attrelid = coalesce(ha_table, {oid}) AND attnum = ANY (null_columns)) END \
+                     FROM ({all}) found) TO STDOUT",
             key.relation.to_u32()
         )
     }
@@ -437,16 +447,35 @@ impl Described {
     pub(super) fn deaths_command(&self, key: &KeyExpression, provider: NodeId) -> String {
         let (oid, relation) = (self.oid, key.relation.to_u32());
         format!(
-            "COPY (SELECT {relation}::oid, key, step, at, node \
-                     FROM (SELECT d.key, d.step, \
-                                  coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \
-                                  CASE WHEN d.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE d.origin END AS node \
-                             FROM ha.dead_row_entries d \
-                             LEFT JOIN ha.origin_ids o \
-                                    ON o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident \
-                            WHERE d.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid)) found \
-                    WHERE at IS NOT NULL) TO STDOUT"
+            "COPY (SELECT {relation}::oid, key, step, at, node FROM {} \
+                    WHERE relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid) \
+                      AND key <> '' AND at IS NOT NULL) TO STDOUT",
+            deaths(provider)
         )
+    }
+
+    /// The last TRUNCATE that the provider remembers of the table, and of each of its partitions.
+    pub(super) fn truncates(
+        &self,
+        connection: &mut Connection,
+        provider: NodeId,
+    ) -> Result<Vec<Truncated>, Failure> {
+        let query = format!(
+            "SELECT DISTINCT ON (c.oid) n.nspname::text, c.relname::text, {}::text, node::text FROM {} \
+               JOIN pg_catalog.pg_class c ON c.oid = relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+              WHERE relation = ANY ({}) AND key = '' AND at IS NOT NULL AND node IS NOT NULL \
+              ORDER BY c.oid, at DESC, deaths.node DESC",
+            micros("at"),
+            deaths(provider),
+            with_partitions(&self.oid.to_string())
+        );
+        let rows = connection.query(&query, 4).map_err(Failure::Refused)?;
+        rows.iter()
+            .map(|row| {
+                let name = (text(row, 0)?.to_owned(), text(row, 1)?.to_owned());
+                Ok((name, (number(row, 2)?, number(row, 3)?)))
+            })
+            .collect()
     }
 
     /// The statement by which the provider sends the rows that are to be in the table and wait, as rows of
@@ -479,6 +508,19 @@ impl Described {
         };
         format!("COPY {source} TO STDOUT WITH (FORMAT {})", format.as_str())
     }
+}
+
+/// A table by schema and name; when it was emptied (TimestampTz), and by which node.
+type Truncated = ((String, String), (i64, u16));
+
+/// For a FROM: the deletes that the provider remembers, each with its version.
+fn deaths(provider: NodeId) -> String {
+    format!(
+        "(SELECT d.relation, d.key, d.step, coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \
+                 CASE WHEN d.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE d.origin END AS node \
+            FROM ha.dead_row_entries d \
+            LEFT JOIN ha.origin_ids o ON o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident) deaths"
+    )
 }
 
 type Row = Vec<Option<String>>;
