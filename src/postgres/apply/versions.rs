@@ -13,7 +13,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use pg_ha_replication::codec::{OldKind, Tuple};
-use pgrx::{FromDatum, IntoDatum, pg_sys};
+use pgrx::pg_sys;
+use sha2::{Digest, Sha256};
 
 use super::compose::datum_of;
 use super::target::Target;
@@ -26,9 +27,6 @@ use crate::shared_state::memory as known;
 
 /// Bytes of a digest that are kept.
 const DIGEST: usize = 16;
-
-/// sha256(bytea), in every version.
-const SHA256: u32 = 3420;
 
 /// The columns by which a table's rows are named.
 pub(crate) struct KeyColumns {
@@ -350,19 +348,8 @@ impl KeyColumn {
     }
 }
 
-/// # Safety
-/// In a transaction.
-unsafe fn digest(text: &[u8]) -> Vec<u8> {
-    // SAFETY: a function of the server over a value made here; its result is copied.
-    unsafe {
-        let Some(value) = text.into_datum() else {
-            return Vec::new();
-        };
-        let sum = pg_sys::OidFunctionCall1Coll(pg_sys::Oid::from_u32(SHA256), pg_sys::InvalidOid, value);
-        let mut sum = Vec::<u8>::from_datum(sum, false).unwrap_or_default();
-        sum.truncate(DIGEST);
-        sum
-    }
+fn digest(text: &[u8]) -> Vec<u8> {
+    Sha256::digest(text)[..DIGEST].to_vec()
 }
 
 /// By what the rows of a table are named.
