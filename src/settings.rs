@@ -13,7 +13,7 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 use choices::{ClockSkewAction, ConflictResolution, ExceptionBehaviour, RestartMethod};
 
-pub(crate) use stream::{receiver_queue_size, spool_max_size, spool_mem};
+pub(crate) use stream::{commit_time_cache, receiver_queue_size, spool_max_size, spool_mem};
 
 static NODE_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static DATABASE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));

@@ -3,11 +3,22 @@
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 static RECEIVER_QUEUE_SIZE: GucSetting<i32> = GucSetting::<i32>::new(4096);
+static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
 static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 
 /// Makes them known to the server.
 pub(super) fn define() {
+    GucRegistry::define_int_guc(
+        c"ha.commit_time_cache",
+        c"How much memory a subscription may take to know who wrote old rows without reading pg_commit_ts.",
+        c"A megabyte serves for two million transactions. Counts from the next start of the stream.",
+        &COMMIT_TIME_CACHE,
+        0,
+        1024 * 1024,
+        GucContext::Sighup,
+        GucFlags::UNIT_KB,
+    );
     GucRegistry::define_int_guc(
         c"ha.receiver_queue_size",
         c"How much of its stream a subscription holds in memory between its receiver and its applier.",
@@ -43,6 +54,11 @@ pub(super) fn define() {
 /// `ha.receiver_queue_size` in bytes.
 pub(crate) fn receiver_queue_size() -> usize {
     RECEIVER_QUEUE_SIZE.get().unsigned_abs() as usize * 1024
+}
+
+/// `ha.commit_time_cache` in bytes.
+pub(crate) fn commit_time_cache() -> usize {
+    COMMIT_TIME_CACHE.get().unsigned_abs() as usize * 1024
 }
 
 /// `ha.spool_mem` in bytes.

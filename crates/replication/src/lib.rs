@@ -25,3 +25,4 @@ pub mod snapshot;
 pub mod spool;
 pub mod stream;
 pub mod subscription_options;
+pub mod writers;

@@ -11,6 +11,7 @@ mod bad_input_settings;
 mod clock_floor;
 mod conflict_history;
 mod conflict_lww;
+mod conflict_old_rows;
 mod converges;
 mod converges_memory;
 mod converges_others;
@@ -134,6 +135,7 @@ const FAMILIES: &[&[Scenario]] = &[
     apply_stops::SCENARIOS,
     one_way::SCENARIOS,
     conflict_lww::SCENARIOS,
+    conflict_old_rows::SCENARIOS,
     converges::SCENARIOS,
     converges_others::SCENARIOS,
     converges_memory::SCENARIOS,

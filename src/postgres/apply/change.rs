@@ -76,7 +76,7 @@ impl OpenTable {
         unsafe {
             loop {
                 let before = self.deaths(target);
-                let mut found = self.find(target, search.0, search.1, !direct)?;
+                let mut found = self.find_for(target, search, !direct, Some(judge))?;
                 found = self.remembered(target, found, search, judge)?;
                 direct &= self.waits.is_none();
                 if judge.returns() && self.waits.is_none() {
@@ -182,7 +182,7 @@ impl OpenTable {
         };
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let mut found = self.find(target, search.0, search.1, true)?;
+            let mut found = self.find_for(target, search, true, Some(judge))?;
             found = self.remembered(target, found, search, judge)?;
             self.settle(target, change, found, None, judge)
         }

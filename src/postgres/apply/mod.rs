@@ -15,6 +15,7 @@ pub(in crate::postgres) mod find;
 pub(crate) mod kept;
 pub(crate) mod memory;
 pub(crate) mod merge;
+mod old_rows;
 mod partitioned;
 mod raw;
 mod recent;
@@ -163,6 +164,11 @@ pub(crate) enum Stamp {
 
 /// Decides what becomes of a change, and is told what came of it.
 pub(crate) trait Judge {
+    /// Whether the change is later than this, and its writer had seen it: then so it is with all that this origin wrote before.
+    fn follows(&mut self, _stamp: Stamp) -> bool {
+        false
+    }
+
     /// What to do with the change of one key. `kind`: what it does to that key; `incomplete`: columns of it came
     /// unchanged. It may be asked again when what was found changed meanwhile, or with more known of the change.
     fn judge(&mut self, kind: Kind, found: Found, incomplete: bool) -> Outcome;

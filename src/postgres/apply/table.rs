@@ -16,7 +16,7 @@ use super::raw;
 use super::recent::Search;
 use super::target::{Key, Target};
 use super::waiting::{self, Named, Waits};
-use super::{ApplyError, Found, Judge, memory, versions};
+use super::{ApplyError, Found, Judge, memory, old_rows, versions};
 use crate::postgres::{invalidation, version};
 use crate::shared_state::memory as known;
 
@@ -379,7 +379,31 @@ impl OpenTable {
         row: &Tuple<'_>,
         lock: bool,
     ) -> Result<Found, ApplyError> {
+        // SAFETY: the caller's promise.
+        unsafe { self.find_for(target, (kind, row), lock, None) }
+    }
+
+    /// The same. With a judge the row's version is only as exact as its verdict needs it.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn find_for(
+        &mut self,
+        target: &Target,
+        (kind, row): (OldKind, &Tuple<'_>),
+        lock: bool,
+        judge: Option<&mut dyn Judge>,
+    ) -> Result<Found, ApplyError> {
         self.waits = None;
+        // A change of another life is a conflict whatever its writer had seen, and is told of with the version.
+        let judge = judge.filter(|_| target.merges.is_empty() || self.deaths(target) == 0);
+        // SAFETY: called with the row that was found.
+        let version = |row| unsafe {
+            match judge {
+                Some(judge) => old_rows::version_for(row, judge),
+                None => find::version_of(row),
+            }
+        };
         // SAFETY: keys are decoded into the per-tuple memory, which outlives the search.
         unsafe {
             let found = match &target.key {
@@ -403,7 +427,7 @@ impl OpenTable {
                             numbers.zip(keys.iter().map(|key| key.sk_argument)),
                         )
                     {
-                        return Ok(Found::Row(find::version_of(self.local_row)));
+                        return Ok(Found::Row(version(self.local_row)));
                     }
                     let index = match &mut self.index {
                         Some(index) => index,
@@ -428,7 +452,7 @@ impl OpenTable {
                 _ => return Err(target.no_key()),
             };
             if found {
-                return Ok(Found::Row(find::version_of(self.local_row)));
+                return Ok(Found::Row(version(self.local_row)));
             }
             if self.has_waiting() {
                 return self.find_waiting(target, (kind, row), lock);

@@ -484,6 +484,11 @@ impl Judge for Judging<'_> {
         }
     }
 
+    fn follows(&mut self, stamp: Stamp) -> bool {
+        matches!(self.origins.version(stamp), Some(RowVersion::Known(version))
+            if version.timestamp < self.own.timestamp && self.saw(version))
+    }
+
     fn same_before(&mut self, found: Found) -> bool {
         let standing = self.standing(found);
         match standing.row {
