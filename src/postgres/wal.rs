@@ -272,6 +272,7 @@ pub(crate) fn synchronous_names_in_force() -> bool {
 pub(crate) struct Sender {
     pub(crate) pid: i32,
     pub(crate) streams: bool,
+    pub(crate) sent: Lsn,
     pub(crate) flushed: Lsn,
     /// 0: commits do not wait for it.
     pub(crate) synchronous_priority: i32,
@@ -295,6 +296,7 @@ pub(crate) fn senders() -> Vec<Sender> {
                     pid,
                     streams: std::ptr::read_volatile(&raw const (*sender).state)
                         == pg_sys::WalSndState::WALSNDSTATE_STREAMING,
+                    sent: Lsn(std::ptr::read_volatile(&raw const (*sender).sentPtr)),
                     flushed: Lsn(std::ptr::read_volatile(&raw const (*sender).flush)),
                     synchronous_priority: std::ptr::read_volatile(&raw const (*sender).sync_standby_priority),
                 });

@@ -2,6 +2,9 @@
 //! are neither the old nor the new ones, pg_rewind cannot be repeated on them, and the member never starts again.
 
 use std::fs;
+use std::io::Write;
+use std::net::TcpStream;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -11,7 +14,7 @@ use crate::faults::Ballast;
 use crate::group;
 use crate::node::{Node, Stop};
 use crate::process;
-use crate::scenario::{Need, Scenario, Stage};
+use crate::scenario::{Need, Scenario, Stage, scenario};
 use crate::trial::Trial;
 use crate::wait::{self, PATIENCE, Probe};
 
@@ -40,7 +43,42 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         stock: false,
         weight: 1,
     },
+    scenario(
+        "group_old_timeline",
+        "a member that streams the end of an earlier timeline, and will be rewound, is taken for one that commits can wait for",
+        old_timeline,
+    ),
 ];
+
+fn old_timeline(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let (old, database) = (cluster.node(1)?, cluster.database.as_str());
+    old.kill_server()?;
+    let new = group::other_primary(&cluster, old)?;
+    let from = new.text(database, "SELECT max(start_lsn) - 8 FROM ha.history")?;
+    let log = new.log_position();
+    // What n1 would ask for, by one who never answers the end of it.
+    let mut stream = TcpStream::connect(("127.0.0.1", new.port))?;
+    let start = format!("START_REPLICATION SLOT ha_standby_1 {from} TIMELINE 1\0");
+    for (tag, body) in [
+        ("", "\0\x03\0\0user\0postgres\0replication\0true\0\0"),
+        ("Q", &start),
+    ] {
+        let length = u32::try_from(body.len() + 4)?.to_be_bytes();
+        stream.write_all(&[tag.as_bytes(), &length, body.as_bytes()].concat())?;
+    }
+    wait::until("the server says that it streams", PATIENCE, || {
+        let count = new.number(
+            database,
+            "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'",
+        )?;
+        Ok(Probe::when(count == 2, format!("{count} do")))
+    })?;
+    wait::holds("commits do not wait for n1", Duration::from_secs(2), || {
+        ensure!(!new.log_since(log)?.contains("(pg_ha_1_"), "they did");
+        Ok(())
+    })
+}
 
 fn half_rewound(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 10) {

@@ -138,9 +138,11 @@ impl Observer {
             ServerRole::Primary => {
                 status.working = self.pulse.beats(end.lsn);
                 if let Some((state, _)) = known {
+                    // One that has parted from this history streams the end of an earlier timeline too, before it finds out.
+                    let fork = status.timelines.last().map_or(Lsn(0), |end| end.lsn);
                     status.standbys = followers(state)
                         .iter()
-                        .filter(|follower| follower.sender.streams)
+                        .filter(|follower| follower.sender.streams && follower.sender.sent > fork)
                         .map(|follower| Standby {
                             node: follower.node,
                             flushed: follower.flushed,
