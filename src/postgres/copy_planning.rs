@@ -51,28 +51,34 @@ unsafe extern "C-unwind" fn plan(
         let acting = Actor::NOBODY.begin();
         let planned = next();
         acting.end();
-        refuse_views((*planned).relationOids);
+        refuse_code(&*planned);
         planned
     }
 }
 
-/// A view that has taken the table's name since the copier looked would run what its owner likes.
+/// What has taken the table's name since the copier looked could have its owner's code executed: a view, or a table with a
+/// type that the row filter needs a cast for.
 ///
 /// # Safety
-/// In a transaction; the list holds oids.
-unsafe fn refuse_views(relations: *const pg_sys::List) {
-    // SAFETY: the caller's promise.
-    let has_view = unsafe {
-        (0..relations.as_ref().map_or(0, |list| list.length)).any(|place| {
-            pg_sys::get_rel_relkind(pg_sys::list_nth_oid(relations, place)) as u8 == pg_sys::RELKIND_VIEW
+/// In the transaction that made the plan.
+unsafe fn refuse_code(plan: &pg_sys::PlannedStmt) {
+    // SAFETY: one list holds oids, the other what else the plan depends on that is not built in.
+    let has_code = unsafe {
+        let places = |list: *mut pg_sys::List| 0..list.as_ref().map_or(0, |list| list.length);
+        places(plan.relationOids).any(|place| {
+            pg_sys::get_rel_relkind(pg_sys::list_nth_oid(plan.relationOids, place)) as u8
+                == pg_sys::RELKIND_VIEW
+        }) || places(plan.invalItems).any(|place| {
+            let item: *mut pg_sys::PlanInvalItem = pg_sys::list_nth(plan.invalItems, place).cast();
+            (*item).cacheId == pg_sys::SysCacheIdentifier::PROCOID as c_int
         })
     };
-    if has_view {
+    if has_code {
         Report::new(
             PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
-            "pg_ha does not copy from a view",
+            "pg_ha does not copy through a view or a user's function",
         )
-        .detail("A view has taken the name of the table since the copy began.")
+        .detail("Something else has taken the name of the table since the copy began.")
         .hint("Give the table its name back, or give the copy up with ha.sub_cancel_copy.")
         .raise();
     }

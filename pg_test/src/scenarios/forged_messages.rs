@@ -34,8 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "forged_copy",
-        "the owner of a table runs code as the superuser who copies it, by an index or by a view in the table's place",
-        copy,
+        "the owner of a table runs code as the superuser who copies it, by an index or by something else in the table's place",
+        |stage| copy(stage, "a_view").and_then(|()| copy(stage, "with_cast")),
     ),
 ];
 
@@ -51,10 +51,13 @@ const SPY: &str = "
     CREATE FUNCTION own.outer(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT own.inner($1)';
     CREATE INDEX ON a (own.outer(id)) WHERE id > spy();
     CREATE FUNCTION late() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN public.spy(); END';
-    CREATE VIEW instead AS SELECT late() AS id; GRANT SELECT ON instead TO PUBLIC;
+    CREATE VIEW a_view AS SELECT late() AS id; GRANT SELECT ON a_view TO PUBLIC;
+    CREATE TYPE word AS ENUM ('x'); CREATE TABLE with_cast AS SELECT 'x'::word AS id;
+    CREATE FUNCTION late(word) RETURNS int LANGUAGE sql AS 'SELECT public.late()';
+    CREATE CAST (word AS int) WITH FUNCTION late(word) AS IMPLICIT;
     SELECT pg_advisory_lock(7)";
 
-fn copy(stage: &Stage) -> Result<()> {
+fn copy(stage: &Stage, instead: &str) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_workers", "1"))?;
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY)")?;
@@ -73,7 +76,9 @@ fn copy(stage: &Stage) -> Result<()> {
         let waiting = owner.number("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted")?;
         Ok(Probe::when(waiting == 1, "it is not"))
     })?;
-    owner.exec("ALTER TABLE b RENAME TO was_b; ALTER VIEW instead RENAME TO b")?;
+    owner.exec(&format!(
+        "ALTER TABLE b RENAME TO was_b; ALTER TABLE {instead} RENAME TO b"
+    ))?;
     owner.exec("SELECT pg_advisory_unlock(7)")?;
     wait::until("a is copied", PATIENCE, || {
         Ok(Probe::when(
@@ -86,7 +91,7 @@ fn copy(stage: &Stage) -> Result<()> {
         !log.contains("got rights"),
         "the owner's function ran as a superuser"
     );
-    ensure!(log.contains("does not copy from a view"), "the view was not met");
+    ensure!(log.contains("does not copy through"), "{instead} was not met");
     Ok(())
 }
 
