@@ -149,16 +149,18 @@ fn idle(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])?;
     wait_no_lag(&cluster)?;
 
-    // Two idle nodes do not keep each other busy: what one writes down makes the other write down nothing.
+    // Two idle nodes do not keep each other busy: each tells what is settled once in five seconds, and notes what the other
+    // one tells. That is some 500 bytes.
     let end = "SELECT pg_current_wal_insert_lsn() - '0/0'::pg_lsn";
     let quiet = |node: &Node| -> Result<i64> { node.number(&cluster.database, end) };
     ensure!(one.text(&cluster.database, waiting)? == "t");
     ensure!(two.text(&cluster.database, waiting)? == "t");
     let before = (quiet(one)?, quiet(two)?);
-    wait::let_run(Duration::from_secs(if stage.long { 120 } else { 12 }))?;
+    let seconds: i64 = if stage.long { 120 } else { 12 };
+    wait::let_run(Duration::from_secs(seconds.unsigned_abs()))?;
     let grown = (quiet(one)? - before.0, quiet(two)? - before.1);
     ensure!(
-        grown.0 < 4096 && grown.1 < 4096,
+        grown.0.max(grown.1) < 2560 + 128 * seconds,
         "idle nodes wrote {grown:?} bytes of WAL"
     );
 
