@@ -100,6 +100,19 @@ pub(crate) fn keys(table: &WaitingTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
     Ok(rows.iter().map(|row| row.iter().map(bytes).collect()).collect())
 }
 
+/// Notes, with a table's rows that a copy has brought, the partitions whose TRUNCATE ends them, where those of that name are here
+/// too.
+pub(crate) fn assign(relation: Oid, (keys, partitions): (Vec<String>, Vec<String>)) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.waiting_row_entries w SET held_by = pg_catalog.to_regclass(p.name) \
+           FROM ROWS FROM (pg_catalog.unnest($2::text[]), pg_catalog.unnest($3::text[])) p (key, name) \
+          WHERE w.relation = $1 AND w.key = p.key::bytea \
+            AND pg_catalog.pg_partition_root(pg_catalog.to_regclass(p.name))::oid = $1",
+        &[relation.into(), keys.into(), partitions.into()],
+    )?;
+    Ok(())
+}
+
 /// Notes, with a table's rows that a copy has brought, which numbers their columns have here: those of another node would not
 /// do, and without any they would not follow a column that is renamed.
 pub(crate) fn number_columns(relation: Oid) -> Result<(), Error> {

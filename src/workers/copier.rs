@@ -94,6 +94,8 @@ enum Failure {
         "a TRUNCATE of another node has emptied a part of table {0} on the provider meanwhile; the copy begins anew"
     )]
     PartlyEmptied(String),
+    #[error("a change that was made meanwhile would have to be set aside; the copy begins anew, with it")]
+    Undecided,
     #[error("the table was renamed or dropped on the provider during the copy")]
     Renamed,
     #[error("{0}")]
@@ -121,6 +123,7 @@ impl Failure {
                 | Failure::InTheWay
                 | Failure::Rewritten
                 | Failure::PartlyEmptied(_)
+                | Failure::Undecided
                 | Failure::Unwanted
         ) || matches!(
             self,

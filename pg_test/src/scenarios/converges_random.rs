@@ -142,7 +142,7 @@ const PARTITIONED: &str = "
     CREATE TABLE pairs_low PARTITION OF pairs FOR VALUES IN ('0', '0x');
     CREATE TABLE pairs_high PARTITION OF pairs DEFAULT;
     CREATE TABLE counters (id int PRIMARY KEY, n int, best int, v text, code int) PARTITION BY RANGE (id);
-    CREATE TABLE counters_low (v text, best int, code int UNIQUE, id int NOT NULL, n int);
+    CREATE TABLE counters_low (v text, n int, code int UNIQUE, id int NOT NULL, best int);
     ALTER TABLE counters ATTACH PARTITION counters_low FOR VALUES FROM (0) TO (2);
     CREATE TABLE counters_high PARTITION OF counters DEFAULT";
 

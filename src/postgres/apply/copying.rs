@@ -11,6 +11,7 @@ use pgrx::pg_sys;
 
 use super::target::Target;
 use super::{Stamp, memory, truncate};
+use crate::postgres::worker;
 use crate::shared_state::memory as known;
 
 /// Versions that are gathered before they are written.
@@ -89,6 +90,6 @@ pub(crate) fn remember_truncate(table: pg_sys::Oid, version: (i64, u16)) {
         _ => vec![table],
     };
     for table in tables {
-        memory::remember_death(table, memory::WHOLE_TABLE, 0, Some(version));
+        worker::with_latest_snapshot(|| memory::remember_death(table, memory::WHOLE_TABLE, 0, Some(version)));
     }
 }

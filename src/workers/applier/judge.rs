@@ -332,7 +332,7 @@ impl<'j> Judging<'j> {
 
     /// The newest delete of the key that the writer knew. What its own node had deleted before, it knew without saying so,
     /// and that has come before. `own`: the last one that came with its transaction.
-    fn after(&self, death: Option<Death>, own: Option<u32>) -> Option<Death> {
+    fn after(&self, found: Found, death: Option<Death>, own: Option<u32>) -> Option<Death> {
         let told = self.prior.and_then(|prior| prior.after);
         let mine = match own {
             Some(step) => Some(Death {
@@ -345,7 +345,9 @@ impl<'j> Judging<'j> {
         // node may tell no deletes any more which everybody had acknowledged, and this one counts them anew.
         let untold = match &self.witness {
             Witness::Stream { settled, .. } => *settled == PgTimestamp::BEGIN,
-            Witness::Copy { .. } => true,
+            // Those that came with the copy name their version.
+            Witness::Copy { .. } => matches!(found, Found::Deleted(dead) | Found::Reborn(_, dead)
+                if matches!(dead.newest.0, Stamp::True { .. })),
         };
         let foreign = death.filter(|death| death.version.origin != self.own.origin);
         let applied = foreign.filter(|death| untold && self.saw(death.version));
@@ -410,7 +412,12 @@ impl<'j> Judging<'j> {
 
 impl Judge for Judging<'_> {
     fn judge(&mut self, kind: Kind, found: Found, incomplete: bool) -> Outcome {
-        let standing = self.standing(found);
+        let mut standing = self.standing(found);
+        if let (Witness::Copy { .. }, Some(RowVersion::NotAfter(bound))) = (&self.witness, &mut standing.row)
+        {
+            // It has won over that row where both come from, however old it is.
+            *bound = PgTimestamp::BEGIN;
+        }
         let here = match (standing.row, standing.death) {
             (Some(RowVersion::Known(version)), _) => Some(version),
             (None, Some(death)) => Some(death.version),
@@ -455,7 +462,7 @@ impl Judge for Judging<'_> {
             version: self.own,
             row_version: RowVersion::Known(self.own),
             step: self.step,
-            after: self.after(standing.death, own),
+            after: self.after(found, standing.death, own),
             settled: self.settled(),
             incomplete,
         };
@@ -537,11 +544,9 @@ impl Judge for Judging<'_> {
     }
 
     fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
-        if self.death(other) > self.death(one) {
-            other
-        } else {
-            one
-        }
+        // Of one that is remembered twice, the entry that a copy has brought.
+        let mut rank = |entry: (Stamp, u32)| (self.death(entry), matches!(entry.0, Stamp::True { .. }));
+        if rank(other) > rank(one) { other } else { one }
     }
 
     fn step(&self) -> u32 {

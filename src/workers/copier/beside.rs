@@ -74,6 +74,8 @@ fn bring_waiting(
     let columns: Vec<usize> = (0..10).collect();
     let brought = copy_in::into_columns(table, &columns, Format::Text, connection, &mut |_| ());
     if brought > 0 {
+        let partitions = described.partitions_of_waiting(connection)?;
+        worker::with_latest_snapshot(|| waiting_rows::assign(key.relation, partitions))?;
         worker::with_latest_snapshot(|| waiting_rows::number_columns(key.relation))?;
         memory::count_waiting(key.relation.to_u32());
         apply::waiting::met();

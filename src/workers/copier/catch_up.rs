@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::codec::{Decoder, Message, PROTOCOL_MAX, PROTOCOL_MIN, Truncate};
 use pg_ha_replication::conflict::Version;
+use pg_ha_replication::convergence::Outcome;
 use pg_ha_replication::once;
 use pg_ha_replication::options::PluginOptions;
 use pg_ha_replication::stream::StreamCheck;
@@ -120,7 +121,7 @@ impl<'w> CatchUp<'w> {
                     self.work.at.set(Some(number));
                     return Err(Failure::Rewritten);
                 }
-                copying::write_gathered();
+                worker::with_latest_snapshot(copying::write_gathered);
                 self.completer.tell_learned()?;
                 return Ok(end);
             }
@@ -360,8 +361,12 @@ impl<'w> CatchUp<'w> {
             &mut self.origins,
         )
         .knowing(told.as_ref().and_then(Kept::prior));
-        self.completer
+        let outcome = self
+            .completer
             .apply(target, table, relation, change, &mut judging)?;
+        if !matches!(outcome, Outcome::Do(_)) {
+            return Err(Failure::Undecided);
+        }
         self.work.at.set(None);
         Ok(())
     }

@@ -490,6 +490,22 @@ impl Described {
         )
     }
 
+    /// Of those that belong into partitions: their keys as text, and the qualified names of these.
+    pub(super) fn partitions_of_waiting(
+        &self,
+        connection: &mut Connection,
+    ) -> Result<(Vec<String>, Vec<String>), Failure> {
+        let query = format!(
+            "SELECT key::text, held_by::pg_catalog.regclass::text FROM ha.waiting_row_entries \
+              WHERE relation = pg_catalog.pg_partition_root({})::oid",
+            self.oid
+        );
+        let rows = connection.query(&query, 2).map_err(Failure::Refused)?;
+        rows.iter()
+            .map(|row| Ok((text(row, 0)?.to_owned(), text(row, 1)?.to_owned())))
+            .collect()
+    }
+
     /// The statement by which the provider sends the rows.
     pub(super) fn copy_command(&self, format: Format) -> String {
         let columns: Vec<String> = self

@@ -101,7 +101,7 @@ impl Apply {
         for id in ids.iter().chain(&late).chain(lives.iter().map(|(id, _)| id)) {
             self.tables.resolve(*id)?;
             let target = self.tables.target(*id)?;
-            apply::remember_truncated(target);
+            worker::with_latest_snapshot(|| apply::remember_truncated(target));
             if memory::any_waiting() {
                 // Rows that wait are emptied like those that stand.
                 let later = lives.iter().find(|(other, _)| other == id);
