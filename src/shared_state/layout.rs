@@ -124,6 +124,8 @@ pub(crate) struct Memory {
     pub(crate) any_waiting: AtomicU32,
     /// By table: how often one of its rows had to wait for a unique value; 0 = none waits.
     pub(crate) waiting: [AtomicU64; MEMORY_PLACES],
+    /// By table: by when rows had been deleted that were gone when another node was asked for them.
+    pub(crate) left_out: [AtomicI64; MEMORY_PLACES],
     /// Process id of the returner, 0 while there is none.
     pub(crate) returner_pid: AtomicI32,
 }

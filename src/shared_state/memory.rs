@@ -10,6 +10,8 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
+use pg_ha_model::PgTimestamp;
+
 use super::layout::{MEMORY_PLACES, Memory};
 
 /// Which deletes have to be remembered.
@@ -74,6 +76,19 @@ pub(crate) fn count_version(relation: u32) {
     if let Some(place) = memory().and_then(|memory| memory.versions.get(place(relation))) {
         place.fetch_add(1, AcqRel);
     }
+}
+
+/// A row of the table is left out, since its provider had deleted it by this time.
+pub(crate) fn leave_out(relation: u32, deleted_by: PgTimestamp) {
+    if let Some(place) = memory().and_then(|memory| memory.left_out.get(place(relation))) {
+        place.fetch_max(deleted_by.0, AcqRel);
+    }
+}
+
+/// The latest of those times; one before all commits where there is none.
+pub(crate) fn left_out(relation: u32) -> PgTimestamp {
+    let place = memory().and_then(|memory| memory.left_out.get(place(relation)));
+    PgTimestamp(place.map_or(0, |place| place.load(Acquire)))
 }
 
 /// Whether rows of the table may be waiting for a unique value. Rows of partitions are those of the table above them all.

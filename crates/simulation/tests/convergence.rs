@@ -77,11 +77,12 @@ fn broken_rules_are_found_out() {
         // These take a rare meeting of three nodes: a known history instead of a long search.
         let seeds = match broken {
             Breakage::ForgetsBeforeTelling => 1_010_342..1_010_343,
-            Breakage::AnswerBelowFloor => 21823..21824,
             Breakage::AnswerNotTold => 128248..128249,
             _ => 0..5000,
         };
-        let found = seeds.clone().find(|seed| run(*seed, broken).is_err());
+        let found = seeds
+            .clone()
+            .find(|seed| run(*seed, broken).is_err() && run(*seed, Breakage::None).is_ok());
         println!("{broken:?}: {found:?}");
         if found.is_none() {
             unnoticed.push(broken);

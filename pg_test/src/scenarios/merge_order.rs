@@ -1,12 +1,14 @@
 //! Failure story: changes of a counter's row reach a third node in an order in which nobody made them, and it ends with
 //! another row than their writers.
 
+use std::sync::Arc;
+
 use anyhow::Result;
 
 use super::forwarding::write;
 use super::merge_rules::expect;
 use super::support::{add_everywhere, disable, enable};
-use crate::cluster::Plan;
+use crate::cluster::{Cluster, Plan};
 use crate::scenario::{Scenario, Stage, scenario};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -20,6 +22,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a row that is asked for has been deleted, and the next row with its key is taken for as dead",
         gone,
     ),
+    scenario(
+        "merge_order_left_out",
+        "a row that was gone when it was asked for is reported as missing by the changes that follow",
+        left_out,
+    ),
 ];
 
 enum Step {
@@ -31,7 +38,7 @@ enum Step {
 use Step::{On, Pass};
 
 /// Three nodes with `t`, between which nothing flows but what the steps say, and in the end everything.
-fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<()> {
+fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.mesh(Plan::nodes(3), schema)?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     add_everywhere(&cluster, "default", &["t"])?;
@@ -52,7 +59,8 @@ fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<()>
         enable(&cluster, from, to)?;
     }
     cluster.sync_all()?;
-    expect(&cluster, "SELECT t::text FROM t", wanted)
+    expect(&cluster, "SELECT t::text FROM t", wanted)?;
+    Ok(cluster)
 }
 
 fn null(stage: &Stage) -> Result<()> {
@@ -64,12 +72,13 @@ fn null(stage: &Stage) -> Result<()> {
         On(2, "UPDATE t SET n = NULL"),
         Pass(2, 3),
     ];
-    play(stage, schema, &steps, "(1,)")
+    play(stage, schema, &steps, "(1,)").map(drop)
 }
 
+const LARGE: &str =
+    "CREATE TABLE t (id int PRIMARY KEY, n int, big text); ALTER TABLE t ALTER big SET STORAGE EXTERNAL";
+
 fn gone(stage: &Stage) -> Result<()> {
-    let schema =
-        "CREATE TABLE t (id int PRIMARY KEY, n int, big text); ALTER TABLE t ALTER big SET STORAGE EXTERNAL";
     let steps = [
         On(2, "INSERT INTO t VALUES (1, 5, repeat('x', 9000))"),
         Pass(2, 1),
@@ -79,5 +88,25 @@ fn gone(stage: &Stage) -> Result<()> {
         Pass(1, 3),
         On(2, "INSERT INTO t VALUES (1, 7, 'again')"),
     ];
-    play(stage, schema, &steps, "(1,7,again)")
+    play(stage, LARGE, &steps, "(1,7,again)").map(drop)
+}
+
+fn left_out(stage: &Stage) -> Result<()> {
+    let steps = [
+        On(
+            1,
+            "INSERT INTO t SELECT g, 5, repeat('x', 9000) FROM generate_series(1, 2) g",
+        ),
+        On(1, "UPDATE t SET id = id + 10"),
+        On(1, "UPDATE t SET big = 'small' WHERE id = 12"),
+        On(1, "DELETE FROM t"),
+        On(1, "INSERT INTO t VALUES (12, 7, 'again')"),
+        On(1, "UPDATE t SET id = 3"),
+    ];
+    let cluster = play(stage, LARGE, &steps, "(3,7,again)")?;
+    expect(
+        &cluster,
+        "SELECT array(SELECT conflict_type FROM ha.conflicts)",
+        "{}",
+    )
 }

@@ -25,9 +25,9 @@ use crate::postgres::apply::table::{Look, RowChange};
 use crate::postgres::apply::target::Target;
 use crate::postgres::apply::{ApplyError, Judge, Opened, versions};
 use crate::postgres::libpq::Patience;
-use crate::postgres::{clock, latch, origin, values, worker};
+use crate::postgres::{clock, latch, now, origin, values, worker};
 use crate::settings;
-use crate::shared_state::horizon;
+use crate::shared_state::{horizon, memory};
 
 /// Why a row could not be completed.
 #[derive(Debug, thiserror::Error)]
@@ -164,6 +164,7 @@ impl Completer {
                     Fetched::Now(values, version) => (values, Some(version)),
                     Fetched::Before(values) => (values, None),
                     Fetched::Gone => {
+                        memory::leave_out(target.oid.to_u32(), latest_anywhere());
                         judging.answered(Answer::Gone);
                         return Ok(table.apply(target, change, judging)?);
                     }
@@ -305,6 +306,12 @@ impl Completer {
         self.connection = Some(connection);
         Ok(rows)
     }
+}
+
+/// What a clock of another node shows at most.
+fn latest_anywhere() -> PgTimestamp {
+    let skew = i64::try_from(settings::max_clock_skew().as_micros()).unwrap_or(0);
+    PgTimestamp(now().max(clock::floor()).saturating_add(skew))
 }
 
 /// Values of an answer in the server's encoding.

@@ -21,7 +21,7 @@ use crate::postgres::apply::target::{Key, Target};
 use crate::postgres::apply::told::Rows;
 use crate::postgres::apply::{ApplyError, Found, Judge, Stamp};
 use crate::postgres::origin::{Origin, oldest_commit_time};
-use crate::shared_state::{horizon, seen_history};
+use crate::shared_state::{horizon, memory, seen_history};
 
 /// The nodes that the server's origin numbers stand for, as far as they were met.
 pub(in crate::workers) struct Origins {
@@ -127,7 +127,8 @@ pub(in crate::workers) struct Judging<'j> {
     own: Version,
     verdict: once::Verdict,
     rules: Rules,
-    /// Rows of the table have a key.
+    /// The table, and whether its rows have a key.
+    relation: u32,
     keyed: bool,
     witness: Witness<'j>,
     prior: Option<Prior<'j>>,
@@ -160,6 +161,7 @@ impl<'j> Judging<'j> {
                 merges: !target.merges.is_empty(),
                 resolvers: target.resolvers.resolvers(),
             },
+            relation: target.oid.to_u32(),
             keyed: !matches!(target.key, Key::Full),
             witness,
             prior: None,
@@ -310,6 +312,7 @@ impl<'j> Judging<'j> {
             certain: complete && saw_row && self.certain(standing.row),
             acknowledged: horizon::acknowledged(),
             forgotten: self.forgotten(),
+            left_out: memory::left_out(self.relation),
         }
     }
 

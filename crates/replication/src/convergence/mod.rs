@@ -167,6 +167,9 @@ pub struct Knowledge {
     /// Deletes up to this time were forgotten here *before* it was certain that nothing older could still arrive: the
     /// bound on remembered deletes was hit. [`PgTimestamp::BEGIN`] if that never happened.
     pub forgotten: PgTimestamp,
+    /// Rows of the table were left out here, see [`Change::gone`], whose deletes are not newer than this: a change up to then
+    /// that finds no row is no sign that nodes differ. It decides what is reported, and nothing else.
+    pub left_out: PgTimestamp,
 }
 
 /// A table's rules.

@@ -79,7 +79,7 @@ fn delete(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge
     let Some(row) = standing.row else {
         let anomaly = match standing.death {
             Some(_) => concurrent_with_death(known),
-            None => known.complete && change.version.timestamp > known.forgotten,
+            None => should_be_here(change, known) && change.version.timestamp > known.forgotten,
         };
         return Outcome::Do(Plan {
             death: newest.then_some(death),
@@ -138,13 +138,19 @@ fn next_life(change: &Change, standing: &Standing, known: &Knowledge) -> Outcome
     })
 }
 
+/// Whether the row that the change's writer had must have come here before it.
+fn should_be_here(change: &Change, known: &Knowledge) -> bool {
+    known.complete && change.version.timestamp > known.left_out
+}
+
 fn missing(change: &Change, standing: &Standing, known: &Knowledge) -> Outcome {
     if change.incomplete {
         return Outcome::NeedRow;
     }
     let report = match standing.death {
         Some(_) => concurrent_with_death(known).then_some(ConflictType::UpdateDeleted),
-        None => (change.kind == Kind::Update && known.complete).then_some(ConflictType::UpdateMissing),
+        None => (change.kind == Kind::Update && should_be_here(change, known))
+            .then_some(ConflictType::UpdateMissing),
     };
     Outcome::Do(Plan {
         write: Write::Insert,

@@ -40,6 +40,7 @@ const BLIND: Knowledge = Knowledge {
     certain: false,
     acknowledged: PgTimestamp::BEGIN,
     forgotten: PgTimestamp::BEGIN,
+    left_out: PgTimestamp::BEGIN,
 };
 const PLAIN: Rules = Rules {
     merges: false,

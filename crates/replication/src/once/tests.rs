@@ -153,6 +153,7 @@ const KNOWN: Knowledge = Knowledge {
     certain: true,
     acknowledged: PgTimestamp::BEGIN,
     forgotten: PgTimestamp::BEGIN,
+    left_out: PgTimestamp::BEGIN,
 };
 
 /// What an origin does to one of a few rows of a keyed table: the new value, or none to delete it.

@@ -132,7 +132,13 @@ impl World {
                     change = change.with_row(row.version);
                     brought = row;
                 }
-                None => change = change.gone(),
+                None => {
+                    change = change.gone();
+                    let deleted_by = there.map_or(i64::MIN, |node| node.state.floor);
+                    if let Some(node) = self.nodes.get_mut(place) {
+                        node.state.left_out = node.state.left_out.max(deleted_by);
+                    }
+                }
             }
             // What is written here from now on has seen the answer.
             let learned = change.row_version.timestamp().0;
@@ -229,6 +235,7 @@ impl World {
             certain: true,
             acknowledged: PgTimestamp(node.map_or(i64::MIN, |node| node.acknowledged())),
             forgotten: PgTimestamp(node.map_or(i64::MIN, |node| node.state.forgotten)),
+            left_out: PgTimestamp(node.map_or(i64::MIN, |node| node.state.left_out)),
         }
     }
 

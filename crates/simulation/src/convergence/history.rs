@@ -22,6 +22,8 @@ pub struct World {
     pub(super) conflicts: Vec<(ConflictType, Resolution)>,
     /// Changes that were set aside.
     pub(super) refused: usize,
+    /// Transactions that were not newer than a row which their node had.
+    pub(super) backdated: usize,
     /// Rows that were asked for.
     pub(super) asked: usize,
 }
@@ -72,6 +74,7 @@ impl World {
             next_value: 0,
             conflicts: Vec::new(),
             refused: 0,
+            backdated: 0,
             asked: 0,
         }
     }
@@ -224,6 +227,12 @@ impl World {
 
     /// Compares all nodes with what is expected.
     pub fn check(&self) -> Result<(), String> {
+        if self.backdated > 0 {
+            return Err(format!(
+                "{} transactions would lose against what they were made from",
+                self.backdated
+            ));
+        }
         if self.refused > 0 {
             // What was set aside is visible, and the nodes differ by it.
             return match self.settings.death_limit {

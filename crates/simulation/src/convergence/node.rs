@@ -64,6 +64,8 @@ pub(super) struct State {
     pub(super) floor: i64,
     /// The newest version of what was asked for.
     pub(super) ahead: i64,
+    /// Rows that were gone when they were asked for had been deleted by then.
+    pub(super) left_out: i64,
     /// The commit-timestamp store knows nothing older.
     frozen: i64,
     /// Up to here deletes were forgotten because they were too many.
@@ -97,6 +99,7 @@ impl Node {
             announced: i64::MIN,
             floor: 0,
             ahead: i64::MIN,
+            left_out: i64::MIN,
             frozen: i64::MIN,
             forgotten: i64::MIN,
             next_stamp: 0,

@@ -25,6 +25,8 @@ impl World {
             return;
         };
         let own = version(timestamp, node.id);
+        let is_newer = |key| matches!(node.standing(key).row, Some(RowVersion::Known(row)) if row > own);
+        self.backdated += usize::from(node.keys().into_iter().any(is_newer));
         // Not drawn: seeds go on meaning the same histories.
         if timestamp % 3 == 0
             && let Some(node) = self.nodes.get_mut(place)
