@@ -277,21 +277,13 @@ pub(crate) fn faketime_library(install: &Install) -> Option<&'static str> {
         .find(|path| install.outside(Path::new(path)).exists())
 }
 
-/// A server environment whose wall clock is off by this much. Sleeps and time-outs keep their length.
-pub(crate) fn wrong_clock(install: &Install, offset: &str) -> Result<Vec<(String, String)>> {
-    let library = faketime_library(install).ok_or_else(|| anyhow!("libfaketime is not installed"))?;
-    let variables = [
-        ("LD_PRELOAD", library),
-        ("FAKETIME", offset),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-        ("FAKETIME_NO_CACHE", "1"),
-    ];
-    Ok(variables
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .to_vec())
-}
+/// libfaketime shows the true time while a process is within `select`. The postmaster of PostgreSQL 15 starts its workers from
+/// signal handlers that interrupt just that, and they would keep the true time for life: so this one is loaded before it.
+const PLAIN_SELECT: &str = "int __select(int, void *, void *, void *, void *);
+int select(int count, void *in, void *out, void *other, void *time) { return __select(count, in, out, other, time); }
+";
 
-/// The wall clock of servers, which can be set while they run.
+/// The wall clock of servers, which can be set while they run. Sleeps and time-outs keep their length.
 #[derive(Debug)]
 pub(crate) struct Clock {
     file: PathBuf,
@@ -301,20 +293,32 @@ pub(crate) struct Clock {
 impl Clock {
     /// A clock that is right.
     pub(crate) fn new(install: &Install) -> Result<Self> {
+        Self::off_by(install, "+0s")
+    }
+
+    pub(crate) fn off_by(install: &Install, offset: &str) -> Result<Self> {
+        use std::os::unix::fs::PermissionsExt;
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let library = faketime_library(install).ok_or_else(|| anyhow!("libfaketime is not installed"))?;
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let file = std::env::temp_dir().join(format!("pgha-clock-{}-{number}", std::process::id()));
         let clock = Self { file, library };
-        clock.set("+0s")?;
+        let [source, built] = ["c", "so"].map(|kind| clock.file.with_extension(kind));
+        fs::write(&source, PLAIN_SELECT)?;
+        run(Command::new("cc")
+            .args(["-shared", "-fPIC", "-o"])
+            .args([&built, &source]))?;
+        fs::set_permissions(&built, fs::Permissions::from_mode(0o755))?;
+        clock.set(offset)?;
         Ok(clock)
     }
 
     /// The environment of a server that has this clock.
     pub(crate) fn environment(&self) -> Vec<(String, String)> {
         let file = self.file.display().to_string();
+        let libraries = format!("{file}.so {}", self.library);
         let variables = [
-            ("LD_PRELOAD", self.library),
+            ("LD_PRELOAD", libraries.as_str()),
             ("FAKETIME_TIMESTAMP_FILE", file.as_str()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
             ("FAKETIME_NO_CACHE", "1"),
@@ -339,6 +343,8 @@ impl Clock {
 
 impl Drop for Clock {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.file);
+        for kind in ["", "c", "so"] {
+            let _ = fs::remove_file(self.file.with_extension(kind));
+        }
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use super::support::{add_everywhere, refused};
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
-use crate::faults::{self, Clock};
+use crate::faults::Clock;
 use crate::node::{Node, Stop};
 use crate::scenario::{Need, Scenario, Stage};
 use crate::sql;
@@ -59,7 +59,8 @@ fn refuses(node: &Node, database: &str, statement: &str) -> Result<()> {
 }
 
 fn behind(stage: &Stage) -> Result<()> {
-    let ahead = faults::wrong_clock(&stage.install, "+20s")?;
+    let clock = Clock::off_by(&stage.install, "+20s")?;
+    let ahead = clock.environment();
     let plan = Plan::nodes(3)
         .with("max_prepared_transactions", "5")
         .node(2, |spec| spec.environment = ahead);

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
-use crate::faults;
+use crate::faults::Clock;
 use crate::group;
 use crate::process;
 use crate::region::{self, Region, Writer};
@@ -253,7 +253,8 @@ fn both_fail_over(stage: &Stage) -> Result<()> {
 
 /// Both standbys are behind by more than a failover takes.
 fn clock(stage: &Stage) -> Result<()> {
-    let behind = faults::wrong_clock(&stage.install, "-7s")?;
+    let clock = Clock::off_by(&stage.install, "-7s")?;
+    let behind = clock.environment();
     let regions = region::start_as(stage, &[3, 1], |plan| {
         let plan = plan.with("ha.max_clock_skew", "20s");
         [2, 3].into_iter().fold(plan, |plan, number| {

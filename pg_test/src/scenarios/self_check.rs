@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 
 use crate::cluster::Plan;
 use crate::compare;
-use crate::faults::{self, Ballast, Direction};
+use crate::faults::{Ballast, Clock, Direction};
 use crate::node::{Node, Stop};
 use crate::proxy::{Link, Proxy};
 use crate::scenario::{Need, Scenario, Stage};
@@ -187,7 +187,8 @@ fn network(stage: &Stage) -> Result<()> {
 }
 
 fn clock(stage: &Stage) -> Result<()> {
-    let ahead = faults::wrong_clock(&stage.install, "+5s")?;
+    let clock = Clock::off_by(&stage.install, "+5s")?;
+    let ahead = clock.environment();
     let cluster = stage.cluster(Plan::nodes(2).node(2, |spec| spec.environment = ahead))?;
     let now = "SELECT extract(epoch FROM clock_timestamp())";
     let right: f64 = cluster.node(1)?.text("postgres", now)?.parse()?;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use super::support::{add_everywhere, disable, enable};
 use crate::cluster::Plan;
 use crate::compare;
-use crate::faults;
+use crate::faults::Clock;
 use crate::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
 }];
 
 fn run(stage: &Stage) -> Result<()> {
-    let ahead = faults::wrong_clock(&stage.install, "+5s")?;
+    let clock = Clock::off_by(&stage.install, "+5s")?;
+    let ahead = clock.environment();
     // Who is behind what came from n2 waits for it.
     let plan = Plan::nodes(3)
         .with("ha.max_clock_skew", "30s")
