@@ -223,7 +223,7 @@ pub(crate) fn postmaster_is_alive() -> bool {
 
 /// Waits until the WAL up to `lsn` is on disk.
 pub(crate) fn flush_wal(lsn: u64) {
-    // SAFETY: `lsn` was returned by an insertion of this process.
+    // SAFETY: `lsn` is where a record ends that was inserted.
     unsafe { pg_sys::XLogFlush(lsn) }
 }
 

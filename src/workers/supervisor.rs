@@ -10,6 +10,7 @@
 //! state.
 
 mod copies;
+mod flush;
 mod history;
 mod memory;
 mod quarantine;
@@ -105,6 +106,7 @@ pub(crate) fn run() {
     let mut mended = quarantine::Mended::default();
     let mut retention = retention::Retention::default();
     let mut subscribers = subscribers::Subscribers::default();
+    let mut flush = flush::Flush::new();
     let mut history = history::History::new();
     let mut row_memory = memory::Memory::new();
     let mut generation = None;
@@ -169,6 +171,7 @@ pub(crate) fn run() {
         let next = next.min(quarantined.tend(area, &kept)).min(mended.tend(&kept));
         let next = next.min(retention.tend().unwrap_or(LOOK)).min(history.tend());
         let next = next.min(subscribers.tend().unwrap_or(LOOK));
+        let next = next.min(flush.tend().unwrap_or(LOOK));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(row_memory.tend(here, &planned)),
             _ => next,

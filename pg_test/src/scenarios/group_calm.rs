@@ -35,6 +35,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         weight: 1,
     },
     Scenario {
+        name: "group_calm_idle_clock",
+        story: "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old time, and the group takes the disk for dead",
+        run: idle_clock,
+        needs: &[Need::Faketime],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
         name: "group_calm_load",
         story: "the primary's machine is busy with everything it has, and the group takes that for death",
         run: load,
@@ -207,6 +215,38 @@ fn clock(stage: &Stage) -> Result<()> {
             })?;
         }
         trial.end()?;
+    }
+    Ok(())
+}
+
+fn idle_clock(stage: &Stage) -> Result<()> {
+    let clock = Clock::new(&stage.install)?;
+    let environment = clock.environment();
+    let cluster = group::start(
+        stage,
+        group::plan(3).node(1, |spec| spec.environment = environment),
+    )?;
+    let (primary, database) = (cluster.node(1)?, &cluster.database);
+    let reign = || {
+        primary.text(
+            database,
+            "SELECT (role, state, epoch)::text FROM ha.status WHERE is_local",
+        )
+    };
+    let before = reign()?;
+    // Several times: a commit of a worker may take one along.
+    for offset in [["+0s"; 8], ["-3600s"; 8]].concat() {
+        clock.set(offset)?;
+        let end = primary.text(
+            database,
+            "SELECT pg_logical_emit_message(false, 'nobody', 'waits for it')",
+        )?;
+        wait::until("the WAL is on disk", PATIENCE, || {
+            let now = reign()?;
+            ensure!(now == before, "the primary was {before}, and is {now}");
+            let left = primary.number(database, &format!("SELECT '{end}' - pg_current_wal_flush_lsn()"))?;
+            Ok(Probe::when(left <= 0, format!("{left} bytes are not")))
+        })?;
     }
     Ok(())
 }
