@@ -70,6 +70,11 @@ pub(crate) fn held_back(origin: NodeId) -> Option<PgTimestamp> {
     oldest.map(|(time, _)| PgTimestamp(time)).min()
 }
 
+/// Whether anything is in quarantine.
+pub(crate) fn any_held() -> bool {
+    super::area().is_some_and(|area| area.held_back.iter().any(|time| time.load(Acquire) != 0))
+}
+
 /// The oldest transaction in quarantine of the subscription with this place; None: there is none. Before what comes after
 /// it counts as applied. `origin`: whose it can be, None where the subscription brings those of several.
 pub(crate) fn hold_back(place: usize, oldest: Option<PgTimestamp>, origin: Option<NodeId>) {

@@ -153,6 +153,7 @@ fn memory() -> Answer<Vec<Check>> {
         "deletes: remembered",
         !waits,
         match behind {
+            None if horizon::any_held() => "changes wait in quarantine".to_owned(),
             None => "not every provider has told how far it is".to_owned(),
             Some(_) => format!(
                 "every node has what was changed up to {}",
@@ -161,7 +162,7 @@ fn memory() -> Answer<Vec<Check>> {
         },
         "every node has all changes before ha.dead_row_retention",
         "Until then deletes are kept in ha.dead_rows: see in ha.status_subscriptions, here and on the others, who is \
-         behind. Drop the subscriptions of a node that does not come back.",
+         behind, and in ha.exceptions what waits. Drop the subscriptions of a node that does not come back.",
     )];
     let forgotten = row_memory::forgotten()?;
     if let Some(forgotten) = forgotten.iter().map(|forgotten| forgotten.up_to).max() {

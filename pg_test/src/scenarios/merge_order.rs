@@ -2,14 +2,16 @@
 //! another row than their writers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::forwarding::write;
 use super::merge_rules::expect;
 use super::support::{add_everywhere, disable, enable};
 use crate::cluster::{Cluster, Plan};
 use crate::scenario::{Scenario, Stage, scenario};
+use crate::wait;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
@@ -26,6 +28,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_order_left_out",
         "a row that was gone when it was asked for is reported as missing by the changes that follow",
         left_out,
+    ),
+    scenario(
+        "merge_order_retried",
+        "a change waits in quarantine until everybody knows of a delete that its writer did not, and brings the row back",
+        retried,
     ),
 ];
 
@@ -109,4 +116,48 @@ fn left_out(stage: &Stage) -> Result<()> {
         "SELECT array(SELECT conflict_type FROM ha.conflicts)",
         "{}",
     )
+}
+
+fn retried(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(3)
+        .with("ha.settle_interval", "100ms")
+        .with("ha.exception_auto_retry", "off");
+    let cluster = stage.mesh(plan, "CREATE TABLE t (id int PRIMARY KEY, n int)")?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    for restarts in [false, true] {
+        write(&cluster, 2, "ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)")?;
+        write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
+        cluster.sync_all()?;
+        [one, two]
+            .into_iter()
+            .try_for_each(|to| disable(&cluster, three, to))?;
+        write(&cluster, 3, "DELETE FROM t")?;
+        write(&cluster, 1, "UPDATE t SET n = n + 20")?;
+        cluster.sync(1, 2)?;
+        [one, two]
+            .into_iter()
+            .try_for_each(|to| enable(&cluster, three, to))?;
+        cluster.sync_all()?;
+        if restarts {
+            two.kill_server()?;
+            two.start()?;
+            cluster.wait_replicating()?;
+        }
+        // Meanwhile all tell each other many times that they have the delete.
+        wait::holds("the update waits on n2", Duration::from_secs(3), || {
+            cluster.sync_all()?;
+            let waiting = two.number(
+                &cluster.database,
+                "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'",
+            )?;
+            ensure!(waiting == 1, "{waiting} changes wait");
+            Ok(())
+        })?;
+        write(&cluster, 2, "ALTER TABLE t DROP CONSTRAINT small")?;
+        write(&cluster, 2, "SELECT ha.exception_retry()")?;
+        expect(&cluster, "SELECT count(*) FROM t", "0")?;
+    }
+    Ok(())
 }

@@ -150,6 +150,11 @@ impl Memory {
         }
         // What the others do not know to be known here has to be told of with each change.
         acknowledged = acknowledged.min(settled).min(PgTimestamp(told));
+        // What waits in quarantine is still to arrive, and its writer knew no more than it had told by then. Looked at last:
+        // an applier says what it holds before it reads on.
+        if horizon::any_held() {
+            acknowledged = acknowledged.min(horizon::acknowledged());
+        }
         horizon::settle(settled, acknowledged);
         Settled {
             at: postgres::now(),
