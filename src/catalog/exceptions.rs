@@ -286,11 +286,13 @@ pub(crate) struct Pending {
     pub(crate) whole: bool,
 }
 
-/// The pending transactions, or the one with this number if it is pending, in the order of their commits.
+/// The pending transactions, or the one with this number if it is pending, in the order of their commits; those of one
+/// subscription as they came, since they wait for each other so, and a provider may forward an older one after its own.
 pub(crate) fn pending(id: Option<i64>) -> Result<Vec<i64>, Error> {
     read(
         "SELECT transaction_id FROM ha.exception_transactions \
-          WHERE state = 'pending' AND ($1 IS NULL OR transaction_id = $1) ORDER BY remote_commit_ts, transaction_id",
+          WHERE state = 'pending' AND ($1 IS NULL OR transaction_id = $1) \
+          ORDER BY max(remote_commit_ts) OVER (PARTITION BY subscription_id ORDER BY transaction_id), transaction_id",
         &[id.into()],
         |row| row.get(1),
     )
