@@ -207,9 +207,9 @@ impl LaterLives {
 }
 
 /// What stands in a table, whose rows are named by `root`, since deletes that are later than this.
-pub(crate) fn later_lives(root: Oid, version: Version) -> Result<LaterLives, Error> {
+pub(crate) fn later_lives(root: Oid, version: Version, step: u32) -> Result<LaterLives, Error> {
     let at = time(version.timestamp.0);
-    let later = format!("{AT} >= {at} AND ({AT} > {at} OR coalesce(d.origin, $2) >= $2)");
+    let later = format!("{AT} >= {at} AND ({AT} > {at} OR (coalesce(d.origin, $2), d.step) >= ($2, {step}))");
     let origin = i32::from(version.origin.get());
     let keys = read(
         &format!(

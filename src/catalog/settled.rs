@@ -19,7 +19,16 @@ pub(crate) fn tell_ahead(time: i64) {
     origin::log_message(AHEAD_MESSAGE, &time.to_string(), false);
 }
 
-/// What it says. Times are microseconds since 2000.
+/// The prefix of the message by which a node tells that it has set aside a transaction of the time that the text says, and
+/// applies later ones.
+pub(crate) const GAP_MESSAGE: &str = "pg_ha.gap";
+
+/// Writes that message, as [`tell_ahead`] does.
+pub(crate) fn tell_gap(time: i64) {
+    origin::log_message(GAP_MESSAGE, &time.to_string(), false);
+}
+
+/// What [`MESSAGE`] says. Times are microseconds since 2000.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Settled {
     /// When it was written: `applied` was true then.

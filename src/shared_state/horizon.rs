@@ -70,9 +70,9 @@ pub(crate) fn held_back(origin: NodeId) -> Option<PgTimestamp> {
     oldest.map(|(time, _)| PgTimestamp(time)).min()
 }
 
-/// Whether anything is in quarantine.
-pub(crate) fn any_held() -> bool {
-    super::area().is_some_and(|area| area.held_back.iter().any(|time| time.load(Acquire) != 0))
+/// The commit time of a transaction in quarantine, if there is any.
+pub(crate) fn any_held() -> Option<PgTimestamp> {
+    (0..super::area()?.held_back.len()).filter_map(held_by).max()
 }
 
 /// The oldest transaction in quarantine of the subscription with this place; None: there is none. Before what comes after
@@ -139,6 +139,18 @@ pub(crate) fn told_ahead(node: NodeId) -> PgTimestamp {
 /// A node told that.
 pub(crate) fn tell_ahead(node: NodeId, time: PgTimestamp) {
     if let Some(place) = of_node(|area| &area.told_ahead, node) {
+        place.fetch_max(time.0, AcqRel);
+    }
+}
+
+/// A node has set aside a transaction of this time, and may lack it until it has settled as far.
+pub(crate) fn told_gap(node: NodeId) -> PgTimestamp {
+    read(of_node(|area| &area.told_gap, node))
+}
+
+/// A node told that.
+pub(crate) fn tell_gap(node: NodeId, time: PgTimestamp) {
+    if let Some(place) = of_node(|area| &area.told_gap, node) {
         place.fetch_max(time.0, AcqRel);
     }
 }

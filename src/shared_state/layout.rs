@@ -50,6 +50,8 @@ pub(crate) struct Area {
     pub(crate) told_settled: [AtomicI64; MAX_NODES + 1],
     /// For each node: how far answers that it got were ahead of what it had applied, as it told.
     pub(crate) told_ahead: [AtomicI64; MAX_NODES + 1],
+    /// For each node: the time of the newest transaction that it told to have set aside.
+    pub(crate) told_gap: [AtomicI64; MAX_NODES + 1],
     /// The newest version of a row that another node was asked for.
     pub(crate) learned: AtomicI64,
     /// Up to when everything of everybody is applied here.

@@ -153,7 +153,7 @@ fn memory() -> Answer<Vec<Check>> {
         "deletes: remembered",
         !waits,
         match behind {
-            None if horizon::any_held() => "changes wait in quarantine".to_owned(),
+            None if horizon::any_held().is_some() => "changes wait in quarantine".to_owned(),
             None => "not every provider has told how far it is".to_owned(),
             Some(_) => format!(
                 "every node has what was changed up to {}",

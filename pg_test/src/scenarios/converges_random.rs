@@ -91,6 +91,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "both end differently where a node sets changes aside and retries them later",
         |stage| run(stage, Shape::Refused, None, either),
     ),
+    random(
+        "converges_random_refused_line",
+        "the same, with a node that forwards",
+        |stage| run(stage, Shape::Refused, Some(LINE), either),
+    ),
 ];
 
 const LINE: &[(usize, usize)] = &[(1, 2), (2, 3), (3, 2), (2, 1)];
@@ -504,6 +509,11 @@ fn in_savepoints(stage: &Stage, node: usize, number: u64) -> String {
 /// What each node knows of the rows that are not on all of them, for a failure.
 fn differences(cluster: &Cluster) -> String {
     let mut told = String::new();
+    for node in &cluster.nodes {
+        let question = "SELECT relation, operation, remote_origin, message FROM ha.exceptions WHERE state = 'pending' ORDER BY exception_id LIMIT 5";
+        let waiting = node.rows(&cluster.database, question).unwrap_or_default();
+        let _ = writeln!(told, "in quarantine on {}: {}", node.name, sql::show(&waiting));
+    }
     for (table, key) in [
         ("t", "id::text"),
         ("counters", "id::text"),

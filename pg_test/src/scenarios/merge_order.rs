@@ -34,6 +34,26 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a change waits in quarantine until everybody knows of a delete that its writer did not, and brings the row back",
         retried,
     ),
+    scenario(
+        "merge_order_truncated",
+        "one transaction deletes a row and truncates its table, and the lives before and after the TRUNCATE are added up",
+        truncated,
+    ),
+    scenario(
+        "merge_order_split",
+        "of a transaction that deletes a row and makes it anew only the insert is set aside, and counts as dead when it is retried",
+        split,
+    ),
+    scenario(
+        "merge_order_rival",
+        "a retried change takes a unique value from a newer row of its own origin",
+        rival,
+    ),
+    scenario(
+        "merge_order_gaps",
+        "a node with changes in quarantine leaves a large value alone, and another one takes its own for the same",
+        gaps,
+    ),
 ];
 
 enum Step {
@@ -46,7 +66,10 @@ use Step::{On, Pass};
 
 /// Three nodes with `t`, between which nothing flows but what the steps say, and in the end everything.
 fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<Arc<Cluster>> {
-    let cluster = stage.mesh(Plan::nodes(3), schema)?;
+    let plan = Plan::nodes(3)
+        .with("ha.exception_behaviour", "quarantine_row")
+        .with("ha.exception_auto_retry", "off");
+    let cluster = stage.mesh(plan, schema)?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     add_everywhere(&cluster, "default", &["t"])?;
     for (from, to) in cluster.pairs() {
@@ -66,7 +89,11 @@ fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<Arc
         enable(&cluster, from, to)?;
     }
     cluster.sync_all()?;
-    expect(&cluster, "SELECT t::text FROM t", wanted)?;
+    expect(
+        &cluster,
+        "SELECT string_agg(left(t::text, 12), ' ' ORDER BY id) FROM t",
+        wanted,
+    )?;
     Ok(cluster)
 }
 
@@ -118,16 +145,21 @@ fn left_out(stage: &Stage) -> Result<()> {
     )
 }
 
+const PLAIN: &str = "CREATE TABLE t (id int PRIMARY KEY, n int)";
+const REFUSE: &str = "ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)";
+const ACCEPT: &str = "ALTER TABLE t DROP CONSTRAINT small";
+const RETRY: &str = "SELECT ha.exception_retry()";
+
 fn retried(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3)
         .with("ha.settle_interval", "100ms")
         .with("ha.exception_auto_retry", "off");
-    let cluster = stage.mesh(plan, "CREATE TABLE t (id int PRIMARY KEY, n int)")?;
+    let cluster = stage.mesh(plan, PLAIN)?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     add_everywhere(&cluster, "default", &["t"])?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     for restarts in [false, true] {
-        write(&cluster, 2, "ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)")?;
+        write(&cluster, 2, REFUSE)?;
         write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
         cluster.sync_all()?;
         [one, two]
@@ -155,9 +187,91 @@ fn retried(stage: &Stage) -> Result<()> {
             ensure!(waiting == 1, "{waiting} changes wait");
             Ok(())
         })?;
-        write(&cluster, 2, "ALTER TABLE t DROP CONSTRAINT small")?;
-        write(&cluster, 2, "SELECT ha.exception_retry()")?;
+        write(&cluster, 2, ACCEPT)?;
+        write(&cluster, 2, RETRY)?;
         expect(&cluster, "SELECT count(*) FROM t", "0")?;
     }
     Ok(())
+}
+
+fn truncated(stage: &Stage) -> Result<()> {
+    for transaction in [
+        "INSERT INTO t VALUES (1, 5); DELETE FROM t; INSERT INTO t VALUES (1, 7); TRUNCATE t",
+        "TRUNCATE t; INSERT INTO t VALUES (1, 7); TRUNCATE t",
+        "TRUNCATE t; INSERT INTO t VALUES (1, 7); DELETE FROM t",
+    ] {
+        let steps = [
+            On(3, transaction),
+            Pass(3, 1),
+            On(1, "INSERT INTO t VALUES (1, 1)"),
+            Pass(1, 2),
+            On(3, "INSERT INTO t VALUES (1, 2)"),
+        ];
+        play(stage, PLAIN, &steps, "(1,3)")?;
+    }
+    Ok(())
+}
+
+fn split(stage: &Stage) -> Result<()> {
+    let steps = [
+        On(2, REFUSE),
+        On(1, "TRUNCATE t; INSERT INTO t VALUES (1, 5), (2, 20)"),
+        On(1, "DELETE FROM t WHERE id = 1; INSERT INTO t VALUES (1, 30)"),
+        Pass(1, 2),
+        On(2, ACCEPT),
+        On(2, RETRY),
+    ];
+    play(stage, PLAIN, &steps, "(1,30) (2,20)")?;
+    // The delete waits too, and is told of by a third node first.
+    let steps = [
+        On(2, REFUSE),
+        On(
+            1,
+            "INSERT INTO t VALUES (1, 20); DELETE FROM t; INSERT INTO t VALUES (1, 1)",
+        ),
+        Pass(1, 2),
+        Pass(1, 3),
+        On(3, "UPDATE t SET n = n + 2"),
+        Pass(3, 2),
+        On(2, ACCEPT),
+        On(2, RETRY),
+    ];
+    play(stage, PLAIN, &steps, "(1,3)").map(drop)
+}
+
+fn rival(stage: &Stage) -> Result<()> {
+    let steps = [
+        On(2, REFUSE),
+        On(1, "INSERT INTO t VALUES (1, 20, 7), (3, 20, 8)"),
+        On(3, "INSERT INTO t VALUES (4, 0, 7), (5, 0, 8)"),
+        On(1, "DELETE FROM t"),
+        On(1, "INSERT INTO t VALUES (2, 1, 7), (0, 1, 8)"),
+        Pass(1, 2),
+        On(2, ACCEPT),
+        On(2, RETRY),
+    ];
+    play(
+        stage,
+        "CREATE TABLE t (id int PRIMARY KEY, n int, code int UNIQUE)",
+        &steps,
+        "(0,1,8) (2,1,7)",
+    )
+    .map(drop)
+}
+
+fn gaps(stage: &Stage) -> Result<()> {
+    let steps = [
+        On(1, "INSERT INTO t VALUES (1, 0, repeat('a', 9000))"),
+        Pass(1, 2),
+        Pass(1, 3),
+        On(1, REFUSE),
+        On(3, "UPDATE t SET n = n + 20, big = repeat('b', 9000)"),
+        Pass(3, 1),
+        Pass(3, 2),
+        On(1, "UPDATE t SET n = n + 1"),
+        On(1, ACCEPT),
+        On(1, RETRY),
+        Pass(3, 1),
+    ];
+    play(stage, LARGE, &steps, "(1,21,aaaaaa").map(drop)
 }

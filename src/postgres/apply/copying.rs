@@ -80,8 +80,12 @@ pub(crate) fn count_versions(table: &Target) {
     }
 }
 
-/// Remembers that a table, and what is below it, was emptied at that time by that node.
-pub(crate) fn remember_truncate(table: pg_sys::Oid, version: (i64, u16)) {
+/// Remembers that a table, and what is below it, was emptied at that time by that node. `step` tells it for each.
+pub(crate) fn remember_truncate(
+    table: pg_sys::Oid,
+    version: (i64, u16),
+    mut step: impl FnMut(pg_sys::Oid) -> u32,
+) {
     // SAFETY: a look-up, in a transaction.
     let tables = match unsafe { pg_sys::get_rel_relkind(table) } as u8 {
         pg_sys::RELKIND_PARTITIONED_TABLE => {
@@ -90,6 +94,9 @@ pub(crate) fn remember_truncate(table: pg_sys::Oid, version: (i64, u16)) {
         _ => vec![table],
     };
     for table in tables {
-        worker::with_latest_snapshot(|| memory::remember_death(table, memory::WHOLE_TABLE, 0, Some(version)));
+        let step = step(table);
+        worker::with_latest_snapshot(|| {
+            memory::remember_death(table, memory::WHOLE_TABLE, step, Some(version))
+        });
     }
 }

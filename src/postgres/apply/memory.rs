@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 
+use pg_ha_replication::convergence::Death;
 use pgrx::{FromDatum, IntoDatum, pg_sys};
 
 use super::find::{stamp_of, writer_of};
@@ -265,7 +266,12 @@ pub(super) fn remember_death(root: pg_sys::Oid, key: &[u8], step: u32, version: 
 
 /// Remembers that a table was emptied by the open transaction.
 pub(crate) fn remember_truncate(table: pg_sys::Oid) {
-    remember_death(table, WHOLE_TABLE, 0, None);
+    remember_death(table, WHOLE_TABLE, step_of_truncate(table), None);
+}
+
+/// The step that the next TRUNCATE of a table in the open transaction has.
+pub(crate) fn step_of_truncate(table: pg_sys::Oid) -> u32 {
+    Death::step_of_truncate(own_death(table, WHOLE_TABLE))
 }
 
 /// Writes an entry.

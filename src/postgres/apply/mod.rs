@@ -30,6 +30,7 @@ pub(crate) mod versions;
 pub(crate) mod waiting;
 mod write;
 
+pub(crate) use memory::step_of_truncate;
 pub(crate) use truncate::{is_referenced_by_others, lock_to_truncate, remember_truncated, truncate};
 
 use pg_ha_replication::codec::Prior;

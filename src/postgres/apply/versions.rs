@@ -197,11 +197,12 @@ pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::Tupl
         if let Some(key) = key_columns(table)
             && let Some(name) = key.name_of_row(row)
         {
-            let step = if has_lives && known::deaths(key.root.to_u32()) != 0 {
-                memory::own_death(key.root, &name).map_or(0, |step| step.saturating_add(1))
-            } else {
-                0
-            };
+            let step = [(key.root, &name[..]), (table, memory::WHOLE_TABLE)]
+                .into_iter()
+                .filter(|(relation, _)| has_lives && known::deaths(relation.to_u32()) != 0)
+                .filter_map(|(relation, key)| memory::own_death(relation, key))
+                .max()
+                .map_or(0, |step| step.saturating_add(1));
             memory::remember_death(key.root, &name, step, None);
         }
     }

@@ -101,6 +101,8 @@ pub(in crate::workers) enum Witness<'w> {
         settled: PgTimestamp,
         /// The delete that the change tells of, if that is from before this node's time and never comes.
         bygone: Option<Death>,
+        /// It is retried, and what came before it in its transaction may have been committed without it.
+        resumed: bool,
     },
 }
 
@@ -447,12 +449,18 @@ impl Judge for Judging<'_> {
         }
         let own = match found {
             Found::Deleted(dead) | Found::Reborn(_, dead) => match self.witness {
-                Witness::Stream { .. } => dead.own,
-                // The open transaction is that of all changes.
-                Witness::Copy { .. } => standing
+                // One that a third node has told of has not been carried out yet.
+                Witness::Stream { resumed, .. }
+                    if !resumed || !matches!(dead.newest.0, Stamp::Transaction { .. }) =>
+                {
+                    dead.own
+                }
+                // The open transaction is that of a part of its changes, or of all that a copy catches up with.
+                _ => standing
                     .death
                     .filter(|death| death.version == self.own)
-                    .map(|death| death.step),
+                    .map(|death| death.step)
+                    .max(dead.own),
             },
             Found::Missing | Found::Row(_) => None,
         };
@@ -547,8 +555,14 @@ impl Judge for Judging<'_> {
     }
 
     fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
-        // Of one that is remembered twice, the entry that a copy has brought.
-        let mut rank = |entry: (Stamp, u32)| (self.death(entry), matches!(entry.0, Stamp::True { .. }));
+        // Of one that is remembered twice, the entry that a copy has brought; or that of the transaction which is resumed.
+        let resumed = matches!(self.witness, Witness::Stream { resumed: true, .. });
+        let mut rank = |entry: (Stamp, u32)| {
+            (
+                self.death(entry),
+                matches!(entry.0, Stamp::True { .. }) != resumed,
+            )
+        };
         if rank(other) > rank(one) { other } else { one }
     }
 
@@ -565,7 +579,8 @@ impl Judge for Judging<'_> {
     }
 
     fn version_of(&mut self, stamp: Stamp) -> RowVersion {
-        self.version(stamp)
+        // Of another key, which may well have been changed by the same origin while this waited in quarantine.
+        self.origins.version(stamp).unwrap_or(RowVersion::Known(self.own))
     }
 
     fn place(

@@ -23,7 +23,7 @@ use crate::durable::events::{self, Severity};
 use crate::durable::exception_spool as files;
 use crate::postgres::apply;
 use crate::postgres::apply::remote_json::{self, Part};
-use crate::postgres::worker;
+use crate::postgres::{origin, worker};
 use crate::settings;
 use crate::shared_state::{horizon, layout};
 
@@ -415,6 +415,7 @@ impl Ward {
             ),
             self.origin,
         );
+        origin::as_local(|| settled::tell_gap(aside.commit_ts.0));
         let (id, count, bytes) = (aside.transaction_id, aside.count, aside.bytes);
         worker::with_latest_snapshot(|| catalog::set_size(id, count, bytes))?;
         Ok(())

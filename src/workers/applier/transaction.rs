@@ -359,12 +359,16 @@ impl Apply {
                     pgrx::log!("pg_ha cannot take over who the members of its provider's group are: {error}");
                 }
             }
-            settled::AHEAD_MESSAGE => {
+            prefix @ (settled::AHEAD_MESSAGE | settled::GAP_MESSAGE) => {
                 let time = str::from_utf8(logical.content)
                     .ok()
                     .and_then(|time| time.parse().ok());
                 // One that cannot be read is of a version that says it otherwise: nothing is certain then.
-                horizon::tell_ahead(self.provider, PgTimestamp(time.unwrap_or(i64::MAX)));
+                let time = PgTimestamp(time.unwrap_or(i64::MAX));
+                match prefix {
+                    settled::GAP_MESSAGE => horizon::tell_gap(self.provider, time),
+                    _ => horizon::tell_ahead(self.provider, time),
+                }
             }
             _ => progress.asked(),
         }

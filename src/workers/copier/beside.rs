@@ -111,12 +111,12 @@ fn bring_truncates(
     connection: &mut Connection,
 ) -> Result<(), Failure> {
     let ours = (piece.table.schema.clone(), piece.table.name.clone());
-    for (name, version) in described.truncates(connection, work.provider)? {
+    for (name, version, step) in described.truncates(connection, work.provider)? {
         let qualified = pgrx::spi::quote_qualified_identifier(&name.0, &name.1);
         if let Some(oid) = worker::with_latest_snapshot(|| catalog::oid_of(&qualified))?
             && (name == ours || worker::with_latest_snapshot(|| catalog::tables_above(oid))?.contains(&ours))
         {
-            copying::remember_truncate(oid, version);
+            copying::remember_truncate(oid, version, |_| step);
         }
     }
     Ok(())

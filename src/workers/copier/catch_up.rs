@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::codec::{Decoder, Message, PROTOCOL_MAX, PROTOCOL_MIN, Truncate};
 use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::Outcome;
+use pg_ha_replication::convergence::{Death, Outcome};
 use pg_ha_replication::once;
 use pg_ha_replication::options::PluginOptions;
 use pg_ha_replication::stream::StreamCheck;
@@ -53,6 +53,8 @@ pub(super) struct CatchUp<'w> {
     pieces: HashMap<(&'w str, &'w str), usize>,
     /// The transaction whose changes are coming.
     open: Option<Version>,
+    /// The step of its last TRUNCATE of each table.
+    truncated: HashMap<pgrx::pg_sys::Oid, u32>,
     start: u64,
     /// All transactions that end before it have come.
     position: u64,
@@ -91,6 +93,7 @@ impl<'w> CatchUp<'w> {
                 .map(|(number, piece)| ((piece.table.schema.as_str(), piece.table.name.as_str()), number))
                 .collect(),
             open: None,
+            truncated: HashMap::new(),
             start,
             position: start,
             last: start,
@@ -254,6 +257,7 @@ impl<'w> CatchUp<'w> {
             }
             Message::Commit(commit) => {
                 self.open = None;
+                self.truncated.clear();
                 self.completer.rest();
                 self.last = commit.end_lsn.0;
                 self.position = self.position.max(self.last);
@@ -338,7 +342,11 @@ impl<'w> CatchUp<'w> {
             worker::with_latest_snapshot(|| catalog::oid_of(&name))?,
             self.open,
         ) {
-            copying::remember_truncate(oid, (version.timestamp.0, version.origin.get()));
+            copying::remember_truncate(oid, (version.timestamp.0, version.origin.get()), |table| {
+                let step = Death::step_of_truncate(self.truncated.get(&table).copied());
+                self.truncated.insert(table, step);
+                step
+            });
             worker::with_latest_snapshot(|| waiting_rows::truncated(oid, None, None))?;
         }
         Ok(())

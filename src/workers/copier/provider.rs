@@ -461,19 +461,19 @@ impl Described {
         provider: NodeId,
     ) -> Result<Vec<Truncated>, Failure> {
         let query = format!(
-            "SELECT DISTINCT ON (c.oid) n.nspname::text, c.relname::text, {}::text, node::text FROM {} \
+            "SELECT DISTINCT ON (c.oid) n.nspname::text, c.relname::text, {}::text, node::text, step::text FROM {} \
                JOIN pg_catalog.pg_class c ON c.oid = relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
               WHERE relation = ANY ({}) AND key = '' AND at IS NOT NULL AND node IS NOT NULL \
-              ORDER BY c.oid, at DESC, deaths.node DESC",
+              ORDER BY c.oid, at DESC, deaths.node DESC, deaths.step DESC",
             micros("at"),
             deaths(provider),
             with_partitions(&self.oid.to_string())
         );
-        let rows = connection.query(&query, 4).map_err(Failure::Refused)?;
+        let rows = connection.query(&query, 5).map_err(Failure::Refused)?;
         rows.iter()
             .map(|row| {
                 let name = (text(row, 0)?.to_owned(), text(row, 1)?.to_owned());
-                Ok((name, (number(row, 2)?, number(row, 3)?)))
+                Ok((name, (number(row, 2)?, number(row, 3)?), number(row, 4)?))
             })
             .collect()
     }
@@ -526,8 +526,8 @@ impl Described {
     }
 }
 
-/// A table by schema and name; when it was emptied (TimestampTz), and by which node.
-type Truncated = ((String, String), (i64, u16));
+/// A table by schema and name; when it was emptied (TimestampTz), and by which node; the step of that.
+type Truncated = ((String, String), (i64, u16), u32);
 
 /// For a FROM: the deletes that the provider remembers, each with its version.
 fn deaths(provider: NodeId) -> String {

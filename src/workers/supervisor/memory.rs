@@ -152,7 +152,7 @@ impl Memory {
         acknowledged = acknowledged.min(settled).min(PgTimestamp(told));
         // What waits in quarantine is still to arrive, and its writer knew no more than it had told by then. Looked at last:
         // an applier says what it holds before it reads on.
-        if horizon::any_held() {
+        if horizon::any_held().is_some() {
             acknowledged = acknowledged.min(horizon::acknowledged());
         }
         horizon::settle(settled, acknowledged);
@@ -192,7 +192,14 @@ impl Memory {
             }
             self.floor = floor;
         }
-        match crate::workers::read(|| settled::tell(settled)) {
+        let told = crate::workers::read(|| {
+            // Once more, for subscribers that have started since.
+            if let Some(held) = horizon::any_held() {
+                settled::tell_gap(held.0);
+            }
+            settled::tell(settled)
+        });
+        match told {
             Ok(()) => self.told_settled = self.told_settled.max(settled.settled),
             Err(error) => log!("pg_ha cannot tell subscribers what is settled: {error}"),
         }

@@ -38,8 +38,18 @@ pub use rule::resolve;
 pub struct Death {
     /// The version of the transaction that deleted.
     pub version: Version,
-    /// How many deletes of this key came before it in the same transaction, mostly 0.
+    /// How many deletes of this key came before it in the same transaction, mostly 0. They are counted on from the step
+    /// of a TRUNCATE, see [`Death::step_of_truncate`].
     pub step: u32,
+}
+
+impl Death {
+    /// The step of a TRUNCATE, from that of the one `before` it of the same table and transaction: beyond those of the deletes
+    /// in between, of whatever key. That tells apart 2,046 of them, and a million deletes of one key between two.
+    pub fn step_of_truncate(before: Option<u32>) -> u32 {
+        const APART: u32 = 1 << 20;
+        (before.unwrap_or(0) / APART + 1).min(2046) * APART
+    }
 }
 
 /// What a change does to its key.

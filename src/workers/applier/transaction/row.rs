@@ -109,10 +109,15 @@ impl Apply {
             forwarder: forwarded.then_some(self.provider),
             complete: &open.complete,
             ahead: match horizon::told_ahead(self.provider) {
+                // With changes in quarantine there, nothing tells what it has.
+                _ if self.provider_settled < horizon::told_gap(self.provider) => {
+                    (PgTimestamp(i64::MAX), PgTimestamp::BEGIN)
+                }
                 PgTimestamp::BEGIN => (PgTimestamp::BEGIN, PgTimestamp::BEGIN),
                 ahead => (ahead, self.rivals.others_reached()),
             },
             settled: self.provider_settled,
+            resumed: self.retry.is_some() && !self.retries_whole,
             bygone: prior
                 .and_then(|prior| prior.after)
                 .filter(|death| self.rivals.began_after(death.version)),

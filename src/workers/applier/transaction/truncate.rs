@@ -63,8 +63,14 @@ impl Apply {
                             // It ends the lives of rows that it had not seen end, however new they are.
                             let root =
                                 versions::key_expression(target).map_or(target.oid, |key| key.relation);
-                            let mut later =
-                                worker::with_latest_snapshot(|| row_memory::later_lives(root, version))?;
+                            // A way that brings no TRUNCATE has counted steps otherwise.
+                            let step = match verdict {
+                                Verdict::Apply => apply::step_of_truncate(target.oid),
+                                _ => 0,
+                            };
+                            let mut later = worker::with_latest_snapshot(|| {
+                                row_memory::later_lives(root, version, step)
+                            })?;
                             let keys: HashSet<Vec<u8>> = later.keys.iter().cloned().collect();
                             self.note_emptied(id, |row, here| {
                                 // What its writer wrote after it has come by a way that brings no TRUNCATE.
