@@ -54,6 +54,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node with changes in quarantine leaves a large value alone, and another one takes its own for the same",
         gaps,
     ),
+    scenario(
+        "merge_order_successor",
+        "a row gets another key, and the large value of the next row at its old one, which was asked for",
+        successor,
+    ),
 ];
 
 enum Step {
@@ -274,4 +279,16 @@ fn gaps(stage: &Stage) -> Result<()> {
         Pass(3, 1),
     ];
     play(stage, LARGE, &steps, "(1,21,aaaaaa").map(drop)
+}
+
+fn successor(stage: &Stage) -> Result<()> {
+    let steps = [
+        On(1, "INSERT INTO t VALUES (1, 0, repeat('a', 9000))"),
+        On(1, "UPDATE t SET id = 2"),
+        On(
+            1,
+            "UPDATE t SET id = 3; INSERT INTO t VALUES (2, 0, repeat('b', 9000))",
+        ),
+    ];
+    play(stage, LARGE, &steps, "(2,0,bbbbbbb (3,0,aaaaaaa").map(drop)
 }

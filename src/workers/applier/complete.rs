@@ -75,6 +75,8 @@ enum Fetched {
     Before(Values),
     /// None any more.
     Gone,
+    /// It does not show the change's transaction yet, nor anything else that helps.
+    Unseen,
 }
 
 /// Asks the provider of one subscription.
@@ -159,16 +161,20 @@ impl Completer {
         let fetched;
         if let Some(lacking) = lacking {
             let before = before(target, change, &row, judging);
-            let (values, version) =
-                match self.fetch(target, &row, before.as_deref(), lacking, judging.own())? {
-                    Fetched::Now(values, version) => (values, Some(version)),
-                    Fetched::Before(values) => (values, None),
-                    Fetched::Gone => {
-                        memory::leave_out(target.oid.to_u32(), latest_anywhere());
-                        judging.answered(Answer::Gone);
-                        return Ok(table.apply(target, change, judging)?);
-                    }
-                };
+            let (values, version) = match self.fetch(target, &row, before.as_deref(), lacking, judging)? {
+                Fetched::Now(values, version) => (values, Some(version)),
+                Fetched::Before(values) => (values, None),
+                Fetched::Unseen => {
+                    // Which may be all that had to be known.
+                    judging.unseen = true;
+                    return self.apply(target, table, relation, change, judging);
+                }
+                Fetched::Gone => {
+                    memory::leave_out(target.oid.to_u32(), latest_anywhere());
+                    judging.answered(Answer::Gone);
+                    return Ok(table.apply(target, change, judging)?);
+                }
+            };
             let own = RowVersion::Known(judging.own());
             if let Some(version) = version.filter(|version| *version != own) {
                 self.learn(version.timestamp());
@@ -204,8 +210,9 @@ impl Completer {
         row: &[Column<'_>],
         before: Option<&[Column<'_>]>,
         lacking: usize,
-        own: Version,
+        judging: &Judging<'_>,
     ) -> Result<Fetched, CompleteError> {
+        let own = judging.own();
         let Some(query) = query(target, row)? else {
             return Ok(Fetched::Gone);
         };
@@ -231,6 +238,9 @@ impl Completer {
                 if stands && !seen {
                     return Ok(Fetched::Before(as_here(found)));
                 }
+            }
+            if !judging.unseen {
+                return Ok(Fetched::Unseen);
             }
             let waited = started.elapsed();
             if waited >= settings::connect_timeout() {

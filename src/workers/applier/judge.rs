@@ -145,6 +145,8 @@ pub(in crate::workers) struct Judging<'j> {
     left: Option<Version>,
     /// Whether what was at the key that a changed key leaves is older than the change's transaction.
     left_older: bool,
+    /// Sessions of the provider do not see the transaction yet: no answer has shown anything of it.
+    pub(in crate::workers) unseen: bool,
     met: Vec<Met>,
 }
 
@@ -174,6 +176,7 @@ impl<'j> Judging<'j> {
             life: None,
             left: None,
             left_older: false,
+            unseen: false,
             met: Vec::new(),
         }
     }
@@ -510,10 +513,10 @@ impl Judge for Judging<'_> {
     fn same_before(&mut self, found: Found) -> bool {
         let standing = self.standing(found);
         match standing.row {
-            Some(RowVersion::Known(version)) => {
-                // Of a life that is over changes are left out here and there, see `Change::gone`.
-                version == self.own || !self.rules.merges && self.knowledge(&standing, true).certain
-            }
+            // An answer may have brought what the transaction leaves at this key in the end, which is another row.
+            Some(RowVersion::Known(version)) if version == self.own => self.unseen,
+            // Of a life that is over changes are left out here and there, see `Change::gone`.
+            Some(RowVersion::Known(_)) => !self.rules.merges && self.knowledge(&standing, true).certain,
             _ => false,
         }
     }

@@ -125,6 +125,7 @@ impl Apply {
         let mut judging = Judging::new(remote, verdict, target, witness, &mut self.origins).knowing(prior);
         let outcome = if tentative {
             // Nothing is asked for: the provider does not show what has not committed.
+            judging.unseen = true;
             table.apply(target, change, &mut judging)?
         } else {
             self.completer
