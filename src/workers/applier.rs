@@ -179,7 +179,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
     loop {
         worker::heed_signals(0);
         if !apply.in_transaction() {
-            gates.attend(positions.applied(), apply.tables())?;
+            gates.attend(&mut positions, apply.tables())?;
             // Now, rather than with the next transaction: whoever locks the catalogs then does not hold it up.
             apply.attend_ways()?;
             apply.attend_quarantine()?;
@@ -203,7 +203,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                         if place.receiver_pid.load(Acquire) == 0 {
                             return Ok(());
                         }
-                        gates.attend(positions.applied(), apply.tables())?;
+                        gates.attend(&mut positions, apply.tables())?;
                     }
                     delay.over();
                 }
@@ -217,7 +217,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                         if place.receiver_pid.load(Acquire) == 0 {
                             return Ok(());
                         }
-                        gates.attend(positions.applied(), apply.tables())?;
+                        gates.attend(&mut positions, apply.tables())?;
                     }
                 }
                 take(&mut apply, &mut spool, &mut positions, &mut leaps, message)?;

@@ -77,6 +77,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             )
         },
     ),
+    scenario(
+        "copies_meanwhile_restart",
+        "the subscriber dies right after a copy, and the stream brings once more what that had brought",
+        restart,
+    ),
 ];
 
 const PLAIN: &str = "";
@@ -131,4 +136,35 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
     enable(&cluster, three, two)?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
+}
+
+fn restart(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (v int); CREATE TABLE own (v int)")?;
+    add_everywhere(&cluster, "default_insert_only", &["t"])?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let name = Cluster::subscription_name(one, two);
+    for _ in 0..stage.repetitions(2, 20) {
+        disable(&cluster, one, two)?;
+        write(&cluster, 1, "INSERT INTO t VALUES (1)")?;
+        write(
+            &cluster,
+            2,
+            &format!("SELECT ha.sub_resync_table('{name}', 't'), ha.sub_enable('{name}')"),
+        )?;
+        wait::soon("the table is copied", PATIENCE, || {
+            let left = two.number(
+                &cluster.database,
+                "SELECT count(*) FROM ha.copied_tables WHERE status <> 'replicating'",
+            )?;
+            Ok(Probe::when(left == 0, "it is not"))
+        })?;
+        // Takes that to the disk.
+        write(&cluster, 2, "INSERT INTO own VALUES (1)")?;
+        two.kill_server()?;
+        two.start()?;
+        cluster.wait_replicating()?;
+        cluster.sync_all()?;
+        compare::identical(&cluster, &["t"])?;
+    }
+    Ok(())
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::Duration;
 
+use super::positions::Positions;
 use super::tables::{Gate, Tables};
 use crate::catalog::subscription_tables as catalog;
 use crate::durable::events::{self, Severity};
@@ -34,9 +35,9 @@ impl Gates {
         }
     }
 
-    /// Does what copiers wait for, and learns what has changed. Two loads where there is nothing to do. `position`:
-    /// everything of the provider before it has been dealt with.
-    pub(super) fn attend(&mut self, position: u64, tables: &mut Tables) -> Result<(), String> {
+    /// Does what copiers wait for, and learns what has changed. Two loads where there is nothing to do.
+    pub(super) fn attend(&mut self, positions: &mut Positions, tables: &mut Tables) -> Result<(), String> {
+        let position = positions.applied();
         let Some(area) = shared_state::area() else {
             return Ok(());
         };
@@ -53,6 +54,8 @@ impl Gates {
             }
         }
         if self.copied.iter().any(|(_, _, from)| *from <= position) {
+            // First: what was passed over for their sake must not come again once nothing keeps it out.
+            positions.record()?;
             self.open(position)?;
         }
         Ok(())

@@ -187,7 +187,10 @@ impl Positions {
     }
 
     /// Writes down that everything up to here has been dealt with, so that it may be reported as flushed.
-    fn record(&mut self) -> Result<(), String> {
+    pub(super) fn record(&mut self) -> Result<(), String> {
+        if self.tracker.unrecorded() == 0 {
+            return Ok(());
+        }
         let (origin, position) = (self.origin, self.tracker.applied());
         let end = worker::catch(|| origin.record(position.0)).map_err(|caught| caught.describe())?;
         self.tracker.committed(position, Lsn(end));
