@@ -68,12 +68,7 @@ pub fn follow(theirs: &Place, ours: Option<&Place>, sight: &Sight) -> Step {
     };
     match ours {
         Some(ours) if ours == theirs || behind(ours) => return Step::Keep,
-        None if sight
-            .guarded
-            .is_none_or(|guarded| precedes(theirs.catalog_xmin, guarded)) =>
-        {
-            return Step::Wait(Missing::Guard);
-        }
+        None if !is_guarded(theirs.catalog_xmin, sight.guarded) => return Step::Wait(Missing::Guard),
         _ => {}
     }
     if sight.replayed < theirs.confirmed {
@@ -85,6 +80,12 @@ pub fn follow(theirs: &Place, ours: Option<&Place>, sight: &Sight) -> Step {
     } else {
         Step::Make
     }
+}
+
+/// Whether the catalog rows from `catalog_xmin` on are among those that are kept, see [`Sight::guarded`]. Where they are not,
+/// waiting does not help: the primary has to tell of the slot anew, with what it keeps by then.
+pub fn is_guarded(catalog_xmin: u32, guarded: Option<u32>) -> bool {
+    guarded.is_some_and(|guarded| !precedes(catalog_xmin, guarded))
 }
 
 /// Whether transaction `a` came before `b`: numbers go round.

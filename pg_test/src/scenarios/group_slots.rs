@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow, ensure};
 use crate::cluster::{Cluster, Plan};
 use crate::group;
 use crate::node::{Node, Stop};
-use crate::scenario::{Scenario, Stage};
+use crate::scenario::{Scenario, Stage, scenario};
 use crate::sql::{self, literal};
 use crate::wait::{self, PATIENCE, Probe};
 use crate::writer::Writer;
@@ -48,6 +48,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         stock: false,
         weight: 1,
     },
+    scenario(
+        "group_slots_older",
+        "a new slot needs older catalog rows than the copies that a standby has, and is never copied to it",
+        older,
+    ),
+    scenario(
+        "group_slots_young_standby",
+        "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has moved on",
+        young_standby,
+    ),
 ];
 
 /// The native subscription of a server outside the group.
@@ -383,4 +393,64 @@ fn leftovers(stage: &Stage) -> Result<()> {
             counts.join(", "),
         ))
     })
+}
+
+fn create_slot(group: &Cluster, slot: &str) -> Result<()> {
+    let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')");
+    group.node(1)?.exec(&group.database, &sql)
+}
+
+/// Changes the catalogs and reads all that there is, so that the slot needs less of them and of the WAL.
+fn read_on(group: &Cluster, slot: &str) -> Result<()> {
+    let read = format!("SELECT count(*) FROM pg_logical_slot_get_changes('{slot}', NULL, NULL)");
+    let change = "SET synchronous_commit = on; COMMENT ON TABLE acknowledged IS 'once more'";
+    // A slot moves to where its reader was the time before.
+    [change, "CHECKPOINT", &read]
+        .repeat(3)
+        .iter()
+        .try_for_each(|sql| group.node(1)?.exec(&group.database, sql))
+}
+
+/// A slot begins with the oldest rows that the primary keeps, and it keeps them for the standby that is furthest behind.
+fn older(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let (two, three, database) = (group.node(2)?, group.node(3)?, &group.database);
+    create_slot(&group, "first")?;
+    wait_copied(&group, "first")?;
+    three.exec(database, "SELECT pg_wal_replay_pause()")?;
+    let needs = "SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = 'first'";
+    // Several times, so that the primary has heard of one of them.
+    for _ in 0..3 {
+        read_on(&group, "first")?;
+        let there = group.node(1)?.number(database, needs)?;
+        wait::until("the copy on n2 has moved on", PATIENCE, || {
+            let here = two.number(database, needs)?;
+            Ok(Probe::when(
+                here == there,
+                format!("{here}, the slot is at {there}"),
+            ))
+        })?;
+    }
+    create_slot(&group, "second")?;
+    let told = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'second'";
+    wait::until("n2 has a copy of the second slot", PATIENCE, || {
+        Ok(Probe::when(two.number(database, told)? == 1, "none"))
+    })?;
+    three.exec(database, "SELECT pg_wal_replay_resume()")?;
+    wait_copied(&group, "second")
+}
+
+fn young_standby(stage: &Stage) -> Result<()> {
+    let group = group::found(stage, group::plan(2))?;
+    let (one, two, database) = (group.node(1)?, group.node(2)?, &group.database);
+    create_slot(&group, "unread")?;
+    group::join(&group, two)?;
+    group::wait_whole(&group)?;
+    let copies = "SELECT cardinality(copied_to) FROM ha.status_slots WHERE slot_name = 'unread'";
+    wait::holds("there is no copy without its WAL", Duration::from_secs(3), || {
+        ensure!(one.number(database, copies)? == 0, "there is one");
+        Ok(())
+    })?;
+    read_on(&group, "unread")?;
+    wait_copied(&group, "unread")
 }

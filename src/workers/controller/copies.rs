@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
-use pg_ha_failover::slots::{Hold, Missing, Sight, Step, follow, guard, holds, older};
+use pg_ha_failover::slots::{Hold, Missing, Sight, Step, follow, guard, holds, is_guarded, older};
 use pg_ha_model::group::{GroupState, MemberKind};
 use pg_ha_model::{Lsn, NodeId};
 use pgrx::prelude::*;
@@ -42,8 +42,9 @@ const MAX_SNAPSHOT: u64 = 64 * 1024 * 1024;
 /// A slot of the primary that the copy here does not follow yet.
 struct Waiting {
     slot: Slot,
-    guarded: u32,
-    /// After a failure.
+    /// From where on the primary kept catalog rows for this standby when it told of the slot.
+    guarded: Option<u32>,
+    /// After a failure, until the next attempt.
     not_before: Option<Instant>,
 }
 
@@ -243,10 +244,10 @@ impl Controller {
         for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
             let here = slots.is_here(&slot.name);
             // What is waited for is not replaced by what is always a little ahead of this standby.
-            let keeps = slots
-                .waiting
-                .get(&slot.name)
-                .is_some_and(|waiting| (here || waiting.guarded != 0) && waiting.not_before.is_none());
+            let keeps = slots.waiting.get(&slot.name).is_some_and(|waiting| {
+                (here || is_guarded(waiting.slot.catalog_xmin, waiting.guarded))
+                    && waiting.not_before.is_none()
+            });
             if !keeps {
                 let not_before = slots
                     .waiting
@@ -254,7 +255,7 @@ impl Controller {
                     .and_then(|waiting| waiting.not_before);
                 let waiting = Waiting {
                     slot: slot.clone(),
-                    guarded: offer.guarded,
+                    guarded: Some(offer.guarded).filter(|guarded| *guarded != 0),
                     not_before,
                 };
                 slots.waiting.insert(slot.name.clone(), waiting);
@@ -507,10 +508,14 @@ enum Trouble {
 
 impl Slots {
     fn follow_one(&mut self, name: &str, replayed: Lsn, marked: bool) -> Result<(), Trouble> {
+        // The next attempt is one like the first: it may need another snapshot.
+        if let Some(waiting) = self.waiting.get_mut(name) {
+            waiting.not_before.take_if(|at| *at <= Instant::now());
+        }
         let Some(waiting) = self.waiting.get(name) else {
             return Ok(());
         };
-        if waiting.not_before.is_some_and(|at| Instant::now() < at) {
+        if waiting.not_before.is_some() {
             return if self.lacks_wal {
                 Err(Trouble::NoWal)
             } else {
@@ -531,7 +536,7 @@ impl Slots {
             .is_some_and(|ours| ours.place.restart == theirs.place.restart);
         let sight = Sight {
             replayed,
-            guarded: Some(waiting.guarded).filter(|guarded| *guarded != 0),
+            guarded: waiting.guarded,
             has_snapshot: same_start || snapshot.is_none_or(|lsn| self.has_snapshot(lsn)),
         };
         let complete = || match snapshot {
