@@ -77,7 +77,7 @@ CREATE TABLE ha.applied_changes (
 ALTER TABLE ha.applied_changes ALTER COLUMN changes SET STORAGE EXTERNAL;
 CREATE INDEX applied_changes_position ON ha.applied_changes (origin_id, origin_lsn);
 COMMENT ON TABLE ha.applied_changes IS
-    'only where several subscriptions can bring changes of one origin: digests, of 8 bytes each, of the changes applied of each of its transactions, until it has come by every way or ha.duplicate_retention has passed. commit_time: microseconds since 2000';
+    'only where several subscriptions can bring changes of one origin: digests, of 8 bytes each, of the changes applied or set aside of each of its transactions, until it has come by every way or ha.duplicate_retention has passed. commit_time: microseconds since 2000';
 
 -- Replication sets: tables ------------------------------------------------------------------------------------
 

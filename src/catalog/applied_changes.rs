@@ -71,33 +71,31 @@ pub(crate) fn origins() -> Result<Vec<NodeId>, Error> {
 /// How many transactions are forgotten at a time: the stream waits meanwhile.
 const AT_ONCE: i32 = 10_000;
 
-/// What was set aside may yet be applied, and then has to be told from what other ways have brought.
-const NOT_ASIDE: &str =
-    "origin_lsn NOT IN (SELECT remote_lsn FROM ha.exception_transactions WHERE state = 'pending')";
-
-/// Forgets the transactions of an origin up to a position, by which every way has brought them, and those that
-/// committed before a time. Leaves alone what others are at, and what is pending in quarantine. True if there may be
-/// more.
-pub(crate) fn forget(origin: NodeId, position: u64, time: PgTimestamp) -> Result<bool, Error> {
+/// Forgets the transactions of an origin up to a position and a time, by which every way has brought them, and those that
+/// committed before `oldest`. Leaves alone what others are at. True if there may be more.
+pub(crate) fn forget(
+    origin: NodeId,
+    (position, time): (u64, PgTimestamp),
+    oldest: PgTimestamp,
+) -> Result<bool, Error> {
     let passed = execute(
-        &format!(
-            "DELETE FROM ha.applied_changes WHERE ctid = ANY (ARRAY \
-               (SELECT ctid FROM ha.applied_changes \
-                 WHERE origin_id = $1 AND origin_lsn <= '0/0'::pg_lsn + $2::numeric AND {NOT_ASIDE} \
-                 FOR UPDATE SKIP LOCKED LIMIT $3))"
-        ),
+        "DELETE FROM ha.applied_changes WHERE ctid = ANY (ARRAY \
+           (SELECT ctid FROM ha.applied_changes \
+             WHERE origin_id = $1 AND origin_lsn <= '0/0'::pg_lsn + $2::numeric AND commit_time <= $4 \
+             FOR UPDATE SKIP LOCKED LIMIT $3))",
         &[
             i32::from(origin.get()).into(),
             position.min(i64::MAX.unsigned_abs()).cast_signed().into(),
             AT_ONCE.into(),
+            time.0.into(),
         ],
     )?;
     if passed >= AT_ONCE.unsigned_abs() as usize {
         return Ok(true);
     }
     execute(
-        &format!("DELETE FROM ha.applied_changes WHERE origin_id = $1 AND commit_time < $2 AND {NOT_ASIDE}"),
-        &[i32::from(origin.get()).into(), time.0.into()],
+        "DELETE FROM ha.applied_changes WHERE origin_id = $1 AND commit_time < $2",
+        &[i32::from(origin.get()).into(), oldest.0.into()],
     )?;
     Ok(false)
 }

@@ -177,13 +177,13 @@ impl PendingChange {
     }
 }
 
-/// All changes of a subscription that are pending, in order.
-pub(crate) fn pending_changes(subscription_id: i32) -> Result<Vec<PendingChange>, Error> {
+/// The changes of a subscription that are pending and have greater numbers than `after`, in order.
+pub(crate) fn pending_changes(subscription_id: i32, after: i64) -> Result<Vec<PendingChange>, Error> {
     read(
         "SELECT c.exception_id, c.transaction_id, c.table_digests, c.row_digests, c.operation = 'TRUNCATE' \
            FROM ha.exception_changes c JOIN ha.exception_transactions t USING (transaction_id) \
-          WHERE t.subscription_id = $1 AND t.state = 'pending' ORDER BY c.exception_id",
-        &[subscription_id.into()],
+          WHERE t.subscription_id = $1 AND t.state = 'pending' AND c.exception_id > $2 ORDER BY c.exception_id",
+        &[subscription_id.into(), after.into()],
         |row| {
             let digests = |column| -> Result<Vec<u64>, Error> {
                 Ok(row

@@ -492,13 +492,16 @@ pub(crate) fn oid_of(qualified_name: &str) -> Result<Option<Oid>, Error> {
     Ok(found.flatten())
 }
 
-/// The partitioned tables above a local table, by schema and name.
-pub(crate) fn tables_above(relation: Oid) -> Result<Vec<(String, String)>, Error> {
+/// The partitioned tables above a local table, all by schema and name; none above one that is missing.
+pub(crate) fn tables_above(schema: &str, name: &str) -> Result<Vec<(String, String)>, Error> {
     read(
-        "SELECT n.nspname::text, c.relname::text FROM pg_catalog.pg_partition_ancestors($1::oid) a \
+        "SELECT n.nspname::text, c.relname::text \
+           FROM pg_catalog.pg_class t JOIN pg_catalog.pg_namespace s ON s.oid = t.relnamespace \
+          CROSS JOIN pg_catalog.pg_partition_ancestors(t.oid) a \
            JOIN pg_catalog.pg_class c ON c.oid = a.relid \
-           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE a.relid <> $1::oid",
-        &[relation.into()],
+           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE s.nspname = $1::name AND t.relname = $2::name AND t.relispartition AND a.relid <> t.oid",
+        &[schema.into(), name.into()],
         |row| Ok((row.get(1)?, row.get(2)?)),
     )
 }

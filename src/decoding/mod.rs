@@ -36,7 +36,8 @@ pub(crate) const MESSAGE_PREFIX: &str = "pg_ha.";
 /// The logical message by which a subscriber learns whether the provider's commits wait for it; `on` or `off`.
 pub(crate) const SYNCHRONOUS_MESSAGE: &str = "pg_ha.synchronous";
 
-/// The logical message that begins a forwarded transaction which had been set aside on its way.
+/// The logical message that begins a forwarded transaction which had been set aside on its way; its true position,
+/// in eight bytes with the least first.
 pub(crate) const RETRIED_MESSAGE: &str = "pg_ha.retried";
 
 /// Why streaming cannot start.

@@ -92,20 +92,34 @@ fn retry(wanted: Option<i64>) -> Result<(), String> {
         if left.is_empty() {
             return Ok(());
         }
+        let mut behind = Vec::new();
         for id in left {
             worker::heed_signals(0);
-            one(id, &mut known)?;
+            match one(id, &mut known)? {
+                Tried::Behind => behind.push(id),
+                // What came by another way may have waited for it, though that was committed earlier.
+                Tried::Applied => behind.drain(..).for_each(|id| _ = attempted.remove(&id)),
+                Tried::Other => {}
+            }
         }
     }
 }
 
+/// What became of a transaction.
+enum Tried {
+    Applied,
+    /// It must not overtake another one.
+    Behind,
+    Other,
+}
+
 /// Retries one transaction, and writes down what became of it.
-fn one(id: i64, known: &mut HashMap<i32, Known>) -> Result<(), String> {
+fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
     let Some(pending) = super::read(|| catalog::find(id))? else {
-        return Ok(());
+        return Ok(Tried::Other);
     };
     let subscription_id = pending.subscription_id;
-    if let std::collections::hash_map::Entry::Vacant(free) = known.entry(subscription_id) {
+    if let std::collections::hash_map::Entry::Vacant(free) = all.entry(subscription_id) {
         match Known::find(subscription_id)? {
             Some(found) => {
                 free.insert(found);
@@ -116,25 +130,23 @@ fn one(id: i64, known: &mut HashMap<i32, Known>) -> Result<(), String> {
                     message: format!("subscription \"{}\" is not there any more", pending.subscription),
                     detail: None,
                 };
-                return super::read(|| catalog::set_failed(id, None, &fault));
+                return super::read(|| catalog::set_failed(id, None, &fault)).map(|()| Tried::Other);
             }
         }
     }
-    let Some(known) = known.get_mut(&subscription_id) else {
-        return Ok(());
+    let Some(known) = all.get_mut(&subscription_id) else {
+        return Ok(Tried::Other);
     };
     // Copies end, and are asked for, while others are retried.
     known.apply.tables().set_gates(gates(subscription_id)?);
     known.learn(id, subscription_id)?;
     if let Some(earlier) = known.ahead_of(id) {
         let message = format!("an earlier change of the same row is pending: exception {earlier}");
-        return super::read(|| catalog::set_blocked(id, &message));
+        return super::read(|| catalog::set_blocked(id, &message)).map(|()| Tried::Behind);
     }
     for attempt in 1.. {
-        let outcome = known.try_out(&pending);
-        known.apply.release_claim();
-        match outcome {
-            Ok(false) => return Ok(()),
+        match known.try_out(&pending) {
+            Ok(false) => return Ok(Tried::Other),
             Ok(true) => break,
             Err((_, trouble))
                 if trouble.cause == Some(Cause::Passing)
@@ -145,16 +157,16 @@ fn one(id: i64, known: &mut HashMap<i32, Known>) -> Result<(), String> {
             }
             Err((number, trouble)) => {
                 let fault = trouble.fault(context::take_place());
-                return super::read(|| catalog::set_failed(id, number, &fault));
+                return super::read(|| catalog::set_failed(id, number, &fault)).map(|()| Tried::Other);
             }
         }
     }
-    known.finished(id);
+    all.values_mut().for_each(|known| known.finished(id));
     if pending.spooled {
         // What cannot be removed now is when the applier starts again.
         let _ = files::forget(subscription_id, id);
     }
-    Ok(())
+    Ok(Tried::Applied)
 }
 
 impl Known {
@@ -182,12 +194,15 @@ impl Known {
         }))
     }
 
-    /// Learns what waits, if this transaction is not known to.
+    /// Learns what waits, also of other subscriptions that bring the same origins, if this transaction is not known to.
     fn learn(&mut self, id: i64, subscription_id: i32) -> Result<(), String> {
         if self.changes.contains_key(&id) {
             return Ok(());
         }
-        let changes = super::read(|| catalog::pending_changes(subscription_id))?;
+        let mut changes = Vec::new();
+        for of in self.apply.beside()?.iter().chain([&subscription_id]) {
+            changes.extend(super::read(|| catalog::pending_changes(*of, 0))?);
+        }
         self.waiting = Quarantine::new();
         self.changes.clear();
         for change in changes {
@@ -212,7 +227,10 @@ impl Known {
     }
 
     fn finished(&mut self, id: i64) {
-        for change in self.changes.remove(&id).unwrap_or_default() {
+        let Some(changes) = self.changes.remove(&id) else {
+            return;
+        };
+        for change in changes {
             self.waiting.remove(change.waiting());
         }
         latch::wake(self.place.applier_pid.load(Acquire));
@@ -253,9 +271,13 @@ impl Known {
             _ => None,
         };
         let settled = settled.map_or(PgTimestamp::BEGIN, |told| PgTimestamp(told.settled));
-        let origin = self.origin(&begin).map_err(Failure::Quarantine)?;
+        let origin = self.origin(&begin, origins::retries_of(begin.lane))?;
+        let resumes = match pending.whole {
+            true => None,
+            false => Some(self.origin(&begin, begin.lane.into())?),
+        };
         let seen = SeenVersions::new(self.since);
-        self.apply.retries(origin, pending.whole, seen, settled);
+        self.apply.retries(origin, resumes, seen, settled);
         self.apply.start_frame(false, Look::First);
         self.apply.next(&Message::Begin(begin), &mut Nobody)?;
         apply::lock_quarantine(pending.subscription_id);
@@ -299,8 +321,8 @@ impl Known {
         Ok(true)
     }
 
-    /// The replication origin of what is retried of the way on which a transaction came.
-    fn origin(&self, begin: &Begin<'_>) -> Result<Origin, String> {
+    /// The replication origin of a lane of the way on which a transaction came: its own, or that of what is retried of it.
+    fn origin(&self, begin: &Begin<'_>, lane: i32) -> Result<Origin, Failure> {
         let mut path: Vec<NodeId> = begin.via.iter().collect();
         if begin.lane != 0 {
             path.push(self.provider);
@@ -308,11 +330,12 @@ impl Known {
         let way = origins::Way {
             node: begin.origin,
             provider_uid: &self.provider_uid,
-            lane: origins::retries_of(begin.lane),
+            lane,
             path,
         };
-        super::read(|| origins::ensure_way(&way))?
-            .ok_or_else(|| "the replication origin could not be made".to_owned())
+        super::read(|| origins::ensure_way(&way))
+            .map_err(Failure::Quarantine)?
+            .ok_or_else(|| Failure::Quarantine("the replication origin could not be made".to_owned()))
     }
 }
 

@@ -3,7 +3,7 @@
 //! A transaction of one origin may come to a node along several ways: from the origin itself, and forwarded by others.
 //! The ways need not bring the same of it: sets, column lists and filters differ, a forwarder may have kept newer rows
 //! of its own, its triggers may have added some. So a position says too little. A node that has several ways to an
-//! origin notes which changes it has applied, by a digest of each, and leaves out exactly those when the transaction
+//! origin notes which changes it has applied or set aside, by a digest of each, and leaves out exactly those when the transaction
 //! comes again. What was not noted is applied, however late it is; a change is never left out on a guess.
 //!
 //! What comes late may have been overtaken: a later transaction of the same origin that changed the same row may be here
@@ -60,7 +60,6 @@ pub enum Verdict {
 #[derive(Debug, Default)]
 pub struct Arrival {
     late: bool,
-    retried: bool,
     /// How often each change was applied when the transaction came before.
     earlier: HashMap<u64, u32>,
     /// Tables of which this way brings what others did not: from there on nothing of theirs is left out in this
@@ -91,15 +90,6 @@ impl Arrival {
         }
     }
 
-    /// The same transaction where all of it was set aside, and is applied now. Of rows with keys the versions tell what
-    /// has become of them; of others nothing but what was noted tells that another way has brought them.
-    pub fn retried(self) -> Arrival {
-        Arrival {
-            retried: true,
-            ..self
-        }
-    }
-
     /// Whether it may have come before.
     pub fn is_late(&self) -> bool {
         self.late
@@ -109,9 +99,6 @@ impl Arrival {
     pub fn meet(&mut self, change: Change) -> Verdict {
         if change.kind == Kind::Truncate {
             *self.truncates.entry(change.relation).or_default() += 1;
-        }
-        if self.retried && change.keyed {
-            return Verdict::Apply;
         }
         if !self.late {
             self.note(change.digest);
@@ -169,6 +156,11 @@ impl Arrival {
     /// The digests of what was applied now and not before, to be kept with the transaction.
     pub fn applied(&self) -> &[u64] {
         &self.applied
+    }
+
+    /// What was met since [`Self::applied`] had this length is not applied after all: another way is to bring it.
+    pub fn take_back(&mut self, length: usize) {
+        self.applied.truncate(length);
     }
 
     fn note(&mut self, digest: u64) {

@@ -68,6 +68,7 @@ mod quarantine;
 mod quarantine_copies;
 mod quarantine_faults;
 mod quarantine_frames;
+mod quarantine_ways;
 mod random_changes;
 mod regions;
 mod replica_semantics;
@@ -130,6 +131,7 @@ const FAMILIES: &[&[Scenario]] = &[
     quarantine_copies::SCENARIOS,
     quarantine_faults::SCENARIOS,
     quarantine_frames::SCENARIOS,
+    quarantine_ways::SCENARIOS,
     apply_as_owner::SCENARIOS,
     apply_held::SCENARIOS,
     apply_stops::SCENARIOS,

@@ -1,15 +1,12 @@
-//! Failure story: what waits in quarantine has come by a copy of its table, or by another way, or was to come by a copy
+//! Failure story: what waits in quarantine has come by a copy of its table, or was to come by a copy
 //! that was given up: a retry says that it was applied, and the change is gone, or is there twice.
 
 use anyhow::Result;
 
-use super::forwarding::{subscribe, sync_along};
-use super::quarantine::{NAME, RETRY_ALL, TABLES, accept_large, await_value, expect, prepare, refuse_large};
-use super::support::{add_everywhere, disable, enable};
+use super::quarantine::{NAME, RETRY_ALL, accept_large, await_value, expect, prepare, refuse_large};
 use crate::cluster::Plan;
 use crate::compare;
 use crate::scenario::{Scenario, Stage, scenario};
-use crate::wait::{self, PATIENCE, Probe};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
@@ -26,11 +23,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_copied_from",
         "a table is copied from a node that has set changes of it aside, and they are missing for good where it went",
         copied_from,
-    ),
-    scenario(
-        "quarantine_ways",
-        "a change that came on two ways, and was set aside, is there twice when it is retried",
-        ways,
     ),
 ];
 
@@ -117,89 +109,6 @@ fn copied_from(stage: &Stage) -> Result<()> {
     expect(two, &cluster, &waiting, "t")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t", "keyless", "other"])
-}
-
-fn ways(stage: &Stage) -> Result<()> {
-    let cluster = stage.cluster(Plan::nodes(3))?;
-    cluster.create_nodes()?;
-    cluster.everywhere(TABLES)?;
-    cluster.everywhere("CREATE TABLE log (v text)")?;
-    add_everywhere(&cluster, "default", &["t", "other", "keyless"])?;
-    add_everywhere(&cluster, "default_insert_only", &["log"])?;
-    cluster.subscribe(1, 2)?;
-    cluster.subscribe(1, 3)?;
-    subscribe(&cluster, 2, 3, "{n1}")?;
-    cluster.wait_replicating()?;
-    let (one, two, three, db) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        &cluster.database,
-    );
-    let write = |id: i32| {
-        one.exec(
-            db,
-            &format!(
-                "BEGIN; INSERT INTO t VALUES ({id}, 200); INSERT INTO keyless VALUES ({id}, 'row');
-                 INSERT INTO log VALUES ('{id}'); COMMIT"
-            ),
-        )
-    };
-    let both_ways = || {
-        sync_along(&cluster, &[1, 2, 3])?;
-        sync_along(&cluster, &[1, 3])
-    };
-    let tables = ["t", "other", "keyless", "log"];
-
-    // Each way has set it aside.
-    refuse_large(three, &cluster)?;
-    write(1)?;
-    both_ways()?;
-    accept_large(three, &cluster)?;
-    expect(three, &cluster, RETRY_ALL, "t | 2")?;
-    compare::identical(&cluster, &tables)?;
-
-    // One has, and the other one brings it after it was retried.
-    disable(&cluster, two, three)?;
-    refuse_large(three, &cluster)?;
-    write(2)?;
-    cluster.sync(1, 3)?;
-    accept_large(three, &cluster)?;
-    expect(three, &cluster, RETRY_ALL, "t | 1")?;
-    enable(&cluster, two, three)?;
-    cluster.wait_replicating()?;
-    both_ways()?;
-    compare::identical(&cluster, &tables)?;
-
-    // The other one has brought it, however long ago that was.
-    disable(&cluster, two, three)?;
-    refuse_large(three, &cluster)?;
-    write(3)?;
-    cluster.sync(1, 3)?;
-    accept_large(three, &cluster)?;
-    enable(&cluster, two, three)?;
-    cluster.wait_replicating()?;
-    one.exec(db, "INSERT INTO other VALUES (0)")?;
-    let end = one.text(db, "SELECT pg_current_wal_insert_lsn()")?;
-    both_ways()?;
-    let remembered = format!(
-        "SELECT count(*) FROM ha.applied_changes
-          WHERE origin_lsn <= '{end}'
-            AND origin_lsn > (SELECT max(remote_lsn) FROM ha.exceptions WHERE state = 'pending')"
-    );
-    let mut id = 0;
-    wait::until("what came later is forgotten", PATIENCE, || {
-        id += 1;
-        one.exec(db, &format!("INSERT INTO other VALUES ({id})"))?;
-        let left = three.number(db, &remembered)?;
-        Ok(Probe::when(
-            left == 0,
-            format!("{left} transactions are remembered"),
-        ))
-    })?;
-    expect(three, &cluster, RETRY_ALL, "t | 1")?;
-    both_ways()?;
-    compare::identical(&cluster, &tables)
 }
 
 fn two_retries(stage: &Stage) -> Result<()> {

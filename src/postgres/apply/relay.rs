@@ -60,9 +60,9 @@ pub(crate) fn as_truncate<T, E>(
     Ok(done)
 }
 
-/// At the beginning of a transaction that had been set aside.
-pub(crate) fn retried() {
-    log(&Relay::Retried);
+/// At the beginning of a transaction that had been set aside, and ends at this position of its origin.
+pub(crate) fn retried(position: u64) {
+    log(&Relay::Retried { position });
 }
 
 impl OpenTable {

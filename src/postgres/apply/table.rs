@@ -3,6 +3,7 @@
 use std::hash::Hasher;
 
 use pg_ha_replication::codec::{Column, OldKind, Tuple};
+use pg_ha_replication::conflict;
 use pg_ha_replication::convergence::{Kind, Outcome, Plan};
 use pgrx::pg_sys;
 use rustc_hash::FxHasher;
@@ -91,6 +92,14 @@ impl<'t, 'a> RowChange<'t, 'a> {
             RowChange::Insert(..) => "INSERT into",
             RowChange::Update(..) => "UPDATE of",
             RowChange::Delete(..) => "DELETE from",
+        }
+    }
+
+    pub(crate) fn operation(&self) -> conflict::Operation {
+        match self {
+            RowChange::Insert(..) => conflict::Operation::Insert,
+            RowChange::Update(..) => conflict::Operation::Update,
+            RowChange::Delete(..) => conflict::Operation::Delete,
         }
     }
 

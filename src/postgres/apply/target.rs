@@ -147,6 +147,31 @@ impl RemoteTable {
     pub(crate) fn qualified_name(&self) -> String {
         pgrx::spi::quote_qualified_identifier(&self.namespace, &self.name)
     }
+
+    /// Which of the columns a key row has, in order.
+    pub(crate) fn key_places(&self) -> impl Iterator<Item = usize> {
+        (0..self.columns.len()).filter(|place| self.columns[*place].key)
+    }
+}
+
+/// Whether an update changes any of the columns at the places of `key`. `sent`: those that a key row has.
+pub(crate) fn moves_key<'a>(
+    key: &[usize],
+    sent: &[usize],
+    (kind, old): (OldKind, &codec::Tuple<'a>),
+    new: &codec::Tuple<'a>,
+) -> bool {
+    let differs = |place: usize, value: codec::Column<'a>| {
+        let now = new.columns().nth(place).unwrap_or(codec::Column::Unchanged);
+        now != codec::Column::Unchanged && now != value
+    };
+    old.columns().enumerate().any(|(position, value)| {
+        let place = match kind {
+            OldKind::Full => Some(position),
+            OldKind::Key => sent.get(position).copied(),
+        };
+        place.is_some_and(|place| key.contains(&place) && differs(place, value))
+    })
 }
 
 /// Schemas whose tables describe this server; as in `catalog::relations`, which keeps them from being sent.
@@ -353,23 +378,10 @@ impl Target {
         old: Option<(OldKind, &'t codec::Tuple<'a>)>,
         new: &codec::Tuple<'a>,
     ) -> Option<(OldKind, &'t codec::Tuple<'a>)> {
-        let (kind, row) = old?;
         let Key::Index { columns, .. } = &self.key else {
             return None;
         };
-        let differs = |place: usize, value: codec::Column<'a>| {
-            let now = new.columns().nth(place).unwrap_or(codec::Column::Unchanged);
-            now != codec::Column::Unchanged && now != value
-        };
-        let moved = row.columns().enumerate().any(|(position, value)| {
-            // A key row has the key columns alone.
-            let place = match kind {
-                OldKind::Full => Some(position),
-                OldKind::Key => self.key_columns.get(position).copied(),
-            };
-            place.is_some_and(|place| columns.contains(&place) && differs(place, value))
-        });
-        moved.then_some((kind, row))
+        old.filter(|old| moves_key(columns, &self.key_columns, *old, new))
     }
 
     /// The provider's table, quoted.

@@ -44,8 +44,12 @@ pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, co
                 plugin(ctx).notes.begin_emptying(xid, subtransaction, relations);
             }
             Relay::Emptied => plugin(ctx).notes.end_emptying(xid),
-            Relay::Retried => {
-                written(plugin(ctx).session.message(true, 0, RETRIED_MESSAGE, &[]));
+            Relay::Retried { position } => {
+                written(
+                    plugin(ctx)
+                        .session
+                        .message(true, 0, RETRIED_MESSAGE, &position.to_le_bytes()),
+                );
             }
         }
     }

@@ -95,14 +95,19 @@ pub(in crate::workers) enum Witness<'w> {
         forwarder: Option<NodeId>,
         /// Whether all that it had seen is applied here, once that was asked.
         complete: &'w OnceCell<bool>,
-        /// How far it was ahead of that by what it had asked for; and up to when everything of all others is here.
-        ahead: (PgTimestamp, PgTimestamp),
+        /// Its node has changes in quarantine, so that it may lack some of what it tells as seen.
+        gaps: bool,
+        /// By what it had asked for it was ahead of what is here of all others.
+        ahead: bool,
+        /// It had been set aside, here or on its way: later changes of its origin may have come before it.
+        out_of_turn: bool,
         /// Up to when its node had everything of everybody.
         settled: PgTimestamp,
         /// The delete that the change tells of, if that is from before this node's time and never comes.
         bygone: Option<Death>,
-        /// It is retried, and what came before it in its transaction may have been committed without it.
-        resumed: bool,
+        /// It is retried, and what came before it in its transaction may have been committed without it, under this
+        /// origin. (What other ways have brought of the transaction may as well come after it.)
+        resumes: Option<Origin>,
     },
 }
 
@@ -208,17 +213,30 @@ impl<'j> Judging<'j> {
         self.verdict != once::Verdict::Apply
     }
 
+    /// Whether a stamp is of the way on which the rest of a retried transaction was committed.
+    fn resumes(&self, stamp: Stamp) -> bool {
+        matches!((&self.witness, stamp), (Witness::Stream { resumes: Some(way), .. }, Stamp::Transaction { origin, .. })
+            if way.0 == origin)
+    }
+
     /// The version of what a stamp is on.
     fn version(&mut self, stamp: Stamp) -> RowVersion {
         let Some(version) = self.origins.version(stamp) else {
             return RowVersion::Known(self.own);
         };
-        // Changes of one origin come in its order: where this one is the older all the same, the clock there stepped back,
-        // and it continues what it finds.
+        // Where it comes in the order of its origin and is the older all the same, the clock there stepped back, and it
+        // continues what it finds.
         if let (Stamp::Transaction { .. }, RowVersion::Known(version)) = (stamp, version)
             && version.origin == self.own.origin
             && version > self.own
             && !self.late()
+            && !matches!(
+                self.witness,
+                Witness::Stream {
+                    out_of_turn: true,
+                    ..
+                }
+            )
         {
             return RowVersion::Known(self.own);
         }
@@ -260,11 +278,13 @@ impl<'j> Judging<'j> {
                 seen,
                 forwarder,
                 complete,
-                ahead: (ahead, others),
+                gaps,
+                ahead,
                 ..
             } => {
                 forwarder.is_none()
-                    && ahead <= others
+                    && !gaps
+                    && !ahead
                     && *complete.get_or_init(|| {
                         seen.iter().all(|(origin, timestamp)| {
                             origin == self.origins.here || horizon::reached(origin) >= timestamp
@@ -453,11 +473,7 @@ impl Judge for Judging<'_> {
         let own = match found {
             Found::Deleted(dead) | Found::Reborn(_, dead) => match self.witness {
                 // One that a third node has told of has not been carried out yet.
-                Witness::Stream { resumed, .. }
-                    if !resumed || !matches!(dead.newest.0, Stamp::Transaction { .. }) =>
-                {
-                    dead.own
-                }
+                Witness::Stream { .. } if !self.resumes(dead.newest.0) => dead.own,
                 // The open transaction is that of a part of its changes, or of all that a copy catches up with.
                 _ => standing
                     .death
@@ -559,11 +575,11 @@ impl Judge for Judging<'_> {
 
     fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
         // Of one that is remembered twice, the entry that a copy has brought; or that of the transaction which is resumed.
-        let resumed = matches!(self.witness, Witness::Stream { resumed: true, .. });
         let mut rank = |entry: (Stamp, u32)| {
             (
                 self.death(entry),
-                matches!(entry.0, Stamp::True { .. }) != resumed,
+                self.resumes(entry.0),
+                matches!(entry.0, Stamp::True { .. }),
             )
         };
         if rank(other) > rank(one) { other } else { one }

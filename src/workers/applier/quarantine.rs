@@ -4,13 +4,16 @@
 //! What is kept of a change is a frame of the stream, with the descriptions of its tables where they are needed for the
 //! first time in its transaction: enough to apply it at any later time.
 
-use std::collections::{BTreeMap, HashSet};
+mod beside;
+mod changes;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::codec::{Begin, Encoder, List, Logical, Message, OldKind, Seen, Tuple};
-use pg_ha_replication::quarantine::{self, Quarantine, Waiting};
+use pg_ha_replication::codec::{Begin, Encoder, List, Logical, Message, Seen};
+use pg_ha_replication::quarantine::{Quarantine, Waiting};
 use pgrx::prelude::*;
 
 use super::prior::Kept;
@@ -22,10 +25,11 @@ use crate::decoding::RETRIED_MESSAGE;
 use crate::durable::events::{self, Severity};
 use crate::durable::exception_spool as files;
 use crate::postgres::apply;
-use crate::postgres::apply::remote_json::{self, Part};
 use crate::postgres::{origin, worker};
 use crate::settings;
 use crate::shared_state::{horizon, layout};
+use beside::Beside;
+use changes::{relations, shown, touched};
 
 /// How many changes are written at once, and how many bytes of them are gathered at most.
 const BATCH: usize = 1000;
@@ -95,6 +99,8 @@ pub(super) struct Ward {
     waiting: Quarantine,
     /// When the oldest transaction of it was committed. Until it is applied, nothing behind it counts as settled.
     oldest: Option<PgTimestamp>,
+    /// What waits of other subscriptions that bring the same origins.
+    beside: Beside,
     /// What joined in the open transaction, by what it waits for.
     fresh: Quarantine,
     aside: Option<Aside>,
@@ -152,6 +158,7 @@ impl Ward {
             rests_until: None,
             waiting: Quarantine::new(),
             oldest: None,
+            beside: Beside::default(),
             fresh: Quarantine::new(),
             aside: None,
             locked: false,
@@ -167,13 +174,17 @@ impl Ward {
         files::keep_only(self.subscription_id, &known).map_err(|error| error.to_string())
     }
 
-    /// Learns what was retried or discarded. One load where nothing was. Between two transactions.
+    /// Learns what was retried or discarded. One load where nothing was. Between two transactions. `others`: the
+    /// subscriptions that bring the same origins.
     ///
     /// All that waits is read anew. While much of it is retried, one after the other, that must not be all that this
     /// process does, so it may lag behind: since nobody else adds to what waits, too much is known at worst, and before
     /// that matters there is another look.
-    pub(super) fn attend(&mut self) -> Result<(), String> {
-        let current = self.place.exceptions_generation.load(Acquire);
+    pub(super) fn attend(&mut self, others: &[i32]) -> Result<(), String> {
+        if self.beside.set(others) {
+            (self.generation, self.rests_until) = (None, None);
+        }
+        let current = self.current();
         if self.generation == Some(current) {
             return Ok(());
         }
@@ -181,9 +192,7 @@ impl Ward {
         if self.rests_until.is_some_and(|until| started < until) {
             return Ok(());
         }
-        let id = self.subscription_id;
-        let (waiting, size) = crate::workers::read(|| pending(id))?;
-        self.learn(&waiting, size, current);
+        crate::workers::read(|| self.learn(current))?;
         let took = started.elapsed();
         self.rests_until = (took > SHORT).then(|| started + took * REST);
         Ok(())
@@ -191,35 +200,49 @@ impl Ward {
 
     /// The same in the local transaction, at once; true if that changed what waits.
     fn look_again(&mut self) -> Result<bool, Failure> {
-        let current = self.place.exceptions_generation.load(Acquire);
+        let current = self.current();
         if self.generation == Some(current) {
             return Ok(false);
         }
-        let id = self.subscription_id;
-        let (waiting, size) = worker::with_latest_snapshot(|| pending(id))?;
-        self.learn(&waiting, size, current);
+        worker::with_latest_snapshot(|| self.learn(current))?;
         Ok(true)
     }
 
-    fn learn(
-        &mut self,
-        waiting: &[catalog::PendingChange],
-        (bytes, oldest): (u64, Option<i64>),
-        generation: u64,
-    ) {
+    /// Learns what others have set aside since the last look: of a transaction that they have brought, say, whose changes are
+    /// left out here, so that nothing else would hold those that follow. In the local transaction.
+    pub(super) fn look_beside(&mut self) -> Result<(), Failure> {
+        if horizon::any_held().is_some() {
+            worker::with_latest_snapshot(|| self.beside.learn_more())?;
+        }
+        Ok(())
+    }
+
+    /// Grows when anything that may be known here waits no more.
+    fn current(&self) -> u64 {
+        self.place
+            .exceptions_generation
+            .load(Acquire)
+            .wrapping_add(self.beside.generation())
+    }
+
+    fn learn(&mut self, generation: u64) -> Result<(), crate::catalog::Error> {
+        let changes = catalog::pending_changes(self.subscription_id, 0)?;
+        let (bytes, oldest) = catalog::pending_size(self.subscription_id)?;
+        self.beside.learn_anew()?;
         self.waiting = Quarantine::new();
-        for change in waiting {
+        for change in changes {
             self.waiting.add(change.waiting());
         }
         self.waiting.set_bytes(bytes);
         self.oldest = oldest.map(PgTimestamp);
         horizon::hold_back(self.index, self.oldest, self.origin);
         self.generation = Some(generation);
+        Ok(())
     }
 
     /// Whether no change has to wait for another.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.fresh.is_empty()
+        self.waiting.is_empty() && self.fresh.is_empty() && self.beside.waiting().is_empty()
     }
 
     /// The pending change that this one has to wait for.
@@ -230,13 +253,18 @@ impl Ward {
             (_, [table]) => quarantine.holds(*table, &touched.rows),
             _ => None,
         };
-        Ok(find(&self.waiting).into_iter().chain(find(&self.fresh)).min())
+        Ok([&self.waiting, &self.fresh, self.beside.waiting()]
+            .into_iter()
+            .filter_map(find)
+            .min())
     }
 
     /// Before the first change of a transaction joins: what is retried meanwhile is waited for. In the local
     /// transaction; true if that changed what waits.
     pub(super) fn lock(&mut self) -> Result<bool, Failure> {
-        apply::lock_quarantine(self.subscription_id);
+        // In one order, since their appliers do the same.
+        let all: BTreeSet<i32> = self.beside.ids().chain([self.subscription_id]).collect();
+        all.into_iter().for_each(apply::lock_quarantine);
         self.locked = true;
         self.look_again()
     }
@@ -524,16 +552,6 @@ impl Aside {
     }
 }
 
-/// All changes that wait; how many bytes they are, and when the oldest of their transactions was committed.
-type Pending = (Vec<catalog::PendingChange>, (u64, Option<i64>));
-
-fn pending(subscription_id: i32) -> Result<Pending, crate::catalog::Error> {
-    Ok((
-        catalog::pending_changes(subscription_id)?,
-        catalog::pending_size(subscription_id)?,
-    ))
-}
-
 const TRUNCATE: &str = "TRUNCATE";
 
 /// Whether the message is a change that can be set aside.
@@ -546,110 +564,4 @@ pub(in crate::workers) fn is_change(message: &Message<'_>) -> bool {
         }
         _ => false,
     }
-}
-
-/// The tables of a change, as the stream numbers them.
-fn relations(message: &Message<'_>) -> Vec<u32> {
-    match message {
-        Message::Insert(insert) => vec![insert.relation],
-        Message::Update(update) => vec![update.relation],
-        Message::Delete(delete) => vec![delete.relation],
-        Message::Truncate(truncate) => truncate.relations.iter().collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// Digests of what a change touches.
-struct Touched {
-    tables: Vec<u64>,
-    rows: Vec<u64>,
-}
-
-type Rows<'r, 'a> = (Option<(OldKind, &'r Tuple<'a>)>, Option<&'r Tuple<'a>>);
-
-/// The old and the new row of a change.
-fn rows_of<'r, 'a>(message: &'r Message<'a>) -> Rows<'r, 'a> {
-    match message {
-        Message::Insert(insert) => (None, Some(&insert.new)),
-        Message::Update(update) => (
-            update.old.as_ref().map(|(kind, old)| (*kind, old)),
-            Some(&update.new),
-        ),
-        Message::Delete(delete) => (Some((delete.old.0, &delete.old.1)), None),
-        _ => (None, None),
-    }
-}
-
-fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched, Failure> {
-    let shapes = relations(message)
-        .into_iter()
-        .map(|relation| tables.shape(relation))
-        .collect::<Result<Vec<_>, _>>()?;
-    let (old, new) = rows_of(message);
-    let rows = match (message, shapes.as_slice()) {
-        (Message::Truncate(_), _) => Vec::new(),
-        (_, [shape]) => quarantine::rows(shape, old, new),
-        _ => Vec::new(),
-    };
-    Ok(Touched {
-        tables: shapes.iter().map(|shape| shape.table()).collect(),
-        rows,
-    })
-}
-
-/// What people are shown of a change.
-fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> Result<NewChange, Failure> {
-    let operation = match message {
-        Message::Insert(_) => "INSERT",
-        Message::Update(_) => "UPDATE",
-        Message::Delete(_) => "DELETE",
-        Message::Truncate(_) => TRUNCATE,
-        _ => "MESSAGE",
-    };
-    let mut shown = NewChange {
-        operation,
-        ..NewChange::default()
-    };
-    if let Message::Logical(logical) = message {
-        let content = serde_json::from_slice(logical.content).unwrap_or_else(|_| {
-            serde_json::Value::String(String::from_utf8_lossy(logical.content).into_owned())
-        });
-        let content = serde_json::json!({ "prefix": logical.prefix, "content": content }).to_string();
-        shown.row = remote_json::in_server(&content);
-        return Ok(shown);
-    }
-    let Some(relation) = relations(message).into_iter().next() else {
-        return Ok(shown);
-    };
-    let table = tables.described(relation)?.1;
-    shown.table = Some((table.namespace.clone(), table.name.clone()));
-    if !contents {
-        return Ok(shown);
-    }
-    let limit = settings::conflict_max_row_size();
-    let (old, new) = rows_of(message);
-    let mut omitted = serde_json::Map::new();
-    let mut write = |name: &str, part, row: &Tuple<'_>| {
-        let (text, lacks) = worker::with_latest_snapshot(|| remote_json::row(table, part, row, limit));
-        if !lacks.is_empty() {
-            let lacks: serde_json::Map<_, _> = lacks
-                .into_iter()
-                .map(|(column, why)| (column, why.into()))
-                .collect();
-            omitted.insert(name.to_owned(), lacks.into());
-        }
-        remote_json::is_accepted(&text).then_some(text)
-    };
-    shown.row = new.and_then(|new| write("row", Part::Row, new));
-    shown.old_key = match (message, old, new) {
-        (_, Some((OldKind::Full, old)), _) => write("old_key", Part::Row, old),
-        (_, Some((OldKind::Key, old)), _) => write("old_key", Part::Key, old),
-        // The key did not change.
-        (Message::Update(_), None, Some(new)) => write("old_key", Part::KeyOfRow, new),
-        _ => None,
-    };
-    if !omitted.is_empty() {
-        shown.omitted = remote_json::in_server(&serde_json::Value::from(omitted).to_string());
-    }
-    Ok(shown)
 }

@@ -139,13 +139,19 @@ impl Tables {
             return Ok(false);
         }
         self.resolve(id)?;
-        let oid = self.target(id)?.oid;
-        let above = worker::with_latest_snapshot(|| subscription_tables::tables_above(oid))?;
-        Ok(above.iter().all(|name| match self.gates.get(name) {
+        Ok(self.above(id)?.iter().all(|name| match self.gates.get(name) {
             Some(Gate::Closed) => false,
             Some(Gate::Beyond(position)) => end_lsn > *position,
             Some(Gate::Open) | None => true,
         }))
+    }
+
+    /// The tables that a table is a partition of here, by schema and name.
+    pub(super) fn above(&self, id: u32) -> Result<Vec<(String, String)>, TruncateError> {
+        let table = self.described(id)?.1;
+        Ok(worker::with_latest_snapshot(|| {
+            subscription_tables::tables_above(&table.namespace, &table.name)
+        })?)
     }
 
     /// Whether a copy of the table is due.
@@ -226,13 +232,6 @@ impl Tables {
             known.target = Some(target);
         }
         Ok(())
-    }
-
-    /// Whether a row's version tells all of a change that comes again. Of rows without a key it does not, nor of counters, to
-    /// which it would be added once more.
-    pub(in crate::workers) fn versions_tell(&mut self, id: u32) -> Result<bool, ApplyError> {
-        self.resolve(id)?;
-        Ok(self.shape(id)?.is_keyed() && self.target(id)?.merges.is_empty())
     }
 
     /// By what changes of the table are recognised when they come again.

@@ -2,6 +2,7 @@
 
 mod aside;
 mod failure;
+mod others;
 mod prepared;
 mod row;
 mod truncate;
@@ -12,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::codec::{Begin, Commit, Decoder, Logical, Message};
-use pg_ha_replication::conflict::{Operation, SeenVersions, Version};
+use pg_ha_replication::conflict::{SeenVersions, Version};
 use pg_ha_replication::once::Arrival;
 use pg_ha_replication::skip::Verdict;
 use pg_ha_replication::stream::StreamCheck;
@@ -26,7 +27,7 @@ use super::report::{self, Conflicts};
 use super::skip::{Passed, Skip};
 use super::tables::Tables;
 use super::ways::{Lane, Lanes, Rivals, Stray};
-use crate::catalog::applied_changes::{self, TransactionId};
+use crate::catalog::applied_changes;
 use crate::catalog::plan::PlannedSubscription;
 use crate::catalog::seen;
 use crate::catalog::sequences::{self, SequenceMessage};
@@ -35,12 +36,13 @@ use crate::catalog::subscription_tables::{self, CopiedMessage, CopyMessage, Exis
 use crate::decoding::{RETRIED_MESSAGE, SYNCHRONOUS_MESSAGE};
 use crate::network::exchange;
 use crate::postgres::apply;
-use crate::postgres::apply::table::{Look, RowChange};
+use crate::postgres::apply::table::Look;
 use crate::postgres::origin::Origin;
 use crate::postgres::{clock, worker};
 use crate::shared_state::{self, horizon, layout, memory, seen_history};
 
 pub(in crate::workers) use failure::{Failure, Trouble};
+use others::{Left, row_change};
 use prepared::opened;
 
 /// Who wants to know how far the stream is.
@@ -61,6 +63,8 @@ struct Open {
     commit_lsn: Lsn,
     end_lsn: u64,
     origin_lsn: u64,
+    /// The same as other ways know it: that of a transaction which was set aside on its way may have been raised.
+    position: u64,
     version: Version,
     /// Nothing of it is applied: it was already, before a restart, or somebody wants it passed over.
     skip: bool,
@@ -73,7 +77,9 @@ struct Open {
     via: Vec<NodeId>,
     /// Where other subscriptions can bring it too.
     arrival: Option<Arrival>,
-    /// It had been set aside on its way, so that its position tells nothing of what other ways have brought.
+    /// What is left of the present message, for each of its tables that was looked at.
+    met: Vec<(u32, Left)>,
+    /// It had been set aside on its way, and may be a part of what other ways have brought.
     detained: bool,
     /// Somebody wants it passed over.
     passed: Option<Passed>,
@@ -111,8 +117,8 @@ pub(in crate::workers) struct Apply {
     under_way: Option<u64>,
     /// What was set aside is being retried.
     retry: Option<Lane>,
-    /// And that was all of a transaction: whatever is noted of it was applied by others.
-    retries_whole: bool,
+    /// And that was a part of a transaction, whose rest was committed under this origin.
+    resumes: Option<Origin>,
     open: Option<Open>,
     conflicts: Conflicts,
     counts: Counts,
@@ -171,7 +177,7 @@ impl Apply {
             by_rows: false,
             under_way: None,
             retry: None,
-            retries_whole: false,
+            resumes: None,
             open: None,
             conflicts: Conflicts::new(place, &subscription.name),
             counts: Counts::default(),
@@ -274,7 +280,12 @@ impl Apply {
     }
 
     fn message(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
-        if (self.by_rows || !self.ward.is_empty()) && ward::is_change(message) {
+        let mut doubts = false;
+        if let Some(open) = &mut self.open {
+            open.met.clear();
+            doubts = open.detained && open.arrival.is_some();
+        }
+        if (self.by_rows || doubts || !self.ward.is_empty()) && ward::is_change(message) {
             return self.carefully(message, progress);
         }
         self.act(message, progress)
@@ -298,27 +309,10 @@ impl Apply {
             Message::Begin(begin) => self.begin(begin)?,
             Message::Commit(commit) => self.commit(commit, progress)?,
             Message::Relation(relation) => self.tables.describe(relation),
-            Message::Insert(insert) => {
-                self.row(
-                    insert.relation,
-                    Operation::Insert,
-                    &RowChange::Insert(&insert.new, self.look),
-                )?;
-            }
-            Message::Update(update) => {
-                let old = update.old.as_ref().map(|(kind, tuple)| (*kind, tuple));
-                self.row(
-                    update.relation,
-                    Operation::Update,
-                    &RowChange::Update(old, &update.new),
-                )?;
-            }
-            Message::Delete(delete) => {
-                self.row(
-                    delete.relation,
-                    Operation::Delete,
-                    &RowChange::Delete(delete.old.0, &delete.old.1),
-                )?;
+            Message::Insert(_) | Message::Update(_) | Message::Delete(_) => {
+                if let Some((relation, change)) = row_change(message, self.look) {
+                    self.row(relation, change)?;
+                }
             }
             Message::Truncate(truncate) => self.truncate(truncate)?,
             Message::Logical(logical) => {
@@ -418,7 +412,13 @@ impl Apply {
             && let Some(open) = &mut self.open
         {
             open.detained = true;
-            apply::relay::retried();
+            open.position = logical
+                .content
+                .try_into()
+                .map_or(open.position, u64::from_le_bytes);
+            apply::relay::retried(open.position);
+            // It is the transaction's first message.
+            self.meet_others()?;
         }
         let acted_upon = [
             sequences::MESSAGE,
@@ -495,7 +495,7 @@ impl Apply {
             }
             return Ok(lane);
         }
-        self.ward.attend().map_err(Failure::Quarantine)?;
+        self.attend_quarantine().map_err(Failure::Quarantine)?;
         let lane = *self.lanes.of(begin).map_err(|stray| match stray {
             Stray::Origin(origin) => Failure::ForeignOrigin(origin),
             Stray::Catalog(error) => Failure::Ways(error),
@@ -520,7 +520,6 @@ impl Apply {
         };
         let passed = (verdict == Verdict::PassOver).then(|| Passed::new(begin));
         let skip = applied || passed.is_some();
-        let mut arrival = None;
         if !skip {
             // What is looked at from here on has been met: local commits that it could meet are past it.
             clock::raise(begin.commit_ts.0);
@@ -528,28 +527,19 @@ impl Apply {
             apply::begin();
             lane.origin.mark_changes();
             if self.retry.is_some() {
-                apply::relay::retried();
+                apply::relay::retried(begin.origin_lsn.0);
             }
             self.conflicts.begin();
             self.completer.begin(begin.xid);
             self.under_way = Some(begin.end_lsn.0);
-            // What is retried meets others only where it has to, see `row`.
-            if self.rivals.share(begin.origin) && self.retry.is_none() {
-                arrival = Some(self.rivals.meet(TransactionId {
-                    origin: begin.origin,
-                    position: begin.origin_lsn.0,
-                    time: begin.commit_ts,
-                })?);
-            }
         }
         self.open = Some(Open {
             skip,
-            arrival,
             passed,
             forget_skip: verdict == Verdict::ApplyAndForget,
             ..opened(begin, lane)
         });
-        Ok(())
+        self.meet_others()
     }
 
     fn commit(&mut self, commit: &Commit, progress: &mut dyn Progress) -> Result<(), Failure> {
@@ -631,12 +621,7 @@ impl Apply {
             && let Some(arrival) = &open.arrival
             && !arrival.applied().is_empty()
         {
-            let id = TransactionId {
-                origin: open.version.origin,
-                position: open.origin_lsn,
-                time: open.version.timestamp,
-            };
-            worker::with_latest_snapshot(|| applied_changes::note(id, arrival.applied()))?;
+            worker::with_latest_snapshot(|| applied_changes::note(open.id(), arrival.applied()))?;
         }
         Ok(())
     }

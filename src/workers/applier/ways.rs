@@ -121,6 +121,8 @@ pub(super) struct Rivals {
     /// As of which generation of the catalogs; none: not known yet. (After a crash they are counted from 0 again.)
     generation: Option<u64>,
     paths: Vec<Path>,
+    /// Those of them that bring any origin which this one does.
+    beside: Vec<i32>,
     /// When tables, by the digests of their names, were copied last: what was applied before is not in them any more.
     copied: HashMap<u64, u64>,
     /// The origin that others are kept from.
@@ -136,6 +138,7 @@ impl Rivals {
             provider_uid: provider_uid.to_owned(),
             generation: None,
             paths: Vec::new(),
+            beside: Vec::new(),
             copied: HashMap::new(),
             claimed: None,
             lanes: HashMap::new(),
@@ -175,6 +178,25 @@ impl Rivals {
                 })
             })
             .collect();
+        let own = self
+            .paths
+            .iter()
+            .find(|path| path.subscription_id == self.subscription_id);
+        let origins = nodes
+            .iter()
+            .filter_map(|node| NodeId::new(node.node_id.cast_unsigned()).ok());
+        let brought: Vec<NodeId> = origins
+            .filter(|origin| own.is_some_and(|own| own.brings(*origin)))
+            .collect();
+        let shares = |path: &&Path| {
+            path.subscription_id != self.subscription_id && brought.iter().any(|origin| path.brings(*origin))
+        };
+        self.beside = self
+            .paths
+            .iter()
+            .filter(shares)
+            .map(|path| path.subscription_id)
+            .collect();
         self.copied = subscription_tables::copied()?
             .into_iter()
             .map(|(schema, name, at)| (Shape::new(&schema, &name, []).table(), at.cast_unsigned()))
@@ -194,6 +216,11 @@ impl Rivals {
         self.paths
             .iter()
             .any(|path| path.subscription_id != self.subscription_id)
+    }
+
+    /// The other subscriptions that can bring changes which this one does.
+    pub(super) fn beside(&self) -> &[i32] {
+        &self.beside
     }
 
     /// Whether another subscription can bring changes of this origin.
@@ -339,12 +366,23 @@ impl Rivals {
                         let lanes = origins::ways_of(origin)?;
                         let least = paths.iter().map(|path| {
                             let of_path = lanes.iter().filter(|(uid, _)| *uid == path.provider_uid);
-                            of_path.map(|(_, lane)| lane.progress()).min().unwrap_or(0)
+                            of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
                         });
                         least.min().unwrap_or(0)
                     }
                 };
-                more |= applied_changes::forget(origin, passed, oldest)?;
+                // A forwarder that has passed a transaction may still bring it: by another lane, or once it is retried there.
+                let forwarders = paths
+                    .iter()
+                    .filter(|path| path.provider != origin && paths.len() > 1);
+                let settled = forwarders
+                    .map(|path| shared_state::horizon::told_settled(path.provider))
+                    .min();
+                more |= applied_changes::forget(
+                    origin,
+                    (passed, settled.unwrap_or(PgTimestamp(i64::MAX))),
+                    oldest,
+                )?;
             }
             Ok(more)
         })

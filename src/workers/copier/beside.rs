@@ -114,7 +114,8 @@ fn bring_truncates(
     for (name, version, step) in described.truncates(connection, work.provider)? {
         let qualified = pgrx::spi::quote_qualified_identifier(&name.0, &name.1);
         if let Some(oid) = worker::with_latest_snapshot(|| catalog::oid_of(&qualified))?
-            && (name == ours || worker::with_latest_snapshot(|| catalog::tables_above(oid))?.contains(&ours))
+            && (name == ours
+                || worker::with_latest_snapshot(|| catalog::tables_above(&name.0, &name.1))?.contains(&ours))
         {
             copying::remember_truncate(oid, version, |_| step);
         }

@@ -321,10 +321,9 @@ impl<'w> CatchUp<'w> {
             for piece in &self.work.pieces {
                 piece.rewritten.borrow_mut().remove(&name);
             }
-            let Some(oid) = worker::with_latest_snapshot(|| catalog::oid_of(&name))? else {
-                return Ok(());
-            };
-            let above = worker::with_latest_snapshot(|| catalog::tables_above(oid))?;
+            let table = self.tables.described(id)?.1;
+            let above =
+                worker::with_latest_snapshot(|| catalog::tables_above(&table.namespace, &table.name))?;
             let ours = |(schema, name): &(String, String)| {
                 self.pieces.contains_key(&(schema.as_str(), name.as_str()))
             };

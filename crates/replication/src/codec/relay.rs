@@ -38,7 +38,10 @@ pub enum Relay<'a> {
     /// The end of these deletes.
     Emptied,
     /// The transaction had been set aside here, and is out of its origin's order.
-    Retried,
+    Retried {
+        /// Where it ends at its origin; the position that it commits with may have been raised.
+        position: u64,
+    },
 }
 
 impl<'a> Relay<'a> {
@@ -77,7 +80,10 @@ impl<'a> Relay<'a> {
                 out.extend(relations.iter().flat_map(|relation| relation.to_le_bytes()));
             }
             Relay::Emptied => out.push(b'E'),
-            Relay::Retried => out.push(b'R'),
+            Relay::Retried { position } => {
+                out.push(b'R');
+                out.extend_from_slice(&position.to_le_bytes());
+            }
         }
         Ok(())
     }
@@ -112,7 +118,9 @@ impl<'a> Relay<'a> {
                     .collect::<Result<_, _>>()?,
             },
             b'E' => Relay::Emptied,
-            b'R' => Relay::Retried,
+            b'R' => Relay::Retried {
+                position: reader.u64()?,
+            },
             found => {
                 return Err(Fault::UnknownCode {
                     field: "kind of relay",
@@ -157,7 +165,7 @@ mod tests {
                 relations: vec![1, u32::MAX],
             },
             Relay::Emptied,
-            Relay::Retried,
+            Relay::Retried { position: 1 << 40 },
         ] {
             let mut bytes = Vec::new();
             relay.write(513, &mut bytes).unwrap();

@@ -85,22 +85,14 @@ fn what_was_noted_is_left_out_as_often_as_it_was() {
 }
 
 #[test]
-fn what_is_retried_does_not_double_rows_without_a_key() {
-    let (keyed, keyless) = (
-        change(1, true, Operation::Insert),
-        change(2, false, Operation::Insert),
-    );
-    // Another way has brought all of it meanwhile.
-    let mut arrival = Arrival::late([1, 2]).retried();
-    assert_eq!(arrival.meet(keyed), Verdict::Apply, "its version tells");
-    assert_eq!(arrival.meet(keyless), Verdict::Skip);
-    assert!(arrival.applied().is_empty());
-    // No way has: it is noted for those that will.
-    for mut arrival in [Arrival::first().retried(), Arrival::late([]).retried()] {
-        assert_eq!(arrival.meet(keyed), Verdict::Apply);
-        assert_ne!(arrival.meet(keyless), Verdict::Skip);
-        assert_eq!(arrival.applied(), [2]);
-    }
+fn what_is_taken_back_is_left_to_other_ways() {
+    let mut first = Arrival::first();
+    first.meet(change(1, false, Operation::Insert));
+    first.meet(change(2, false, Operation::Insert));
+    first.take_back(1);
+    let mut second = Arrival::late(first.applied().iter().copied());
+    assert_eq!(second.meet(change(1, false, Operation::Insert)), Verdict::Skip);
+    assert_eq!(second.meet(change(2, false, Operation::Insert)), Verdict::Late);
 }
 
 #[test]

@@ -3,31 +3,34 @@
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::codec::{Message, Seen};
 use pg_ha_replication::conflict::SeenVersions;
-use pg_ha_replication::quarantine::Cause;
+use pg_ha_replication::quarantine::{Behaviour, Cause};
 
 use super::super::prior::Kept;
 use super::super::quarantine::{Head, Replay, Why, is_change};
 use super::super::ways::Lane;
 use super::failure::Trouble;
+use super::others::row_change;
 use super::prepared::opened;
 use super::{Apply, Failure, Open, Progress};
 use crate::catalog::exceptions::Fault;
+use crate::decoding::RETRIED_MESSAGE;
 use crate::postgres::apply::{self, context};
 use crate::postgres::origin::Origin;
 use crate::postgres::subtransaction;
+use crate::settings;
 
 impl Apply {
-    /// Makes it one that retries what was set aside, under this origin; `whole`: that is all of a transaction; `seen`,
+    /// Makes it one that retries what was set aside, under this origin; `resumes`: see the field; `seen`,
     /// `settled`: what the writer had seen, and up to when its node had everything of everybody.
     pub(in crate::workers) fn retries(
         &mut self,
         origin: Origin,
-        whole: bool,
+        resumes: Option<Origin>,
         seen: SeenVersions,
         settled: PgTimestamp,
     ) {
         self.retry = Some(Lane { origin, progress: 0 });
-        self.retries_whole = whole;
+        self.resumes = resumes;
         self.seen = seen;
         self.provider_settled = settled;
         self.check = pg_ha_replication::stream::StreamCheck::greeted();
@@ -45,7 +48,13 @@ impl Apply {
 
     /// See [`super::super::quarantine::Ward::attend`].
     pub(in crate::workers::applier) fn attend_quarantine(&mut self) -> Result<(), String> {
-        self.ward.attend()
+        self.ward.attend(self.rivals.beside())
+    }
+
+    /// The other subscriptions whose quarantine holds changes of this one. Between two transactions.
+    pub(in crate::workers) fn beside(&mut self) -> Result<&[i32], String> {
+        self.rivals.attend()?;
+        Ok(self.rivals.beside())
     }
 
     /// See [`super::super::quarantine::Ward::tidy`].
@@ -71,7 +80,16 @@ impl Apply {
         let Some(open) = self.open.as_ref().filter(|open| !open.skip) else {
             return self.act(message, progress);
         };
-        let tentative = open.tentative;
+        let (tentative, detained) = (open.tentative, open.detained);
+        // By itself, since the rest of its transaction must not be discarded with it.
+        if detained
+            && !self.is_gated(message)
+            && settings::exception_behaviour() != Behaviour::Stop
+            && matches!(self.to_set_aside(message)?, Some((_, true)))
+        {
+            let told = self.prior.take();
+            return self.put_aside(message, None, None, told.as_ref(), None);
+        }
         if self.retry.is_none()
             && let Some(mut waits_for) = self.ward.holds(&self.tables, message)?
         {
@@ -92,7 +110,7 @@ impl Apply {
             }
             let told = self.prior.take();
             let waits_for = Some(waits_for).filter(|id| *id != i64::MAX);
-            return self.put_aside(message, None, waits_for, told.as_ref());
+            return self.put_aside(message, None, waits_for, told.as_ref(), None);
         }
         if self.by_rows && !tentative {
             return self.by_itself(message, progress);
@@ -102,13 +120,8 @@ impl Apply {
 
     fn is_gated(&self, message: &Message<'_>) -> bool {
         let Some(open) = &self.open else { return false };
-        let relation = match message {
-            Message::Insert(insert) => insert.relation,
-            Message::Update(update) => update.relation,
-            Message::Delete(delete) => delete.relation,
-            _ => return false,
-        };
-        !self.tables.may_change(relation, open.end_lsn)
+        row_change(message, self.look)
+            .is_some_and(|(relation, _)| !self.tables.may_change(relation, open.end_lsn))
     }
 
     /// Applies one change so that it may fail, and is set aside then.
@@ -141,29 +154,37 @@ impl Apply {
             }
         };
         let fault = trouble.fault(context::take_place());
-        self.put_aside(message, Some(fault), None, told.as_ref())
+        self.put_aside(message, Some(fault), None, told.as_ref(), None)
     }
 
-    /// Sets one change of the open transaction aside.
+    /// Sets one change of the open transaction aside, as far as no other way has brought it. `whole`: so it is with all of them,
+    /// which have this many bytes and were tried so often.
     fn put_aside(
         &mut self,
         message: &Message<'_>,
-        fault: Option<Fault>,
+        mut fault: Option<Fault>,
         waits_for: Option<i64>,
         told: Option<&Kept>,
+        whole: Option<(u64, u32)>,
     ) -> Result<(), Failure> {
+        let Some((message, doubtful)) = self.to_set_aside(message)? else {
+            return Ok(());
+        };
+        if doubtful && let Some((relation, _)) = row_change(&message, self.look) {
+            let table = self.tables.described(relation)?.1.qualified_name();
+            fault = Some(Trouble::of(&Failure::may_count_twice(&table)).fault(None));
+        }
         let Some(open) = &self.open else { return Ok(()) };
         let seen = seen(&self.seen);
-        let head = head(open, &seen, self.provider_settled);
-        let attempts = u32::from(fault.is_some());
+        let (bytes, attempts) = whole.unwrap_or((0, u32::from(fault.is_some())));
         let why = Why {
-            whole: false,
-            bytes: 0,
+            whole: whole.is_some(),
+            bytes,
             attempts,
-            head: &head,
+            head: &head(open, &seen, self.provider_settled),
         };
         self.ward
-            .set_aside(&self.tables, (message, told), fault, waits_for, &why)
+            .set_aside(&self.tables, (&message, told), fault, waits_for, &why)
     }
 
     /// Sets the whole transaction aside that has failed at a message of this number, and counts as applied from then on.
@@ -215,26 +236,24 @@ impl Apply {
                     lane.origin.mark_changes();
                     self.under_way = end;
                     self.open = Some(opened(begin, lane));
+                    self.meet_others()?;
                 }
                 Message::Commit(commit) if self.open.is_some() => {
                     replay.leave()?;
                     self.commit(commit, progress)?;
+                }
+                Message::Logical(logical) if logical.transactional && logical.prefix == RETRIED_MESSAGE => {
+                    self.told(logical)?;
                 }
                 Message::Prior(prior) if self.open.is_some() => self.prior = Some(Kept::keep(prior)?),
                 message if self.open.is_some() && is_change(message) => {
                     let told = self.prior.take();
                     crate::postgres::worker::heed_signals(0);
                     let fault = (self.number == at).then(|| fault.clone());
-                    let Some(open) = &self.open else { return Ok(()) };
-                    let seen = seen(&self.seen);
-                    let why = Why {
-                        whole: true,
-                        bytes,
-                        attempts,
-                        head: &head(open, &seen, self.provider_settled),
-                    };
-                    self.ward
-                        .set_aside(&self.tables, (message, told.as_ref()), fault, None, &why)?;
+                    if let Some(open) = &mut self.open {
+                        open.met.clear();
+                    }
+                    self.put_aside(message, fault, None, told.as_ref(), Some((bytes, attempts)))?;
                 }
                 _ => {}
             }
@@ -310,7 +329,7 @@ fn head<'h>(open: &'h Open, seen: &'h [Seen], settled: PgTimestamp) -> Head<'h> 
         end_lsn: Lsn(open.end_lsn),
         commit_ts: open.version.timestamp,
         origin: open.version.origin,
-        origin_lsn: Lsn(open.origin_lsn),
+        origin_lsn: Lsn(open.position),
         lane: open.lane_number,
         via: &open.via,
         seen,

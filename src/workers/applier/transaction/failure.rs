@@ -185,11 +185,10 @@ impl Failure {
         ))
     }
 
-    pub(super) fn may_count_twice(target: &Target) -> Failure {
+    pub(super) fn may_count_twice(table: &str) -> Failure {
         Failure::Refused(format!(
-            "a forwarded change of table {}, which has merge columns, had been set aside on its way, and might count twice: \
-             discard it if another subscription brings this table's changes of that node too, else retry it",
-            target.name
+            "a forwarded change of table {table}, which has merge columns, had been set aside on its way, and might count twice: \
+             discard it if another subscription brings this table's changes of that node too, else retry it"
         ))
     }
 

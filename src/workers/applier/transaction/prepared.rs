@@ -188,6 +188,7 @@ pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
         commit_lsn: begin.commit_lsn,
         end_lsn: begin.end_lsn.0,
         origin_lsn: begin.origin_lsn.0,
+        position: begin.origin_lsn.0,
         version: Version {
             timestamp: begin.commit_ts,
             origin: begin.origin,
@@ -198,6 +199,7 @@ pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
         lane_number: begin.lane,
         via: begin.via.iter().collect(),
         arrival: None,
+        met: Vec::new(),
         detained: false,
         passed: None,
         forget_skip: false,

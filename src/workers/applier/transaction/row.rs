@@ -1,30 +1,22 @@
 //! One row: let through, judged, carried out and told of.
 
 use pg_ha_model::{Lsn, PgTimestamp};
-use pg_ha_replication::codec::{OldKind, Tuple};
 use pg_ha_replication::conflict::Operation;
 use pg_ha_replication::convergence::{Outcome, Write};
-use pg_ha_replication::once::{self, Change, Kind};
+use pg_ha_replication::once::Verdict;
 
 use super::super::judge::{Judging, Witness};
 use super::super::prior::Kept;
 use super::{Apply, Failure, prepared};
-use crate::catalog::applied_changes::TransactionId;
-use crate::postgres::apply::table::{Look, RowChange};
-use crate::postgres::apply::target::{Key, Target};
+use crate::postgres::apply::table::RowChange;
 use crate::postgres::apply::waiting;
 use crate::shared_state::horizon;
 
 impl Apply {
-    pub(super) fn row(
-        &mut self,
-        relation: u32,
-        operation: Operation,
-        change: &RowChange<'_, '_>,
-    ) -> Result<(), Failure> {
+    pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), Failure> {
         self.count_passed();
         let told = self.prior.take();
-        let Some(open) = &mut self.open else { return Ok(()) };
+        let Some(open) = &self.open else { return Ok(()) };
         if open.skip {
             return Ok(());
         }
@@ -35,56 +27,10 @@ impl Apply {
             };
         }
         let tentative = open.tentative;
-        // What was set aside had not been noted as applied. Of most rows their versions tell what has become of them; of
-        // others only what other ways have noted. Where only a part was set aside, this way has noted some of it itself.
-        if self.retry.is_some()
-            && self.retries_whole
-            && open.arrival.is_none()
-            && self.rivals.share(open.version.origin)
-            && !self.tables.versions_tell(relation)?
-        {
-            let met = self.rivals.meet(TransactionId {
-                origin: open.version.origin,
-                position: open.origin_lsn,
-                time: open.version.timestamp,
-            })?;
-            open.arrival = Some(met.retried());
-        }
-        let (verdict, change) = match &mut open.arrival {
-            None => (once::Verdict::Apply, *change),
-            Some(arrival) => {
-                let keyed = self.tables.versions_tell(relation)?;
-                let (shape, target) = (self.tables.shape(relation)?, self.tables.target(relation)?);
-                let (old, new) = change.rows();
-                match &target.key {
-                    Key::Index { columns, .. } if !target.merges.is_empty() => {
-                        by_halves(target, *change, |row, deletes| {
-                            let key = self.rivals.since_copy(&shape, shape.key_at(columns, row, old));
-                            arrival.meet_merged(relation, key, deletes)
-                        })
-                    }
-                    _ => {
-                        let digest = self.rivals.since_copy(&shape, shape.row(operation, old, new));
-                        let kind = Kind::Row(operation);
-                        (
-                            arrival.meet(Change {
-                                digest,
-                                relation,
-                                keyed,
-                                kind,
-                            }),
-                            *change,
-                        )
-                    }
-                }
-            }
-        };
-        let change = &match (verdict, change) {
-            (once::Verdict::Skip, _) => return Ok(()),
-            (once::Verdict::Apply, _) => change,
-            // What has come before is there: an insert would fail.
-            (_, RowChange::Insert(new, _)) => RowChange::Insert(new, Look::First),
-            _ => change,
+        let (operation, left) = (change.operation(), self.meet_row(relation, change)?);
+        let (verdict, change) = (left.verdict, &left.of(change));
+        let Some(open) = self.open.as_mut().filter(|_| verdict != Verdict::Skip) else {
+            return Ok(());
         };
         open.changes += 1;
         let (remote, forwarded) = (open.version, open.lane_number != 0);
@@ -97,8 +43,8 @@ impl Apply {
         if forwarded && operation == Operation::Update && told.is_none() && !target.merges.is_empty() {
             return Err(Failure::not_merged(target, self.provider));
         }
-        if open.detained && open.arrival.is_some() && !target.merges.is_empty() {
-            return Err(Failure::may_count_twice(target));
+        if left.doubtful {
+            return Err(Failure::may_count_twice(&target.name));
         }
         if tentative {
             prepared::can_wait(target)?;
@@ -108,16 +54,15 @@ impl Apply {
             seen: &self.seen,
             forwarder: forwarded.then_some(self.provider),
             complete: &open.complete,
+            // With changes in quarantine there, nothing tells what it has.
+            gaps: self.provider_settled < horizon::told_gap(self.provider),
             ahead: match horizon::told_ahead(self.provider) {
-                // With changes in quarantine there, nothing tells what it has.
-                _ if self.provider_settled < horizon::told_gap(self.provider) => {
-                    (PgTimestamp(i64::MAX), PgTimestamp::BEGIN)
-                }
-                PgTimestamp::BEGIN => (PgTimestamp::BEGIN, PgTimestamp::BEGIN),
-                ahead => (ahead, self.rivals.others_reached()),
+                PgTimestamp::BEGIN => false,
+                ahead => ahead > self.rivals.others_reached(),
             },
+            out_of_turn: self.retry.is_some() || open.detained,
             settled: self.provider_settled,
-            resumed: self.retry.is_some() && !self.retries_whole,
+            resumes: self.resumes,
             bygone: prior
                 .and_then(|prior| prior.after)
                 .filter(|death| self.rivals.began_after(death.version)),
@@ -183,25 +128,5 @@ impl Apply {
         }
         let table = self.tables.described(relation)?.1;
         Err(Failure::awaits_copy(&table.namespace, &table.name))
-    }
-}
-
-/// What is left to apply of a change, where `meet` tells for each key that it deletes, or not, whether that has come. Of a
-/// changed key another way may have brought one half.
-fn by_halves<'t, 'a>(
-    target: &Target,
-    change: RowChange<'t, 'a>,
-    mut meet: impl FnMut((OldKind, &Tuple<'a>), bool) -> once::Verdict,
-) -> (once::Verdict, RowChange<'t, 'a>) {
-    let (left, new) = match change {
-        RowChange::Delete(kind, old) => return (meet((kind, old), true), change),
-        RowChange::Insert(new, _) => (None, new),
-        RowChange::Update(old, new) => (target.leaves_key(old, new), new),
-    };
-    let leaves = left.map(|old| (old, meet(old, true)));
-    match (leaves, meet((OldKind::Full, new), false)) {
-        (Some((_, once::Verdict::Skip)), arrives) => (arrives, RowChange::Insert(new, Look::First)),
-        (Some(((kind, old), leaves)), once::Verdict::Skip) => (leaves, RowChange::Delete(kind, old)),
-        (_, arrives) => (arrives, change),
     }
 }

@@ -6,7 +6,7 @@ use pg_ha_model::Lsn;
 use pg_ha_replication::codec::Truncate;
 use pg_ha_replication::conflict::{Conflict, ConflictType, Resolution, Version};
 use pg_ha_replication::convergence::RowVersion;
-use pg_ha_replication::once::{Change, Kind, Verdict};
+use pg_ha_replication::once::Verdict;
 
 use super::super::judge::Met;
 use super::prepared::{being_copied, can_wait};
@@ -206,19 +206,5 @@ impl Apply {
                 .note(&met, target, (remote, origin_lsn), counters)?)
         })?;
         Ok(any_stays)
-    }
-
-    /// Whether the emptying of a table in the open transaction has come by another way.
-    fn meet_truncate(&mut self, relation: u32) -> Result<Verdict, Failure> {
-        let Some(arrival) = self.open.as_mut().and_then(|open| open.arrival.as_mut()) else {
-            return Ok(Verdict::Apply);
-        };
-        let shape = self.tables.shape(relation)?;
-        Ok(arrival.meet(Change {
-            digest: self.rivals.since_copy(&shape, shape.truncate()),
-            relation,
-            keyed: self.tables.versions_tell(relation)?,
-            kind: Kind::Truncate,
-        }))
     }
 }
