@@ -40,6 +40,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         truncated,
     ),
     scenario(
+        "merge_order_partition_emptied",
+        "a row moves to a key whose partition was emptied after its delete, and the stream stands still for good",
+        partition_emptied,
+    ),
+    scenario(
         "merge_order_split",
         "of a transaction that deletes a row and makes it anew only the insert is set aside, and counts as dead when it is retried",
         split,
@@ -71,7 +76,11 @@ use Step::{On, Pass};
 
 /// Three nodes with `t`, between which nothing flows but what the steps say, and in the end everything.
 fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<Arc<Cluster>> {
-    let plan = Plan::nodes(3)
+    play_on(stage, Plan::nodes(3), schema, steps, wanted)
+}
+
+fn play_on(stage: &Stage, plan: Plan, schema: &str, steps: &[Step], wanted: &str) -> Result<Arc<Cluster>> {
+    let plan = plan
         .with("ha.exception_behaviour", "quarantine_row")
         .with("ha.exception_auto_retry", "off");
     let cluster = stage.mesh(plan, schema)?;
@@ -102,16 +111,31 @@ fn play(stage: &Stage, schema: &str, steps: &[Step], wanted: &str) -> Result<Arc
     Ok(cluster)
 }
 
+const PARTITIONED: &str = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+    CREATE TABLE part (n int, id int NOT NULL); ALTER TABLE t ATTACH PARTITION part DEFAULT";
+
+fn partition_emptied(stage: &Stage) -> Result<()> {
+    let steps = [
+        On(2, "INSERT INTO t VALUES (2, 1); DELETE FROM t"),
+        Pass(2, 1),
+        On(1, "TRUNCATE part"),
+        On(1, "INSERT INTO t VALUES (1, 5)"),
+        On(1, "UPDATE t SET id = 2"),
+        Pass(1, 2),
+    ];
+    // Streams have told how far their nodes were before all of this.
+    let plan = Plan::nodes(3).with("ha.settle_interval", "100ms");
+    play_on(stage, plan, PARTITIONED, &steps, "(2,5)").map(drop)
+}
+
 fn null(stage: &Stage) -> Result<()> {
-    let schema = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
-        CREATE TABLE part (n int, id int NOT NULL); ALTER TABLE t ATTACH PARTITION part DEFAULT";
     let steps = [
         On(1, "INSERT INTO t VALUES (1, 5)"),
         Pass(1, 2),
         On(2, "UPDATE t SET n = NULL"),
         Pass(2, 3),
     ];
-    play(stage, schema, &steps, "(1,)").map(drop)
+    play(stage, PARTITIONED, &steps, "(1,)").map(drop)
 }
 
 const LARGE: &str =

@@ -5,7 +5,7 @@ use pg_ha_replication::convergence::{Death, Kind, Outcome, Plan, RowVersion, Wri
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::acting::Operation;
-use super::partitioned::Routed;
+use super::routed::Routed;
 use super::table::{KeyChange, Look, OpenTable, Updated, is_incomplete};
 use super::target::{Key, Target};
 use super::waiting::{self, Named};
@@ -422,7 +422,7 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    pub(super) unsafe fn nothing_died(
+    unsafe fn nothing_died(
         &self,
         target: &Target,
         before: u64,
@@ -430,11 +430,28 @@ impl OpenTable {
         outcome: Outcome,
         judge: &mut dyn Judge,
     ) -> Result<(), ApplyError> {
-        if !matches!(outcome, Outcome::Do(plan) if plan.write == Write::Insert)
-            || self.deaths(target) == before
-        {
+        if !self.may_have_died(target, before, outcome) {
             return Ok(());
         }
+        // SAFETY: the caller's promise.
+        unsafe { self.judge_again(target, change, judge) }
+    }
+
+    /// Whether a row came, and deletes were remembered since [`Self::deaths`] said `before`.
+    pub(super) fn may_have_died(&self, target: &Target, before: u64, outcome: Outcome) -> bool {
+        matches!(outcome, Outcome::Do(plan) if plan.write == Write::Insert) && self.deaths(target) != before
+    }
+
+    /// The look of [`Self::nothing_died`], by the table that holds the row.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn judge_again(
+        &self,
+        target: &Target,
+        change: KeyChange<'_, '_, '_>,
+        judge: &mut dyn Judge,
+    ) -> Result<(), ApplyError> {
         // SAFETY: the caller's promise.
         let found = unsafe { self.missing(target, change.search, judge)? };
         match judge.judge(change.kind, found, false) {

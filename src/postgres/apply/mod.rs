@@ -22,6 +22,7 @@ mod recent;
 pub(crate) mod relay;
 pub(crate) mod remote_json;
 pub(crate) mod rivals;
+mod routed;
 pub(crate) mod table;
 pub(crate) mod target;
 pub(crate) mod told;

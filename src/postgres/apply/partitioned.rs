@@ -16,7 +16,7 @@ use pgrx::{PgSqlErrorCode, PgTryBuilder};
 
 use super::acting::Operation;
 use super::change::{judge_move, moves};
-use super::compose::clear;
+use super::routed::Routed;
 use super::table::{KeyChange, Look, OpenTable, RowChange, Updated, is_incomplete};
 use super::target::{Key, Target};
 use super::{ApplyError, Found, Judge};
@@ -64,53 +64,6 @@ struct Leaf {
     table: OpenTable,
     /// For each column of the table above its place in the partition.
     places: Vec<Option<usize>>,
-}
-
-/// A row composed for the table above, on its way to a partition.
-pub(super) struct Routed<'r> {
-    pub(super) slot: *mut pg_sys::TupleTableSlot,
-    pub(super) places: &'r [Option<usize>],
-    /// A column that it lacks, by its place among the columns that come.
-    pub(super) lacks: Option<usize>,
-}
-
-impl Routed<'_> {
-    /// Puts a row of the partition into the slot of the table above.
-    ///
-    /// # Safety
-    /// `row` is a virtual slot of the partition, with a row in it.
-    pub(super) unsafe fn take(&self, row: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: places are columns of the partition; the slot keeps copies of its own.
-        unsafe {
-            clear(self.slot);
-            for (index, place) in self.places.iter().enumerate() {
-                if let Some(place) = place {
-                    *(*self.slot).tts_values.add(index) = *(*row).tts_values.add(*place);
-                    *(*self.slot).tts_isnull.add(index) = *(*row).tts_isnull.add(*place);
-                }
-            }
-            pg_sys::ExecStoreVirtualTuple(self.slot);
-            pg_sys::ExecMaterializeSlot(self.slot);
-        }
-    }
-
-    /// Puts the row of the table above into a slot of the partition; it lives as long as the row above.
-    ///
-    /// # Safety
-    /// `row` is a virtual slot of the partition.
-    pub(super) unsafe fn give(&self, row: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: places are columns of the partition.
-        unsafe {
-            clear(row);
-            for (index, place) in self.places.iter().enumerate() {
-                if let Some(place) = place {
-                    *(*row).tts_values.add(*place) = *(*self.slot).tts_values.add(index);
-                    *(*row).tts_isnull.add(*place) = *(*self.slot).tts_isnull.add(index);
-                }
-            }
-            pg_sys::ExecStoreVirtualTuple(row);
-        }
-    }
 }
 
 impl PartitionedTable {
@@ -278,7 +231,7 @@ impl PartitionedTable {
             };
             self.put(target, change, &plan, judge)?;
             let outcome = Outcome::Do(plan);
-            self.root.nothing_died(target, before, change, outcome, judge)?;
+            self.nothing_died(target, before, change, outcome, judge)?;
             Ok(outcome)
         }
     }
@@ -346,7 +299,7 @@ impl PartitionedTable {
                 && let Some(place) = place
             {
                 let outcome = self.take_along(target, place, (away, leaves), (here, arrives), judge)?;
-                self.root.nothing_died(target, before, here, outcome, judge)?;
+                self.nothing_died(target, before, here, outcome, judge)?;
                 return Ok(outcome);
             }
             let left = self.delete(target, Kind::MoveAway, old, judge)?;
@@ -448,6 +401,34 @@ impl PartitionedTable {
                 .and_then(|()| leaf.table.remember(&leaf.target, plan, change, judge));
             leaf.table.leave(entered);
             put
+        }
+    }
+
+    /// As for a plain table, by the row's partition: only that one knows when it was emptied by itself.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    unsafe fn nothing_died(
+        &mut self,
+        target: &Target,
+        before: u64,
+        change: KeyChange<'_, '_, '_>,
+        outcome: Outcome,
+        judge: &mut dyn Judge,
+    ) -> Result<(), ApplyError> {
+        if !self.root.may_have_died(target, before, outcome) {
+            return Ok(());
+        }
+        // SAFETY: slots and partitions belong to the open table.
+        unsafe {
+            let Some(place) = self.locate(target, change.search.0, change.search.1)? else {
+                return self.root.judge_again(target, change, judge);
+            };
+            let leaf = &mut self.leaves[place];
+            let entered = leaf.table.enter();
+            let judged = leaf.table.judge_again(&leaf.target, change, judge);
+            leaf.table.leave(entered);
+            judged
         }
     }
 

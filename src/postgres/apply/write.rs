@@ -4,7 +4,7 @@ use pg_ha_replication::convergence::RowVersion;
 use pgrx::pg_sys;
 
 use super::deferred::Queued;
-use super::partitioned::Routed;
+use super::routed::Routed;
 use super::table::{KeyChange, OpenTable};
 use super::target::Target;
 use super::waiting::{self, Named};
