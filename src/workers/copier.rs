@@ -68,6 +68,16 @@ enum Failure {
          here for good: retry or discard them there first, with ha.exception_retry() or ha.exception_discard()"
     )]
     InQuarantine { origin: String, exception: String },
+    #[error(
+        "the provider has not applied the changes of node \"{node}\" up to {begins}, where subscription \"{subscription}\" \
+         begins, and they would come neither way; the copy goes on once it has (see ha.status_subscriptions there), or, if \
+         that node is lost for good, once that subscription is dropped"
+    )]
+    Behind {
+        node: String,
+        subscription: String,
+        begins: Lsn,
+    },
     #[error("the provider's answer cannot be understood: {0}")]
     Answer(String),
     #[error(transparent)]
@@ -120,6 +130,7 @@ impl Failure {
             self,
             Failure::Unreachable(_)
                 | Failure::Lost(_)
+                | Failure::Behind { .. }
                 | Failure::InTheWay
                 | Failure::Rewritten
                 | Failure::PartlyEmptied(_)
@@ -329,6 +340,7 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
         work.pieces[0].table.table_id,
         worker::process_id()
     );
+    others::wait_for_beginnings(work, connection)?;
     others::wait_for_provider(work, connection)?;
     let before = provider::progress(connection)?;
     let mut moment = provider::open_snapshot(

@@ -132,7 +132,7 @@ pub(crate) fn run() {
                     if let Err(error) = subscribers.tell_members(&identity.group_name) {
                         log!("pg_ha cannot tell subscribers who the members of its group are: {error}");
                     }
-                    memory::Memory::plan(&found.nodes, &found.subscriptions);
+                    row_memory.plan(&found.nodes, &found.subscriptions);
                     if area.catalog_generation.load(Acquire) != current {
                         // Somebody else's changes may come here since.
                         shared_state::memory::want_all_for_now();

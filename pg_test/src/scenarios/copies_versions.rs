@@ -217,9 +217,8 @@ fn third_node(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Copies tables of the first node anew and waits until they are there.
 /// A subscription whose changes are kept from now on, and come once it is enabled.
-fn subscribe_later(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
+pub(super) fn subscribe_later(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
     to.exec(
         &cluster.database,
         &format!(
@@ -230,6 +229,7 @@ fn subscribe_later(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
     )
 }
 
+/// Copies tables of the first node anew.
 fn copy_again(cluster: &Cluster, tables: &[&str]) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(first, second);

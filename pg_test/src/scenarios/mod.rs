@@ -20,6 +20,7 @@ mod converges_told;
 mod converges_unique;
 mod copies;
 mod copies_cut_off;
+mod copies_joining;
 mod copies_local_rows;
 mod copies_many;
 mod copies_meanwhile;
@@ -116,6 +117,7 @@ const FAMILIES: &[&[Scenario]] = &[
     copies_meanwhile::SCENARIOS,
     crash_anything::SCENARIOS,
     copies_cut_off::SCENARIOS,
+    copies_joining::SCENARIOS,
     copies_local_rows::SCENARIOS,
     copies_structure_cut::SCENARIOS,
     backlog::SCENARIOS,

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use pg_ha_model::slot_name;
+use pg_ha_model::{Lsn, slot_name};
 
 use super::{Failure, Work, provider};
 use crate::catalog::copied_progress::{self, NodeProgress};
 use crate::catalog::subscription_tables::{self as catalog, ExistingRows};
-use crate::catalog::{self as catalogs, replication_slots};
+use crate::catalog::{self as catalogs, plan, replication_slots};
 use crate::durable::events::{self, Severity};
 use crate::postgres::walreceiver::Connection;
 use crate::postgres::{latch, origin, server, worker};
@@ -18,6 +18,52 @@ use crate::settings;
 
 /// Time between two questions.
 const LOOK: Duration = Duration::from_millis(50);
+
+/// How long the provider may wait before it answers one.
+const ASKING: Duration = Duration::from_millis(500);
+
+/// Waits until the provider has what third nodes committed before this node's subscriptions to them begin, enabled or not. Of a
+/// node whose changes do not come to the provider at all there is nothing to wait for.
+///
+/// # Errors
+/// [`Failure::Behind`] after `ha.connect_timeout`: without these changes the copy would be wrong for good.
+pub(super) fn wait_for_beginnings(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+    let mut others = worker::with_latest_snapshot(|| plan::subscriptions(None))?;
+    others.retain(|other| other.provider_node != i32::from(work.provider.get()));
+    if others.is_empty() {
+        return Ok(());
+    }
+    let recorded = provider::progress(connection)?;
+    let started = Instant::now();
+    for other in others {
+        let is_past =
+            |known: &NodeProgress| known.node_uid == other.provider_uid && known.lsn >= other.slot_lsn;
+        // The progress of a node that writes nothing is not always recorded; the provider's stream knows.
+        let question = format!(
+            "SELECT ha.pass_sync_event({}, '{}', '{} ms', '{{{}}}')::text",
+            pgrx::spi::quote_literal(&other.provider_name),
+            Lsn(other.slot_lsn),
+            ASKING.as_millis(),
+            work.here
+        );
+        let mut has_come = recorded.iter().any(is_past);
+        while !has_come {
+            if !work.place.is_wanted() {
+                return Err(Failure::Unwanted);
+            }
+            let answer = connection.query(&question, 1).map_err(Failure::Refused)?;
+            has_come = answer.iter().flatten().any(Option::is_some);
+            if !has_come && started.elapsed() >= settings::connect_timeout() {
+                return Err(Failure::Behind {
+                    node: other.provider_name,
+                    subscription: other.name,
+                    begins: Lsn(other.slot_lsn),
+                });
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Waits, where rows are to be replaced, until the provider has applied of this node and of others what is here, for
 /// `ha.connect_timeout` at most: it may be stopped, or receive less of them than we do, and then never gets there. Nobody

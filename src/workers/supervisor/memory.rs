@@ -50,6 +50,10 @@ pub(super) struct Memory {
     last_floor: i64,
     /// What was remembered up to some time.
     counts: Option<(i64, memory::Counts)>,
+    /// The groups that are known here.
+    origins: Vec<i32>,
+    /// One of these groups does not tell this node how far it is: it only subscribes, or is joining.
+    any_unheard: bool,
     complained: String,
 }
 
@@ -67,16 +71,23 @@ impl Memory {
             knows_forgotten: false,
             last_floor: 0,
             counts: None,
+            origins: Vec::new(),
+            any_unheard: true,
             complained: String::new(),
         }
     }
 
     /// The catalogs have changed: which deletes have to be remembered. Of one other node alone what it deleted need not be:
     /// its own changes come in their order.
-    pub(super) fn plan(nodes: &[KnownNode], subscriptions: &[PlannedSubscription]) {
+    pub(super) fn plan(&mut self, nodes: &[KnownNode], subscriptions: &[PlannedSubscription]) {
+        self.origins = nodes
+            .iter()
+            .filter(|node| node.is_origin())
+            .map(|node| node.node_id)
+            .collect();
         memory::want(if subscriptions.is_empty() {
             Wanted::Nothing
-        } else if nodes.iter().filter(|node| node.is_origin()).count() <= 2 {
+        } else if self.origins.len() <= 2 {
             Wanted::Local
         } else {
             Wanted::All
@@ -90,16 +101,12 @@ impl Memory {
                 // Where it cannot be found, since commits take long, the last one is still true.
                 let floor = server::finished_commits();
                 self.last_floor = self.last_floor.max(floor);
-                self.tell(&Self::look(
-                    here,
-                    subscriptions,
-                    self.last_floor,
-                    self.told_settled,
-                ));
+                let settled = self.look(here, subscriptions, self.last_floor);
+                self.tell(&settled);
                 settings::settle_interval()
             }
             later => {
-                Self::look(here, subscriptions, postgres::now(), self.told_settled);
+                self.look(here, subscriptions, postgres::now());
                 later
             }
         };
@@ -119,8 +126,7 @@ impl Memory {
     }
 
     /// How far everything is now. `floor`: all commits of this node up to then are in the WAL.
-    /// `told`: up to when everything is here, as subscribers were told last.
-    fn look(here: NodeId, subscriptions: &[PlannedSubscription], floor: i64, told: i64) -> Settled {
+    fn look(&mut self, here: NodeId, subscriptions: &[PlannedSubscription], floor: i64) -> Settled {
         let mut applied = std::collections::BTreeMap::new();
         let (mut settled, mut acknowledged) = (PgTimestamp(floor), PgTimestamp(floor));
         for subscription in subscriptions {
@@ -149,13 +155,18 @@ impl Memory {
             acknowledged = acknowledged.min(horizon::told_settled(provider));
         }
         // What the others do not know to be known here has to be told of with each change.
-        acknowledged = acknowledged.min(settled).min(PgTimestamp(told));
+        acknowledged = acknowledged.min(settled).min(PgTimestamp(self.told_settled));
         // What waits in quarantine is still to arrive, and its writer knew no more than it had told by then. Looked at last:
         // an applier says what it holds before it reads on.
         if horizon::any_held().is_some() {
             acknowledged = acknowledged.min(horizon::acknowledged());
         }
         horizon::settle(settled, acknowledged);
+        let heard = || applied.keys().copied().chain([here.get()]).map(i32::from);
+        self.any_unheard = self
+            .origins
+            .iter()
+            .any(|origin| !heard().any(|node| node == *origin));
         Settled {
             at: postgres::now(),
             floor,
@@ -229,8 +240,13 @@ impl Memory {
             crate::workers::read(row_memory::count)?;
             self.counted = true;
         }
+        let mut known = horizon::acknowledged().0;
+        if self.any_unheard {
+            // It may lack deletes that all others have: changes have to go on telling of them.
+            known = known.min(postgres::now().saturating_sub(micros(settings::conflict_horizon())));
+        }
         match &self.counts {
-            Some((at, _)) if horizon::acknowledged().0 < *at => return Ok(()),
+            Some((at, _)) if known < *at => return Ok(()),
             // Whose changes it will bring is not known yet.
             _ if memory::subscription_is_beginning() => return Ok(()),
             Some((_, counts)) => memory::clear(counts),
