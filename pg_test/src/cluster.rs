@@ -172,7 +172,12 @@ impl Cluster {
 
     /// The name of the subscription by which `to` receives what happens on `from`.
     pub(crate) fn subscription_name(from: &Node, to: &Node) -> String {
-        format!("sub_{}_{}", to.name, from.name)
+        Self::subscription_between(from.number, to.number)
+    }
+
+    /// The same by the nodes' numbers.
+    pub(crate) fn subscription_between(from: usize, to: usize) -> String {
+        format!("sub_n{to}_n{from}")
     }
 
     pub(crate) fn subscribe(&self, from: usize, to: usize) -> Result<String> {
@@ -210,19 +215,23 @@ impl Cluster {
 
     /// Every subscription that exists, on every node, says that it replicates.
     pub(crate) fn wait_replicating(&self) -> Result<()> {
+        self.nodes
+            .iter()
+            .try_for_each(|node| self.wait_replicating_on(node))
+    }
+
+    /// The same on one node.
+    pub(crate) fn wait_replicating_on(&self, node: &Node) -> Result<()> {
         let others =
             "SELECT subscription_name, status FROM ha.sub_show_status() WHERE status <> 'replicating'";
-        for node in &self.nodes {
-            wait::until(
-                &format!("all subscriptions of {} replicate", node.name),
-                PATIENCE,
-                || {
-                    let rows = node.rows(&self.database, others)?;
-                    Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
-                },
-            )?;
-        }
-        Ok(())
+        wait::until(
+            &format!("all subscriptions of {} replicate", node.name),
+            PATIENCE,
+            || {
+                let rows = node.rows(&self.database, others)?;
+                Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
+            },
+        )
     }
 
     /// Everything that was committed on `from` before this call is applied on `to` after it.

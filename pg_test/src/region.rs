@@ -69,10 +69,7 @@ pub(crate) fn start_as(
     let cluster = stage.cluster(change(plan))?;
     let regions: Vec<Region> = regions
         .into_iter()
-        .map(|members| Region {
-            cluster: Arc::clone(&cluster),
-            members,
-        })
+        .map(|members| Region::of(&cluster, members))
         .collect();
     for region in &regions {
         region.found()?;
@@ -81,6 +78,14 @@ pub(crate) fn start_as(
 }
 
 impl Region {
+    /// The nodes with these numbers, whether they are a group yet or not.
+    pub(crate) fn of(cluster: &Arc<Cluster>, members: Vec<usize>) -> Region {
+        Region {
+            cluster: Arc::clone(cluster),
+            members,
+        }
+    }
+
     fn database(&self) -> &str {
         &self.cluster.database
     }

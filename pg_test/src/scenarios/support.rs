@@ -54,9 +54,9 @@ pub(crate) fn add_everywhere(cluster: &Cluster, set: &str, tables: &[&str]) -> R
 }
 
 /// The tables end alike on all nodes, with the rows that wait for a unique value, and nothing is in quarantine. (Rows return a
-/// moment after their values are free.)
+/// moment after their values are free. One that had returned, and waits again, may have forgotten its version in between.)
 pub(crate) fn alike_in_the_end(cluster: &Cluster, tables: &[&str]) -> Result<()> {
-    const WAITING: &str = "SELECT relation, \"row\", committed_at, origin FROM ha.waiting_rows ORDER BY 1, 2";
+    const WAITING: &str = "SELECT relation, \"row\" FROM ha.waiting_rows ORDER BY 1, 2";
     wait::until("all nodes have the same rows", PATIENCE, || {
         compare::identical(cluster, tables)?;
         let mut waiting = Vec::new();
