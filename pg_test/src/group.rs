@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Plan};
 use crate::node::Node;
+use crate::process;
 use crate::scenario::Stage;
 use crate::sql::{self, literal};
 use crate::template;
@@ -153,6 +155,23 @@ pub(crate) fn switch_over(database: &str, old: &Node, target: &Node) -> Result<(
         }
         answer => answer,
     }
+}
+
+/// Node 1, the primary, does something of which no standby gets the WAL, and is killed.
+pub(crate) fn die_alone(cluster: &Cluster, last: impl FnOnce() -> Result<()>) -> Result<()> {
+    let primary = cluster.node(1)?;
+    let senders = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE 'pg\\_ha\\_%'";
+    for pid in primary
+        .rows(&cluster.database, senders)?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        process::signal(pid.parse()?, Signal::SIGSTOP);
+    }
+    last()?;
+    primary.exec(&cluster.database, "CHECKPOINT")?;
+    primary.kill_server()
 }
 
 /// After several changes of primary in a few minutes the next one waits, for a minute at most.

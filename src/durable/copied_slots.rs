@@ -9,14 +9,12 @@ fn path() -> PathBuf {
     directory().join("copied-slots")
 }
 
-/// The names.
-pub(crate) fn list() -> Vec<String> {
-    // Without the file a standby leaves its slots alone and says so.
+/// The names; None without the file, or where it is damaged.
+pub(crate) fn list() -> Option<Vec<String>> {
     read_sealed(&path())
         .ok()
         .flatten()
         .and_then(|payload| serde_json::from_slice(&payload).ok())
-        .unwrap_or_default()
 }
 
 /// Replaces them. Written by the controller alone.

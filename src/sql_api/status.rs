@@ -354,7 +354,7 @@ pub(crate) fn slots() -> Vec<SlotRow> {
     };
     let views = area.slots.read(|view| *view);
     let copies = if server::in_recovery() && group.count > 1 {
-        copied_slots::list()
+        copied_slots::list().unwrap_or_default()
     } else {
         Vec::new()
     };

@@ -173,11 +173,16 @@ impl Controller {
 
     /// What the local server is.
     pub fn condition(&self) -> Condition {
+        let reigning = self.state.as_ref().and_then(GroupState::confirmed);
         match self.server.role {
             ServerRole::Absent => Condition::NoData,
             ServerRole::Down => Condition::Down,
             ServerRole::Stopping => Condition::Stopping,
             ServerRole::Mending => Condition::Mending,
+            // After a rewind it needs WAL to become consistent at all.
+            ServerRole::Recovering if self.server.wal_gone.is_some() && self.server.wal_gone == reigning => {
+                Condition::Diverged
+            }
             ServerRole::Recovering => Condition::Recovering,
             ServerRole::Primary => {
                 let mine = match self.state.as_ref().map(|state| &state.reign) {

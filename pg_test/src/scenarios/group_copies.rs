@@ -13,7 +13,7 @@ use crate::group;
 use crate::install;
 use crate::node::{Node, Stop};
 use crate::process;
-use crate::scenario::{Scenario, Stage};
+use crate::scenario::{Scenario, Stage, scenario};
 use crate::sql::literal;
 use crate::wait::{self, PATIENCE, Probe};
 use crate::writer::Writer;
@@ -38,11 +38,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "group_wal_gone",
         story: "a standby was away until its WAL was gone, and never comes back",
-        run: wal_gone,
+        run: |stage| wal_gone(stage, 3),
         needs: &[],
         stock: false,
         weight: 1,
     },
+    scenario(
+        "group_wal_gone_rewound",
+        "a primary was away until the WAL from the fork on was gone, is rewound, and waits for that for ever",
+        |stage| wal_gone(stage, 1),
+    ),
     Scenario {
         name: "group_copied_elsewhere",
         story: "a member with tablespaces cannot be copied anew and restarts for ever, or its WAL leaves the disk that it has of its own",
@@ -135,36 +140,48 @@ fn replays_late(stage: &Stage) -> Result<()> {
     group::wait_whole(&cluster)
 }
 
-fn wal_gone(stage: &Stage) -> Result<()> {
+fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
     let plan = group::plan(3)
         .with("max_wal_size", "48MB")
         .with("min_wal_size", "32MB");
     let cluster = group::start(stage, plan)?;
     let database = cluster.database.as_str();
-    let (primary, away) = (group::primary(&cluster)?, cluster.node(3)?);
+    let away = cluster.node(away)?;
+    let last = cluster
+        .node(1)?
+        .text(database, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
+    if away.number == 1 {
+        group::die_alone(&cluster, || {
+            away.exec(
+                database,
+                "SELECT pg_logical_emit_message(false, 'alone', repeat('x', 100000))",
+            )
+        })?;
+    } else {
+        away.kill_server()?;
+    }
+    let primary = group::other_primary(&cluster, away)?;
     // Not before the members are copies: it counts for the slots of their base backups too.
     let keep = |size: &str| {
         primary.configure(&[("max_slot_wal_keep_size", size)])?;
         primary.exec(database, "SELECT pg_reload_conf()")
     };
     keep("16MB")?;
-    let last = primary.text(database, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
-    away.kill_server()?;
-    wait::until("the slot of n3 has lost its WAL", PATIENCE, || {
+    wait::until("the slot of the member has lost its WAL", PATIENCE, || {
         primary.exec(database, "CREATE TABLE IF NOT EXISTS filler (id int)")?;
         primary.exec(database, "INSERT INTO filler VALUES (1)")?;
         primary.exec(database, "SELECT pg_switch_wal()")?;
         primary.exec(database, "CHECKPOINT")?;
         let oldest = primary.text(
             database,
-            &format!("SELECT min(name) > '{last}' FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$'"),
+            &format!("SELECT min(right(name, 16)) > right('{last}', 16) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$'"),
         )?;
         Ok(Probe::when(oldest == "t", "its WAL is still there"))
     })?;
     keep("-1")?;
     away.start()?;
     // While it still asks for what is gone it may seem to stream.
-    wait::until("n3 was copied anew", PATIENCE, || {
+    wait::until("it was copied anew", PATIENCE, || {
         let copied = away.number(
             database,
             "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE '%made anew%'",

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 
+use super::quarantine::{await_value, expect};
 use crate::cluster::{Cluster, Plan};
 use crate::group;
 use crate::node::{Node, Stop};
@@ -57,6 +58,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_slots_young_standby",
         "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has moved on",
         young_standby,
+    ),
+    scenario(
+        "group_slots_beyond_fork",
+        "a copy moves to where the dead primary's slot was, behind the fork, and passes over what the next one wrote there",
+        beyond_fork,
+    ),
+    scenario(
+        "group_slots_members",
+        "copies stand still on a standby that lost its state or was dropped, and a lost standby holds catalog rows for ever",
+        members,
     ),
 ];
 
@@ -411,6 +422,28 @@ fn read_on(group: &Cluster, slot: &str) -> Result<()> {
         .try_for_each(|sql| group.node(1)?.exec(&group.database, sql))
 }
 
+/// Waits until a slot on a member, the copy unless it is another one there, keeps the catalog rows that the primary's does.
+fn wait_needing(group: &Cluster, (member, kept_by): (&Node, &str), slot: &str) -> Result<()> {
+    let needs =
+        |slot| format!("SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = '{slot}'");
+    let there = group.node(1)?.number(&group.database, &needs(slot))?;
+    wait::until(
+        &format!("{kept_by} on {} has moved on", member.name),
+        PATIENCE,
+        || {
+            let here = member.number(&group.database, &needs(kept_by))?;
+            Ok(Probe::when(
+                here == there,
+                format!("{here}, the slot is at {there}"),
+            ))
+        },
+    )
+}
+
+fn wait_following(group: &Cluster, standby: &Node, slot: &str) -> Result<()> {
+    wait_needing(group, (standby, slot), slot)
+}
+
 /// A slot begins with the oldest rows that the primary keeps, and it keeps them for the standby that is furthest behind.
 fn older(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(3))?;
@@ -418,18 +451,10 @@ fn older(stage: &Stage) -> Result<()> {
     create_slot(&group, "first")?;
     wait_copied(&group, "first")?;
     three.exec(database, "SELECT pg_wal_replay_pause()")?;
-    let needs = "SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = 'first'";
     // Several times, so that the primary has heard of one of them.
     for _ in 0..3 {
         read_on(&group, "first")?;
-        let there = group.node(1)?.number(database, needs)?;
-        wait::until("the copy on n2 has moved on", PATIENCE, || {
-            let here = two.number(database, needs)?;
-            Ok(Probe::when(
-                here == there,
-                format!("{here}, the slot is at {there}"),
-            ))
-        })?;
+        wait_following(&group, two, "first")?;
     }
     create_slot(&group, "second")?;
     let told = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'second'";
@@ -453,4 +478,82 @@ fn young_standby(stage: &Stage) -> Result<()> {
     })?;
     read_on(&group, "unread")?;
     wait_copied(&group, "unread")
+}
+
+fn beyond_fork(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let (old, database) = (group.node(1)?, &group.database);
+    old.exec(database, "SELECT ha.config_set('sync_policy', 'async')")?;
+    await_value(
+        old,
+        &group,
+        "SELECT current_setting('synchronous_standby_names') = ''",
+        "t",
+    )?;
+    create_slot(&group, "read")?;
+    wait_copied(&group, "read")?;
+    let rows = |from: i64| format!("INSERT INTO acknowledged SELECT generate_series({from}, {from} + 1999)");
+    let read =
+        "SELECT count(*) FROM pg_logical_slot_get_changes('read', NULL, NULL) WHERE data LIKE '%INSERT%'";
+    group::die_alone(&group, || {
+        old.exec(database, &rows(1000))?;
+        old.exec(database, read)?;
+        // Standbys are told of the slot five times a second.
+        wait::let_run(Duration::from_secs(1))
+    })?;
+    let new = group::other_primary(&group, old)?;
+    let other = group.node(5 - new.number)?;
+    new.exec(database, &rows(10_000))?;
+    new.exec(database, &rows(20_000))?;
+    await_value(other, &group, "SELECT count(*) FROM acknowledged", "4000")?;
+    let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'read'";
+    let there = new.text(database, confirmed)?;
+    wait::holds("the copy is where the slot is", Duration::from_secs(2), || {
+        expect(other, &group, confirmed, &there)
+    })?;
+    expect(new, &group, read, "4000")
+}
+
+fn members(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(4))?;
+    let (one, database) = (group.node(1)?, &group.database);
+    let (forgetful, lost, dropped) = (group.node(2)?, group.node(3)?, group.node(4)?);
+    create_slot(&group, "read")?;
+    wait_copied(&group, "read")?;
+
+    forgetful.stop(Stop::Fast)?;
+    std::fs::remove_dir_all(forgetful.directory.join("data.ha"))?;
+    forgetful.start()?;
+    group::wait_whole(&group)?;
+    read_on(&group, "read")?;
+    wait_following(&group, forgetful, "read")?;
+
+    one.exec(database, "SELECT ha.node_set('n4', 'nosync', 'on')")?;
+    wait::until("n4 is dropped", PATIENCE, || {
+        Ok(Probe::Ready(one.exec(database, "SELECT ha.node_drop('n4')")?))
+    })?;
+    await_value(dropped, &group, "SELECT count(*) FROM pg_replication_slots", "0")?;
+
+    lost.kill_server()?;
+    one.configure(&[("max_slot_wal_keep_size", "48MB")])?;
+    one.exec(database, "SELECT pg_reload_conf()")?;
+    let since = one.log_position();
+    wait::until("the slot of n3 has lost its WAL", PATIENCE, || {
+        one.exec(database, "SELECT pg_switch_wal()")?;
+        read_on(&group, "read")?;
+        Ok(Probe::when(
+            one.log_since(since)?.contains("\"ha_standby_3\""),
+            "it has not",
+        ))
+    })?;
+    one.configure(&[("max_slot_wal_keep_size", "-1")])?;
+    one.exec(database, "SELECT pg_reload_conf()")?;
+    await_value(
+        one,
+        &group,
+        "SELECT wal_status <> 'lost' FROM pg_replication_slots WHERE slot_name = 'ha_standby_3'",
+        "t",
+    )?;
+    read_on(&group, "read")?;
+    wait_needing(&group, (one, "ha_rewind"), "read")
 }

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::ServerRole;
 use pg_ha_failover::slots::{Hold, Missing, Sight, Step, follow, guard, holds, is_guarded, older};
 use pg_ha_model::group::{GroupState, MemberKind};
-use pg_ha_model::{Lsn, NodeId};
+use pg_ha_model::{Epoch, Lsn, NodeId};
 use pgrx::prelude::*;
 
 use super::packet::{Copies as Told, Offer, Piece, Slot, from_hex, to_hex};
-use super::{Controller, Part, naming, snapshot_files};
+use super::{Controller, Part, snapshot_files};
 use crate::durable::copied_slots;
 use crate::durable::events::{self, Severity};
 use crate::postgres::slot_copy::{self, LogicalSlot};
@@ -70,6 +70,8 @@ pub(super) struct Slots {
     /// On a standby: the names of the primary's slots, once they are known.
     names: Option<BTreeSet<String>>,
     waiting: BTreeMap<String, Waiting>,
+    /// In which they were told.
+    epoch: Option<Epoch>,
     fetching: Option<Fetching>,
     fetched: BTreeMap<Lsn, Vec<u8>>,
     /// Some WAL that copies need is gone here: they can be made once the primary's slots have moved on.
@@ -84,13 +86,32 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    fn ours(&mut self) -> &Vec<String> {
-        self.ours.get_or_insert_with(copied_slots::list)
+    /// None where nothing is noted, since the state directory is new.
+    fn ours(&mut self) -> Option<&Vec<String>> {
+        if self.ours.is_none() {
+            self.ours = copied_slots::list();
+        }
+        self.ours.as_ref()
+    }
+
+    /// A member has lost its WAL and will be copied anew: its copies need nothing any more.
+    pub(super) fn give_up(&mut self, member: NodeId) {
+        self.members.insert(member, Told::default());
+    }
+
+    /// What a primary told counts no longer than its reign: its positions may lie behind the fork, where the next one writes
+    /// other things.
+    fn enter(&mut self, epoch: Option<Epoch>) {
+        if core::mem::replace(&mut self.epoch, epoch) != epoch {
+            self.waiting.clear();
+            self.fetching = None;
+            self.fetched.clear();
+        }
     }
 
     /// Notes which slots are the group's, before they are made and after they are gone.
     fn set_ours(&mut self, names: BTreeSet<String>) -> Result<(), String> {
-        if self.ours().iter().eq(names.iter()) {
+        if self.ours().is_some_and(|ours| ours.iter().eq(names.iter())) {
             return Ok(());
         }
         let listed: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -235,7 +256,12 @@ impl Controller {
         }
     }
 
+    fn epoch(&self) -> Option<Epoch> {
+        self.part.as_ref().and_then(Part::state).map(|state| state.epoch)
+    }
+
     fn take_offer(&mut self, offer: &Offer) {
+        self.slots.enter(self.epoch());
         let slots = &mut self.slots;
         let names: BTreeSet<String> = offer.slots.iter().map(|slot| slot.name.clone()).collect();
         slots.waiting.retain(|name, _| names.contains(name));
@@ -341,12 +367,7 @@ impl Controller {
             .collect();
         let told: BTreeMap<NodeId, Option<u32>> = others
             .iter()
-            .map(|node| {
-                // One that has to be copied anew needs nothing.
-                let lost = slot_copy::is_lost(&naming::slot_name(*node));
-                let needs = self.slots.members.get(node).map(|told| told.needs);
-                (*node, if lost { Some(0) } else { needs })
-            })
+            .map(|node| (*node, self.slots.members.get(node).map(|told| told.needs)))
             .collect();
         let wanted = guard(before, told.values().copied());
         if wanted != before {
@@ -399,6 +420,7 @@ impl Controller {
 
     /// On a standby: drops what the primary has no more, and makes and moves copies.
     fn follow_primary(&mut self) -> Result<(), String> {
+        self.slots.enter(self.epoch());
         let slots = &mut self.slots;
         slots.offered = None;
         let Some(names) = slots.names.clone() else {
@@ -406,7 +428,11 @@ impl Controller {
         };
         // Before 16 nobody makes a logical slot on a standby but this extension.
         let all_ours = server::version_number() < 160_000;
-        let noted = slots.ours().clone();
+        // Where the notes are lost, those with the names of the primary's.
+        let noted = slots
+            .ours()
+            .cloned()
+            .unwrap_or_else(|| names.iter().cloned().collect());
         let ours: BTreeSet<String> = slots
             .local
             .iter()
@@ -478,6 +504,27 @@ impl Controller {
         if self.slots.holds.as_ref() != Some(&wanted) {
             hold::publish(area, &wanted);
             self.slots.holds = Some(wanted);
+        }
+    }
+
+    /// This server is no member any more: its subscribers wait for nobody, and copies that nobody moves would keep WAL for ever.
+    pub(super) fn forget_copies(&mut self) {
+        let mut slots = core::mem::take(&mut self.slots);
+        if let Some(area) = shared_state::area() {
+            hold::publish(area, &[]);
+        }
+        self.show_copies();
+        if !server::in_recovery() {
+            return;
+        }
+        let ours = slots.ours().cloned().unwrap_or_default();
+        for slot in slot_copy::logical_slots()
+            .iter()
+            .filter(|slot| ours.contains(&slot.name))
+        {
+            if let Err(error) = slot_copy::discard(slot) {
+                self.complain(format!("slot {} cannot be dropped: {error}", slot.name));
+            }
         }
     }
 

@@ -315,6 +315,7 @@ impl Controller {
         self.part = None;
         self.peers.clear();
         self.observer.witness = false;
+        self.forget_copies();
         for slot in wal::standby_slots()
             .iter()
             .map(String::as_str)

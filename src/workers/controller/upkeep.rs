@@ -13,7 +13,7 @@ use super::view::{self, Sight};
 use super::{Controller, Part, naming, observe};
 use crate::durable;
 use crate::durable::journal::{self, Reached, Written};
-use crate::postgres::{restart, server, thread, wal, wal_files};
+use crate::postgres::{restart, server, slot_copy, thread, wal, wal_files};
 use crate::rejoin::{self, REWIND_SLOT};
 
 /// Between two looks at slots.
@@ -209,8 +209,11 @@ impl Controller {
     /// (its primary died before it was confirmed) never aims at another: it has to start anew, and must not find the
     /// history of the one that was given up.
     fn tend_stream(&mut self) {
+        // One that was rewound has replayed all that it has before it is consistent.
+        let asks = self.status.role == ServerRole::Standby
+            || self.status.role == ServerRole::Recovering && wal::end_is_known();
         let source = match self.status.upstream {
-            Upstream::Node(node) if self.status.role == ServerRole::Standby => Some(node),
+            Upstream::Node(node) if asks => Some(node),
             _ => None,
         };
         let reigns = |node: &NodeId| {
@@ -315,6 +318,9 @@ impl Controller {
         let mut trouble = None;
         for node in &others {
             let slot = naming::slot_name(*node);
+            if slot_copy::is_lost(&slot) {
+                self.slots.give_up(*node);
+            }
             if let Err(error) = wal::ensure_slot(&slot) {
                 trouble = Some(format!("slot {slot} cannot be made: {error}"));
             }

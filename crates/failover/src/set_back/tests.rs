@@ -254,6 +254,15 @@ fn who_lacks_wal_of_one_primary_may_get_it_from_the_next_or_go_on_alone() {
     assert_eq!(condition(reign_of(2), 3), Condition::Diverged);
     assert_eq!(condition(VACANT, 3), Condition::Diverged);
     assert_eq!(condition(reign_of(3), 3), Condition::Cut);
+    let rewound = ServerStatus {
+        role: ServerRole::Recovering,
+        ..stuck.clone()
+    };
+    assert_eq!(told(reign_of(2), &rewound, 3).0.condition(), Condition::Diverged);
+    assert_eq!(
+        told(reign_of(3), &rewound, 3).0.condition(),
+        Condition::Recovering
+    );
     // By force: it is to be primary as it is.
     let chosen = Reign::Chosen {
         node: node(1),
