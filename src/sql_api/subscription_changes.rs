@@ -47,8 +47,8 @@ pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<
         return Ok(false);
     }
     let subscription = require(Some(name))?;
+    mind_exceptions(&subscription)?;
     warn_of_kept(&subscription)?;
-    warn_of_exceptions(&subscription)?;
     subscriptions::delete(subscription.id)?;
     warn_of_prepared(&subscription)?;
     if local_node()?.is_none() {
@@ -88,9 +88,24 @@ fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
     Ok(())
 }
 
-/// What is pending in quarantine can be applied by nobody any more, nor does it come again.
-fn warn_of_exceptions(subscription: &Subscription) -> Answer<()> {
+/// What is pending in quarantine can be applied by nobody any more, nor does it come again. That is refused where another
+/// subscription may have left it out for this one's sake, and would go on without it.
+fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
     let pending = exceptions::count_pending(subscription.id)?;
+    let all = subscriptions::all()?;
+    if pending > 0 && all.len() > 1 && all.iter().any(|other| !other.forward_origins.is_empty()) {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_IN_USE,
+            format!(
+                "subscription \"{}\" has {pending} transactions in quarantine",
+                subscription.name
+            ),
+        )
+        .detail(
+            "Changes come to this node on several ways, and the others do not bring what one has set aside.",
+        )
+        .hint("Retry them first with ha.exception_retry, or give them up with ha.exception_discard."));
+    }
     if pending > 0 {
         Report::new(
             Code::ERRCODE_WARNING,

@@ -216,6 +216,18 @@ impl Shape {
         }
     }
 
+    /// The same table where whole rows come, and the columns at these places are known to be a key all the same.
+    pub fn keyed_by(&self, places: &[usize]) -> Shape {
+        let columns = (0..)
+            .zip(&self.columns)
+            .map(|(place, (name, _))| (*name, places.contains(&place)));
+        Shape {
+            table: self.table,
+            columns: columns.collect(),
+            keyed: true,
+        }
+    }
+
     /// The digest of the table's name.
     pub fn table(&self) -> u64 {
         self.table

@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 
 use super::forwarding::{read, scenario, subscribe, sync_along, write};
 use super::merge_rules::expect;
+use super::quarantine_ways::{both_ways, two_ways};
 use super::support::{add_everywhere, alike_in_the_end, disable, enable};
 use crate::cluster::{Cluster, Plan};
 use crate::process;
@@ -35,6 +36,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_set_aside",
         "what follows a row that the forwarder sets aside is not forwarded, or a count that it retries is added twice",
         set_aside,
+    ),
+    scenario(
+        "forwarding_whole_rows",
+        "a forwarder deletes another old row than the writer did, and that takes away the next row with its key",
+        whole_rows,
     ),
 ];
 
@@ -225,7 +231,44 @@ fn set_aside(stage: &Stage) -> Result<()> {
         let counts = read(&cluster, node, "SELECT DISTINCT n FROM counters")?;
         ensure!(counts == "1", "n{node} has counted {counts:?}");
     }
-    let told = read(&cluster, 3, "SELECT message FROM ha.exceptions")?;
-    ensure!(told.contains("might count twice"), "n3 tells {told:?}");
+    let told = || read(&cluster, 3, "SELECT message FROM ha.exceptions");
+    ensure!(
+        !told()?.contains("twice"),
+        "n3 does not recognise what it has had"
+    );
+
+    // Where the other way is behind, nobody can tell.
+    disable(&cluster, one, three)?;
+    write(
+        &cluster,
+        2,
+        "ALTER TABLE counters ADD CONSTRAINT small CHECK (n < 5)",
+    )?;
+    write(&cluster, 1, "UPDATE counters SET n = n + 10 WHERE id = 2")?;
+    cluster.sync(1, 2)?;
+    write(&cluster, 2, "ALTER TABLE counters DROP CONSTRAINT small")?;
+    write(&cluster, 2, "SELECT ha.exception_retry()")?;
+    cluster.sync(2, 3)?;
+    ensure!(told()?.contains("might count twice"), "n3 tells {:?}", told()?);
+    write(
+        &cluster,
+        3,
+        "SELECT ha.exception_discard(exception_id) FROM ha.exceptions",
+    )?;
+    enable(&cluster, one, three)?;
+    cluster.sync(1, 3)?;
+    let counted = read(&cluster, 3, "SELECT n FROM counters WHERE id = 2")?;
+    ensure!(counted == "11", "n3 has counted {counted}");
     Ok(())
+}
+
+fn whole_rows(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3))?;
+    cluster.everywhere("ALTER TABLE t REPLICA IDENTITY FULL")?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 1)")?;
+    both_ways(&cluster)?;
+    write(&cluster, 2, "UPDATE t SET v = 2")?;
+    write(&cluster, 1, "DELETE FROM t; INSERT INTO t VALUES (1, 3)")?;
+    both_ways(&cluster)?;
+    expect(&cluster, "SELECT v FROM t", "3")
 }

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::forwarding::{subscribe, sync_along, write};
 use super::quarantine::{RETRY_ALL, TABLES, accept_large, await_value, expect, refuse_large};
-use super::support::{add_everywhere, disable, enable};
+use super::support::{add_everywhere, disable, enable, refused};
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
 use crate::scenario::{Scenario, Stage, scenario};
@@ -39,6 +39,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         dead,
     ),
     scenario(
+        "quarantine_ways_dropped",
+        "one of two ways is dropped, and the other one brings again what that had, or leaves out what it had set aside",
+        dropped,
+    ),
+    scenario(
+        "quarantine_ways_not_merged",
+        "a forwarder without the rule for a counter comes first, and its useless change stands for the writer's",
+        not_merged,
+    ),
+    scenario(
         "quarantine_partition_emptied",
         "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they stay for good",
         partition_emptied,
@@ -46,7 +56,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// The changes of n1 come to n3 from there and through n2.
-fn two_ways(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+pub(super) fn two_ways(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan)?;
     cluster.create_nodes()?;
     cluster.everywhere(TABLES)?;
@@ -60,7 +70,7 @@ fn two_ways(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     Ok(cluster)
 }
 
-fn both_ways(cluster: &Cluster) -> Result<()> {
+pub(super) fn both_ways(cluster: &Cluster) -> Result<()> {
     cluster.wait_replicating()?;
     sync_along(cluster, &[1, 2, 3])?;
     cluster.sync(1, 3)
@@ -216,6 +226,58 @@ fn dead(stage: &Stage) -> Result<()> {
     accept_large(three, &cluster)?;
     expect(three, &cluster, RETRY, "t")?;
     expect(three, &cluster, "SELECT count(*) FROM t", "0")
+}
+
+fn dropped(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
+    let (two, three) = (cluster.node(2)?, cluster.node(3)?);
+    cluster.everywhere(COUNT)?;
+    refuse_large(three, &cluster)?;
+    disable(&cluster, two, three)?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO t VALUES (1, 10); INSERT INTO log VALUES ('once')",
+    )?;
+    write(&cluster, 1, "UPDATE t SET v = v + 200")?;
+    cluster.sync(1, 3)?;
+    let drop = "SELECT ha.sub_drop('sub_n3_n1')";
+    refused(
+        three,
+        &cluster.database,
+        drop,
+        &["55006"],
+        &["in quarantine", "ha.exception_retry"],
+    )?;
+    accept_large(three, &cluster)?;
+    expect(three, &cluster, RETRY, "t")?;
+    write(&cluster, 3, drop)?;
+    enable(&cluster, two, three)?;
+    write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    compare::identical(&cluster, &["t", "log"])?;
+    await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
+}
+
+fn not_merged(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
+    [1, 3].iter().try_for_each(|node| write(&cluster, *node, COUNT))?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 10)")?;
+    both_ways(&cluster)?;
+    disable(&cluster, one, three)?;
+    write(
+        &cluster,
+        1,
+        "UPDATE t SET v = v + 1; INSERT INTO log VALUES ('beside')",
+    )?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    enable(&cluster, one, three)?;
+    both_ways(&cluster)?;
+    let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%does not tell what it added%'";
+    expect(three, &cluster, discard, "t")?;
+    expect(three, &cluster, RETRY, "t")?;
+    compare::identical(&cluster, &["t", "log"])
 }
 
 fn partition_emptied(stage: &Stage) -> Result<()> {

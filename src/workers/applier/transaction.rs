@@ -283,7 +283,7 @@ impl Apply {
         let mut doubts = false;
         if let Some(open) = &mut self.open {
             open.met.clear();
-            doubts = open.detained && open.arrival.is_some();
+            doubts = open.lane_number != 0 && open.arrival.is_some();
         }
         if (self.by_rows || doubts || !self.ward.is_empty()) && ward::is_change(message) {
             return self.carefully(message, progress);
@@ -620,6 +620,7 @@ impl Apply {
         if let Some(open) = &self.open
             && let Some(arrival) = &open.arrival
             && !arrival.applied().is_empty()
+            && self.rivals.bring_too(open.version.origin)
         {
             worker::with_latest_snapshot(|| applied_changes::note(open.id(), arrival.applied()))?;
         }
@@ -645,7 +646,7 @@ impl Apply {
     }
 
     /// See [`Rivals::forget`].
-    pub(super) fn forget_noted(&self, oldest: PgTimestamp) -> Result<bool, String> {
+    pub(super) fn forget_noted(&mut self, oldest: PgTimestamp) -> Result<bool, String> {
         self.rivals.forget(oldest)
     }
 

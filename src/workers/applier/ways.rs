@@ -123,6 +123,8 @@ pub(super) struct Rivals {
     paths: Vec<Path>,
     /// Those of them that bring any origin which this one does.
     beside: Vec<i32>,
+    /// The origins of which anything is noted, perhaps by a subscription that was dropped since.
+    noted: Vec<NodeId>,
     /// When tables, by the digests of their names, were copied last: what was applied before is not in them any more.
     copied: HashMap<u64, u64>,
     /// The origin that others are kept from.
@@ -139,6 +141,7 @@ impl Rivals {
             generation: None,
             paths: Vec::new(),
             beside: Vec::new(),
+            noted: Vec::new(),
             copied: HashMap::new(),
             claimed: None,
             lanes: HashMap::new(),
@@ -201,6 +204,7 @@ impl Rivals {
             .into_iter()
             .map(|(schema, name, at)| (Shape::new(&schema, &name, []).table(), at.cast_unsigned()))
             .collect();
+        self.noted = applied_changes::origins()?;
         self.lanes.clear();
         Ok(())
     }
@@ -223,8 +227,13 @@ impl Rivals {
         &self.beside
     }
 
-    /// Whether another subscription can bring changes of this origin.
+    /// Whether changes of this origin may have come by another subscription.
     pub(super) fn share(&self, origin: NodeId) -> bool {
+        self.bring_too(origin) || self.noted.contains(&origin)
+    }
+
+    /// Whether another subscription can bring changes of this origin.
+    pub(super) fn bring_too(&self, origin: NodeId) -> bool {
         let others = self.paths.iter();
         others
             .filter(|path| path.subscription_id != self.subscription_id)
@@ -347,43 +356,33 @@ impl Rivals {
 
     /// Forgets what was noted of transactions that cannot come again, and of those older than `oldest`. Between two
     /// transactions. True if there may be more.
-    pub(super) fn forget(&self, oldest: PgTimestamp) -> Result<bool, String> {
+    pub(super) fn forget(&mut self, oldest: PgTimestamp) -> Result<bool, String> {
         crate::workers::read(|| -> Result<bool, catalog::Error> {
             let mut more = false;
             for origin in applied_changes::origins()? {
                 let paths: Vec<&Path> = self.paths.iter().filter(|path| path.brings(origin)).collect();
-                let passed = match paths.as_slice() {
-                    // Nobody minds it, or only this one.
-                    [] => u64::MAX,
-                    [only] if only.subscription_id == self.subscription_id => u64::MAX,
-                    [..] => {
-                        if !paths
-                            .iter()
-                            .any(|path| path.subscription_id == self.subscription_id)
-                        {
-                            continue;
-                        }
-                        let lanes = origins::ways_of(origin)?;
-                        let least = paths.iter().map(|path| {
-                            let of_path = lanes.iter().filter(|(uid, _)| *uid == path.provider_uid);
-                            of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
-                        });
-                        least.min().unwrap_or(0)
-                    }
-                };
+                if !paths.is_empty()
+                    && !paths
+                        .iter()
+                        .any(|path| path.subscription_id == self.subscription_id)
+                {
+                    continue;
+                }
+                let lanes = origins::ways_of(origin)?;
+                let passed = paths.iter().map(|path| {
+                    let of_path = lanes.iter().filter(|(uid, _)| *uid == path.provider_uid);
+                    of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
+                });
                 // A forwarder that has passed a transaction may still bring it: by another lane, or once it is retried there.
-                let forwarders = paths
-                    .iter()
-                    .filter(|path| path.provider != origin && paths.len() > 1);
-                let settled = forwarders
-                    .map(|path| shared_state::horizon::told_settled(path.provider))
-                    .min();
-                more |= applied_changes::forget(
-                    origin,
-                    (passed, settled.unwrap_or(PgTimestamp(i64::MAX))),
-                    oldest,
-                )?;
+                let forwarders = paths.iter().filter(|path| path.provider != origin);
+                let settled = forwarders.map(|path| shared_state::horizon::told_settled(path.provider));
+                let up_to = (
+                    passed.min().unwrap_or(u64::MAX),
+                    settled.min().unwrap_or(PgTimestamp(i64::MAX)),
+                );
+                more |= applied_changes::forget(origin, up_to, oldest)?;
             }
+            self.noted = applied_changes::origins()?;
             Ok(more)
         })
     }

@@ -80,12 +80,16 @@ impl Apply {
         let Some(open) = self.open.as_ref().filter(|open| !open.skip) else {
             return self.act(message, progress);
         };
-        let (tentative, detained) = (open.tentative, open.detained);
+        let tentative = open.tentative;
         // By itself, since the rest of its transaction must not be discarded with it.
-        if detained
+        if open.arrival.is_some()
+            && let Some((relation, change)) = row_change(message, self.look)
             && !self.is_gated(message)
             && settings::exception_behaviour() != Behaviour::Stop
-            && matches!(self.to_set_aside(message)?, Some((_, true)))
+            && self
+                .meet_row(relation, change, self.prior.is_some())?
+                .doubt
+                .is_some()
         {
             let told = self.prior.take();
             return self.put_aside(message, None, None, told.as_ref(), None);
@@ -162,18 +166,16 @@ impl Apply {
     fn put_aside(
         &mut self,
         message: &Message<'_>,
-        mut fault: Option<Fault>,
+        fault: Option<Fault>,
         waits_for: Option<i64>,
         told: Option<&Kept>,
         whole: Option<(u64, u32)>,
     ) -> Result<(), Failure> {
-        let Some((message, doubtful)) = self.to_set_aside(message)? else {
+        let mut emptied = Vec::new();
+        let Some((message, refusal)) = self.left_to_set_aside(message, told.is_some(), &mut emptied)? else {
             return Ok(());
         };
-        if doubtful && let Some((relation, _)) = row_change(&message, self.look) {
-            let table = self.tables.described(relation)?.1.qualified_name();
-            fault = Some(Trouble::of(&Failure::may_count_twice(&table)).fault(None));
-        }
+        let fault = refusal.map(|refusal| Trouble::of(&refusal).fault(None)).or(fault);
         let Some(open) = &self.open else { return Ok(()) };
         let seen = seen(&self.seen);
         let (bytes, attempts) = whole.unwrap_or((0, u32::from(fault.is_some())));

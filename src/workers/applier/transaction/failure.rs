@@ -177,11 +177,11 @@ impl Failure {
     }
 
     /// What a trigger changed on a node on the way here says what the row was there afterwards, and not what was added to it.
-    pub(super) fn not_merged(target: &Target, forwarder: NodeId) -> Failure {
+    pub(super) fn not_merged(table: &str, forwarder: NodeId) -> Failure {
         Failure::Refused(format!(
-            "a forwarded change of table {}, which has merge columns, does not tell what it added; node {forwarder} has no merge \
-             rules for the table, or a trigger there made the change: mend that, then copy the table anew with ha.sub_resync_table",
-            target.name
+            "a forwarded change of table {table}, which has merge columns, does not tell what it added; node {forwarder} has no merge \
+             rules for the table, or a trigger there made the change: mend that, then discard it, and copy the table anew with \
+             ha.sub_resync_table unless another subscription brings that node's changes too"
         ))
     }
 

@@ -2,7 +2,9 @@
 //!
 //! What one way has set aside counts as brought: it waits once, and a retry need not ask who else has come meanwhile.
 
-use pg_ha_replication::codec::{Delete, Insert, Message, OldKind, Tuple};
+use std::rc::Rc;
+
+use pg_ha_replication::codec::{Delete, Insert, List, Message, OldKind, Truncate, Tuple};
 use pg_ha_replication::once::{Change, Kind, Verdict};
 
 use super::{Apply, Failure, Open};
@@ -15,9 +17,17 @@ use crate::postgres::apply::target::{Key, moves_key};
 pub(super) struct Left {
     pub(super) verdict: Verdict,
     part: Part,
-    /// It counts, had been set aside on its way, and is not recognised: nobody can tell whether it has come, so that it is not
-    /// noted either.
-    pub(super) doubtful: bool,
+    /// What this way brings of it is of no use: it is not noted, so that the others bring theirs.
+    pub(super) doubt: Option<Doubt>,
+}
+
+/// What is wrong with a forwarded change of a table with merge columns.
+#[derive(Clone, Copy)]
+pub(super) enum Doubt {
+    /// It had been set aside on its way, and is not recognised: nobody can tell whether it has come.
+    MayCountTwice,
+    /// It is an update that does not tell what it added.
+    NotMerged,
 }
 
 /// Of a changed key another way may have brought one half.
@@ -33,7 +43,7 @@ impl Left {
         Left {
             verdict,
             part: Part::Whole,
-            doubtful: false,
+            doubt: None,
         }
     }
 
@@ -103,24 +113,30 @@ impl Apply {
         }
     }
 
-    /// Whether a table has merge columns, and the places of its key then. One that is missing here, or does not fit, is taken
+    /// Whether a table has merge columns, and the places of its key, if it has one. One that is missing here, or does not fit, is taken
     /// to be as on the provider: its changes have to be recognised after it was mended.
     fn merged_by(&mut self, relation: u32) -> Result<(bool, Vec<usize>), Failure> {
         if self.tables.resolve(relation).is_ok() {
             let target = self.tables.target(relation)?;
-            return Ok(match &target.key {
-                Key::Index { columns, .. } if !target.merges.is_empty() => (true, columns.clone()),
-                _ => (!target.merges.is_empty(), Vec::new()),
-            });
+            let key = match &target.key {
+                Key::Index { columns, .. } => columns.clone(),
+                Key::Full | Key::None => Vec::new(),
+            };
+            return Ok((!target.merges.is_empty(), key));
         }
         let remote = self.tables.described(relation)?.1;
         let merges = remote.columns.iter().any(|column| column.counted);
-        let key = remote.key_places().filter(|_| merges && !remote.full_identity);
+        let key = remote.key_places().filter(|_| !remote.full_identity);
         Ok((merges, key.collect()))
     }
 
-    /// Looks whether a change of a row has come by another way, and notes it if not.
-    pub(super) fn meet_row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<Left, Failure> {
+    /// Looks whether a change of a row has come by another way, and notes it if not. `told`: its writer told what it knew.
+    pub(super) fn meet_row(
+        &mut self,
+        relation: u32,
+        change: RowChange<'_, '_>,
+        told: bool,
+    ) -> Result<Left, Failure> {
         if let Some(left) = self.met_before(relation) {
             return Ok(left);
         }
@@ -133,7 +149,12 @@ impl Apply {
             return Ok(Left::whole(Verdict::Apply));
         };
         let (noted, (old, new)) = (arrival.applied().len(), change.rows());
-        let mut left = if key.is_empty() {
+        let mut left = if key.is_empty() || !merges {
+            // The old row that a forwarder tells is its own, and need not be the writer's.
+            let shape = match remote.full_identity && !key.is_empty() {
+                true => Rc::new(shape.keyed_by(&key)),
+                false => shape,
+            };
             let operation = change.operation();
             Left::whole(arrival.meet(Change {
                 digest: self.rivals.since_copy(&shape, shape.row(operation, old, new)),
@@ -149,9 +170,15 @@ impl Apply {
                 arrival.meet_merged(relation, key, deletes)
             })
         };
-        if open.detained && merges && left.verdict != Verdict::Skip {
+        if merges && left.verdict != Verdict::Skip {
+            let untold = open.lane_number != 0 && !told && matches!(change, RowChange::Update(..));
+            left.doubt = match untold {
+                true => Some(Doubt::NotMerged),
+                false => open.detained.then_some(Doubt::MayCountTwice),
+            };
+        }
+        if left.doubt.is_some() {
             arrival.take_back(noted);
-            left.doubtful = true;
         }
         open.met.push((relation, left));
         Ok(left)
@@ -178,28 +205,46 @@ impl Apply {
         Ok(verdict)
     }
 
-    /// What has to be set aside of a change that cannot be applied now, and whether that is [`Left::doubtful`]. None: another
-    /// way has brought it.
-    pub(super) fn to_set_aside<'a>(
+    /// Why a change of this table is refused.
+    pub(super) fn refusal(&self, relation: u32, doubt: Doubt) -> Failure {
+        match (self.tables.described(relation), doubt) {
+            (Ok((_, table)), Doubt::MayCountTwice) => Failure::may_count_twice(&table.qualified_name()),
+            (Ok((_, table)), Doubt::NotMerged) => Failure::not_merged(&table.qualified_name(), self.provider),
+            (Err(error), _) => error.into(),
+        }
+    }
+
+    /// What has to be set aside of a change that cannot be applied now, with its refusal if there is a [`Doubt`]. None: another way
+    /// has brought it. `told`: as for [`Self::meet_row`]; `emptied`: room for the tables of a TRUNCATE.
+    pub(super) fn left_to_set_aside<'a>(
         &mut self,
         message: &Message<'a>,
-    ) -> Result<Option<(Message<'a>, bool)>, Failure> {
+        told: bool,
+        emptied: &'a mut Vec<u32>,
+    ) -> Result<Option<(Message<'a>, Option<Failure>)>, Failure> {
         let end_lsn = self.open.as_ref().map_or(0, |open| open.end_lsn);
         if let Message::Truncate(truncate) = message {
-            let mut wanted = false;
             for relation in truncate.relations.iter() {
-                wanted |= !self.tables.may_change(relation, end_lsn)
-                    || self.meet_truncate(relation)? != Verdict::Skip;
+                if !self.tables.may_change(relation, end_lsn)
+                    || self.meet_truncate(relation)? != Verdict::Skip
+                {
+                    emptied.push(relation);
+                }
             }
-            return Ok(wanted.then_some((*message, false)));
+            let emptied: &'a [u32] = emptied;
+            let rest = Truncate {
+                relations: List::from(emptied),
+                ..*truncate
+            };
+            return Ok((!emptied.is_empty()).then_some((Message::Truncate(rest), None)));
         }
         let change = row_change(message, Look::First);
         let Some((relation, change)) =
             change.filter(|(relation, _)| self.tables.may_change(*relation, end_lsn))
         else {
-            return Ok(Some((*message, false)));
+            return Ok(Some((*message, None)));
         };
-        let left = self.meet_row(relation, change)?;
+        let left = self.meet_row(relation, change, told)?;
         // A retry could not tell a delete that has come from one that has not; and this one is remembered.
         if matches!(left.verdict, Verdict::Skip | Verdict::Remains) {
             return Ok(None);
@@ -212,7 +257,10 @@ impl Apply {
             }),
             RowChange::Update(..) => *message,
         };
-        Ok(Some((rest, left.doubtful)))
+        Ok(Some((
+            rest,
+            left.doubt.map(|doubt| self.refusal(relation, doubt)),
+        )))
     }
 }
 

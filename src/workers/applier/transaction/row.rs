@@ -7,6 +7,7 @@ use pg_ha_replication::once::Verdict;
 
 use super::super::judge::{Judging, Witness};
 use super::super::prior::Kept;
+use super::others::Doubt;
 use super::{Apply, Failure, prepared};
 use crate::postgres::apply::table::RowChange;
 use crate::postgres::apply::waiting;
@@ -27,7 +28,10 @@ impl Apply {
             };
         }
         let tentative = open.tentative;
-        let (operation, left) = (change.operation(), self.meet_row(relation, change)?);
+        let (operation, left) = (
+            change.operation(),
+            self.meet_row(relation, change, told.is_some())?,
+        );
         let (verdict, change) = (left.verdict, &left.of(change));
         let Some(open) = self.open.as_mut().filter(|_| verdict != Verdict::Skip) else {
             return Ok(());
@@ -41,9 +45,9 @@ impl Apply {
             return Ok(());
         }
         if forwarded && operation == Operation::Update && told.is_none() && !target.merges.is_empty() {
-            return Err(Failure::not_merged(target, self.provider));
+            return Err(Failure::not_merged(&target.name, self.provider));
         }
-        if left.doubtful {
+        if matches!(left.doubt, Some(Doubt::MayCountTwice)) {
             return Err(Failure::may_count_twice(&target.name));
         }
         if tentative {
