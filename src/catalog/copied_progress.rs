@@ -20,12 +20,12 @@ pub(crate) const QUERY: &str = "SELECT p.node_id::text, p.node_uid::text, p.lsn:
       FROM ha.applied_progress() p JOIN ha.nodes n USING (node_id) \
       LEFT JOIN ha.subscriptions s ON s.provider_node = n.node_name";
 
-/// What this node has applied of others to which it has an enabled subscription.
+/// What this node has applied of others to which it has a subscription.
 pub(crate) fn here() -> Result<Vec<NodeProgress>, Error> {
     read(
         "SELECT p.node_id, p.node_uid::text, (p.lsn - '0/0'::pg_lsn)::bigint, s.replication_sets::text \
            FROM ha.applied_progress() p \
-           JOIN ha.subscription_catalog s ON s.provider_node_id = p.node_id WHERE s.enabled",
+           JOIN ha.subscription_catalog s ON s.provider_node_id = p.node_id",
         &[],
         |row| {
             Ok(NodeProgress {
@@ -44,6 +44,11 @@ pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error
         "DELETE FROM ha.copied_progress WHERE table_id = $1",
         &[table_id.into()],
     )?;
+    execute(
+        "DELETE FROM ha.subscription_tables old USING ha.subscription_tables new \
+          WHERE new.table_id = $1 AND old.subscription_id IS NULL AND (old.nspname, old.relname) = (new.nspname, new.relname)",
+        &[table_id.into()],
+    )?;
     for known in progress {
         execute(
             "INSERT INTO ha.copied_progress (table_id, node_id, node_uid, lsn, replication_sets) \
@@ -60,6 +65,27 @@ pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error
     Ok(())
 }
 
+/// Before a subscription is dropped: what came with its copies stays known for the other subscriptions that there are.
+pub(crate) fn outlive(subscription_id: i32) -> Result<(), Error> {
+    execute(
+        "WITH kept AS ( \
+             UPDATE ha.subscription_tables \
+                SET subscription_id = NULL, state = 'ready', sync_lsn = least(copied_lsn, sync_lsn) \
+              WHERE subscription_id = $1 AND copied_lsn IS NOT NULL RETURNING table_id, sync_lsn) \
+         INSERT INTO ha.copied_progress (table_id, node_id, node_uid, lsn) \
+         SELECT kept.table_id, n.node_id, n.node_uid, kept.sync_lsn \
+           FROM kept, ha.subscription_catalog s JOIN ha.node_catalog n ON n.node_id = s.provider_node_id \
+          WHERE s.subscription_id = $1 ON CONFLICT DO NOTHING",
+        &[subscription_id.into()],
+    )?;
+    execute(
+        "DELETE FROM ha.subscription_tables \
+          WHERE subscription_id IS NULL AND NOT EXISTS (SELECT FROM ha.subscription_catalog WHERE subscription_id <> $1)",
+        &[subscription_id.into()],
+    )?;
+    Ok(())
+}
+
 /// What the last copy of a table, by another subscription, holds of the changes that this one may bring: of the copy's
 /// provider, and of third nodes unless that did not get all sets of them that this subscription gets. Nothing if this one's
 /// slot is younger and brings no more than what its provider writes.
@@ -71,11 +97,11 @@ pub(crate) fn came(subscription_id: i32, schema: &str, name: &str) -> Result<Cam
                   ORDER BY copied_at DESC LIMIT 1) copy \
            JOIN ha.subscription_catalog s ON s.subscription_id = $1, \
            LATERAL (SELECT p.node_id, p.lsn FROM ha.copied_progress p JOIN ha.node_catalog n USING (node_id, node_uid) \
-                     WHERE p.table_id = copy.table_id AND s.replication_sets <@ p.replication_sets \
+                     WHERE p.table_id = copy.table_id AND coalesce(s.replication_sets <@ p.replication_sets, true) \
                     UNION ALL \
                     SELECT c.provider_node_id, copy.lsn FROM ha.subscription_catalog c \
                      WHERE c.subscription_id = copy.subscription_id AND c.provider_node_id <> s.provider_node_id) held \
-          WHERE copy.subscription_id <> $1 AND held.lsn IS NOT NULL \
+          WHERE copy.subscription_id IS DISTINCT FROM $1 AND held.lsn IS NOT NULL \
             AND (s.created_at < copy.copied_at OR held.node_id <> s.provider_node_id)",
         &[subscription_id.into(), schema.into(), name.into()],
         |row| {
@@ -94,7 +120,8 @@ pub(crate) fn behind(node_uid: &str, lsn: u64) -> Result<(i64, Option<String>), 
     read_one(
         "SELECT pg_catalog.count(*), pg_catalog.min(pg_catalog.quote_ident(t.nspname) || '.' || pg_catalog.quote_ident(t.relname)) \
            FROM ha.copied_progress p JOIN ha.subscription_tables t USING (table_id) \
-          WHERE p.node_uid = $1::uuid AND p.lsn < '0/0'::pg_lsn + $2::numeric AND t.state <> 'init'",
+          WHERE p.node_uid = $1::uuid AND p.lsn < '0/0'::pg_lsn + $2::numeric AND t.state <> 'init' \
+            AND t.subscription_id IS NOT NULL",
         &[node_uid.into(), lsn.cast_signed().into()],
         |row| Ok((row.get(1)?, row.maybe(2)?)),
     )?

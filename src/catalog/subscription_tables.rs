@@ -223,6 +223,16 @@ pub(crate) fn tell_to_copy(relation: Oid, set_name: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// The nodes from which a copy of a table is due.
+pub(crate) fn due_from(table: &PendingTable) -> Result<Vec<i32>, Error> {
+    read(
+        "SELECT s.provider_node_id FROM ha.subscription_catalog s JOIN ha.subscription_tables t USING (subscription_id) \
+          WHERE t.nspname = $1::name AND t.relname = $2::name AND t.state = 'init'",
+        &[table.schema.as_str().into(), table.name.as_str().into()],
+        |row| row.get(1),
+    )
+}
+
 /// The tables that were copied, by name, and when, by whatever subscription, last (microseconds since 1970).
 pub(crate) fn copied() -> Result<Vec<(String, String, i64)>, Error> {
     read(

@@ -101,6 +101,7 @@ pub(crate) fn insert(subscription: &Subscription, slot_lsn: u64) -> Result<i32, 
 
 /// Removes a subscription.
 pub(crate) fn delete(id: i32) -> Result<(), Error> {
+    super::copied_progress::outlive(id)?;
     execute(
         "DELETE FROM ha.subscription_tables WHERE subscription_id = $1",
         &[id.into()],

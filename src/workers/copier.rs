@@ -69,15 +69,20 @@ enum Failure {
     )]
     InQuarantine { origin: String, exception: String },
     #[error(
-        "the provider has not applied the changes of node \"{node}\" up to {begins}, where subscription \"{subscription}\" \
-         begins, and they would come neither way; the copy goes on once it has (see ha.status_subscriptions there), or, if \
-         that node is lost for good, once that subscription is dropped"
+        "the provider has not applied the changes of node \"{node}\" up to {position}, from where subscription \
+         \"{subscription}\" brings them, and they would come neither way; the copy goes on once it has (is its own subscription \
+         enabled? see ha.status_subscriptions there), or, if that node is lost for good, once \"{subscription}\" is dropped"
     )]
     Behind {
         node: String,
         subscription: String,
-        begins: Lsn,
+        position: Lsn,
     },
+    #[error(
+        "the provider has yet to copy {table} from node \"{node}\" itself, and lacks that node's changes of it; this copy goes \
+         on once that one is done, or was given up there with ha.sub_cancel_copy()"
+    )]
+    DueThere { table: String, node: String },
     #[error("the provider's answer cannot be understood: {0}")]
     Answer(String),
     #[error(transparent)]
@@ -131,6 +136,7 @@ impl Failure {
             Failure::Unreachable(_)
                 | Failure::Lost(_)
                 | Failure::Behind { .. }
+                | Failure::DueThere { .. }
                 | Failure::InTheWay
                 | Failure::Rewritten
                 | Failure::PartlyEmptied(_)
@@ -310,6 +316,7 @@ fn perform(work: &Work) -> Result<(), Failure> {
     let outcome = worker::catch(|| {
         let mut connection =
             Connection::open(&work.subscription.dsn, &application_name).map_err(Failure::Unreachable)?;
+        others::wait_for_third_nodes(work, &mut connection)?;
         bring(work, &mut connection)
     });
     match outcome {
@@ -340,7 +347,6 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
         work.pieces[0].table.table_id,
         worker::process_id()
     );
-    others::wait_for_beginnings(work, connection)?;
     others::wait_for_provider(work, connection)?;
     let before = provider::progress(connection)?;
     let mut moment = provider::open_snapshot(
@@ -401,6 +407,9 @@ fn bring_rows(
     let described = provider::describe(connection, &piece.table, &work.subscription.replication_sets)?;
     if moment.quarantine {
         described.require_applied(connection)?;
+    }
+    if moment.copying {
+        others::require_copied(work, piece, described.due_from(connection)?)?;
     }
     let target = Target::resolve(&described.table)?;
     if moment.others && (versions::key_expression(&target).is_none() || !target.merges.is_empty()) {

@@ -9,7 +9,7 @@ use anyhow::Result;
 use super::copies_versions::subscribe_later;
 use super::forwarding::write;
 use super::quarantine::{await_value, expect};
-use super::support::{disable, enable};
+use super::support::{change, disable, enable};
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
 use crate::scenario::{Scenario, Stage, scenario};
@@ -26,6 +26,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_joining_unheard",
         "a node that only subscribes mixes up the lives of a counter whose delete the others have long had",
         unheard,
+    ),
+    scenario(
+        "copies_joining_passed",
+        "a table is copied from a node that lacks what a disabled subscription here has brought, or one without its set has passed",
+        passed,
+    ),
+    scenario(
+        "copies_joining_due_there",
+        "a table is replaced by that of a node which leaves its changes out, since it has yet to copy it",
+        due_there,
+    ),
+    scenario(
+        "copies_joining_dropped",
+        "the subscription that made a copy is dropped, and what came with it counts again when it comes from its writer",
+        dropped,
     ),
 ];
 
@@ -60,7 +75,7 @@ fn behind(stage: &Stage) -> Result<()> {
         3,
         &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, synchronize_data => true)"),
     )?;
-    let told = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" begins%' FROM ha.copied_tables";
+    let told = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" brings%' FROM ha.copied_tables";
     await_value(new, &cluster, told, "t")?;
     expect(new, &cluster, "SELECT count(*) FROM t", "0")?;
 
@@ -100,4 +115,108 @@ fn unheard(stage: &Stage) -> Result<()> {
     enable(&cluster, two, new)?;
     cluster.sync(2, 3)?;
     expect(new, &cluster, "SELECT n FROM t", "110")
+}
+
+/// The same three, of which the last one subscribes to both others.
+fn joined(stage: &Stage) -> Result<Arc<Cluster>> {
+    let cluster = start(stage)?;
+    cluster.subscribe(1, 3)?;
+    cluster.subscribe(2, 3)?;
+    cluster.wait_replicating()?;
+    Ok(cluster)
+}
+
+const COPIED: &str = "SELECT ha.sub_wait_for_sync('sub_n3_n1', '60 s')";
+
+fn passed(stage: &Stage) -> Result<()> {
+    let cluster = joined(stage)?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    cluster.everywhere(
+        "CREATE TABLE later (id int PRIMARY KEY); SELECT ha.repset_create('more'); SELECT ha.repset_add_table('more', 'later')",
+    )?;
+    change(
+        &cluster,
+        one,
+        "sub_n1_n2",
+        "SELECT ha.sub_add_repset('sub_n1_n2', 'more')",
+    )?;
+    disable(&cluster, two, one)?;
+    write(
+        &cluster,
+        2,
+        "INSERT INTO t VALUES (1, 1); INSERT INTO later VALUES (1)",
+    )?;
+    cluster.sync(2, 3)?;
+    disable(&cluster, two, three)?;
+    write(&cluster, 3, "SELECT ha.sub_add_repset('sub_n3_n2', 'more')")?;
+    write(
+        &cluster,
+        3,
+        "SELECT ha.sub_add_repset('sub_n3_n1', 'more', synchronize_data => true)",
+    )?;
+    write(&cluster, 3, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    let waiting =
+        "SELECT count(*) FROM ha.copied_tables WHERE last_error LIKE '%has not applied the changes of node%'";
+    await_value(three, &cluster, waiting, "2")?;
+    enable(&cluster, two, one)?;
+    expect(three, &cluster, COPIED, "t")?;
+    expect(
+        three,
+        &cluster,
+        "SELECT id FROM t UNION ALL SELECT id FROM later",
+        "1\n1",
+    )
+}
+
+fn due_there(stage: &Stage) -> Result<()> {
+    let cluster = start(stage)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere("CREATE TABLE later (id int PRIMARY KEY)")?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO later VALUES (1); SELECT ha.repset_add_table('default', 'later')",
+    )?;
+    write(
+        &cluster,
+        2,
+        "SELECT ha.repset_add_table('default', 'later', synchronize_data => true)",
+    )?;
+    await_value(one, &cluster, "SELECT status FROM ha.copied_tables", "failed")?;
+    write(&cluster, 2, "INSERT INTO later VALUES (2)")?;
+    write(&cluster, 2, "SELECT ha.sub_resync_table('sub_n2_n1', 'later')")?;
+    let told =
+        "SELECT last_error LIKE '%has yet to copy public.later from node \"n2\"%' FROM ha.copied_tables";
+    await_value(two, &cluster, told, "t")?;
+    expect(two, &cluster, "SELECT id FROM later", "2")?;
+    // Whoever says so loses the row.
+    write(&cluster, 1, "SELECT ha.sub_cancel_copy('sub_n1_n2', 'later')")?;
+    await_value(two, &cluster, "SELECT id FROM later", "1")
+}
+
+fn dropped(stage: &Stage) -> Result<()> {
+    let cluster = joined(stage)?;
+    let (two, three) = (cluster.node(2)?, cluster.node(3)?);
+    disable(&cluster, two, three)?;
+    write(&cluster, 2, "INSERT INTO t VALUES (1, 10)")?;
+    cluster.sync(2, 1)?;
+    write(&cluster, 3, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    expect(three, &cluster, COPIED, "t")?;
+    write(&cluster, 3, "SELECT ha.sub_drop('sub_n3_n1')")?;
+    enable(&cluster, two, three)?;
+    write(&cluster, 2, "UPDATE t SET n = n + 1")?;
+    cluster.sync(2, 3)?;
+    expect(
+        three,
+        &cluster,
+        "SELECT n, (SELECT count(*) FROM ha.copied_tables) FROM t",
+        "11 | 0",
+    )?;
+    write(&cluster, 3, "SELECT ha.sub_drop('sub_n3_n2')")?;
+    expect(
+        three,
+        &cluster,
+        "SELECT count(*) FROM ha.subscription_tables",
+        "0",
+    )
 }

@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 
 use pg_ha_model::{Lsn, slot_name};
 
-use super::{Failure, Work, provider};
+use super::{Failure, Piece, Work, complain, provider};
 use crate::catalog::copied_progress::{self, NodeProgress};
 use crate::catalog::subscription_tables::{self as catalog, ExistingRows};
 use crate::catalog::{self as catalogs, plan, replication_slots};
@@ -22,47 +22,79 @@ const LOOK: Duration = Duration::from_millis(50);
 /// How long the provider may wait before it answers one.
 const ASKING: Duration = Duration::from_millis(500);
 
-/// Waits until the provider has what third nodes committed before this node's subscriptions to them begin, enabled or not. Of a
-/// node whose changes do not come to the provider at all there is nothing to wait for.
-///
-/// # Errors
-/// [`Failure::Behind`] after `ha.connect_timeout`: without these changes the copy would be wrong for good.
-pub(super) fn wait_for_beginnings(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
-    let mut others = worker::with_latest_snapshot(|| plan::subscriptions(None))?;
+/// Waits until the provider has all of third nodes that this node's subscriptions to them, enabled or not, will not bring: what
+/// is before their slots, or has been passed. For as long as that takes, since the copy would be wrong for good; after
+/// `ha.connect_timeout` its tables say why. Outside of a transaction.
+pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+    let subscriptions = || crate::workers::read(|| plan::subscriptions(None)).map_err(Failure::Catalog);
+    let mut others = subscriptions()?;
     others.retain(|other| other.provider_node != i32::from(work.provider.get()));
     if others.is_empty() {
         return Ok(());
     }
-    let recorded = provider::progress(connection)?;
+    let here = crate::workers::read(copied_progress::here).map_err(Failure::Catalog)?;
+    let there = in_transaction(|| provider::progress(connection))?;
     let started = Instant::now();
     for other in others {
-        let is_past =
-            |known: &NodeProgress| known.node_uid == other.provider_uid && known.lsn >= other.slot_lsn;
-        // The progress of a node that writes nothing is not always recorded; the provider's stream knows.
+        let of = |progress: &[NodeProgress]| {
+            let known = progress.iter().find(|known| known.node_uid == other.provider_uid);
+            known.map_or(0, |known| known.lsn)
+        };
+        let position = Lsn(other.start_after(of(&here)));
+        // The progress of a node that writes nothing is not always recorded; the provider's stream knows. It answers at once
+        // where that node's changes do not come to it at all.
         let question = format!(
-            "SELECT ha.pass_sync_event({}, '{}', '{} ms', '{{{}}}')::text",
+            "SELECT ha.pass_sync_event({}, '{position}', '{} ms', '{{{}}}')::text",
             pgrx::spi::quote_literal(&other.provider_name),
-            Lsn(other.slot_lsn),
             ASKING.as_millis(),
             work.here
         );
-        let mut has_come = recorded.iter().any(is_past);
-        while !has_come {
+        let mut said = false;
+        while of(&there) < position.0 && subscriptions()?.iter().any(|now| now.id == other.id) {
             if !work.place.is_wanted() {
                 return Err(Failure::Unwanted);
             }
-            let answer = connection.query(&question, 1).map_err(Failure::Refused)?;
-            has_come = answer.iter().flatten().any(Option::is_some);
-            if !has_come && started.elapsed() >= settings::connect_timeout() {
-                return Err(Failure::Behind {
-                    node: other.provider_name,
-                    subscription: other.name,
-                    begins: Lsn(other.slot_lsn),
-                });
+            let answer = in_transaction(|| connection.query(&question, 1).map_err(Failure::Refused))?;
+            if answer.iter().flatten().any(Option::is_some) {
+                break;
+            }
+            if !said && started.elapsed() >= settings::connect_timeout() {
+                said = true;
+                let behind = Failure::Behind {
+                    node: other.provider_name.clone(),
+                    subscription: other.name.clone(),
+                    position,
+                };
+                complain(work, &behind);
             }
         }
     }
     Ok(())
+}
+
+/// The server keeps the rows of an answer with a transaction.
+fn in_transaction<R>(ask: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
+    worker::in_transaction(ask).map_err(|caught| Failure::Lost(caught.message))?
+}
+
+/// Refuses a table that the provider has yet to copy from these nodes, by id and name. Not where nothing is replaced and their
+/// rows come here anyway: nodes that all begin with copies from each other would wait for ever.
+pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>) -> Result<(), Failure> {
+    if due.is_empty() {
+        return Ok(());
+    }
+    let mut coming = Vec::new();
+    if piece.table.existing_rows != ExistingRows::Truncate {
+        coming = worker::with_latest_snapshot(|| catalog::due_from(&piece.table))?;
+        coming.push(work.here.get().into());
+    }
+    match due.into_iter().find(|(id, _)| !coming.contains(id)) {
+        Some((_, node)) => Err(Failure::DueThere {
+            table: piece.table.qualified_name(),
+            node,
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Waits, where rows are to be replaced, until the provider has applied of this node and of others what is here, for

@@ -50,6 +50,8 @@ pub(super) struct Moment {
     pub(super) forgotten: Vec<Forgotten>,
     /// Changes that it received are in quarantine there.
     pub(super) quarantine: bool,
+    /// Copies of its own are due.
+    pub(super) copying: bool,
 }
 
 /// Begins a transaction whose snapshot is that of a new temporary slot.
@@ -111,12 +113,13 @@ pub(super) fn open_snapshot(
                 EXISTS (SELECT FROM ha.nodes WHERE kind IN ('data', 'former') AND node_id NOT IN ({here}, {provider})), \
                 EXISTS (SELECT FROM ha.row_versions), \
                 (SELECT pg_catalog.string_agg(node_id || ' ' || {}, ',') FROM ha.forgotten_deletes), {}, \
-                EXISTS (SELECT FROM ha.exception_transactions WHERE state = 'pending')",
+                EXISTS (SELECT FROM ha.exception_transactions WHERE state = 'pending'), \
+                EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init')",
         horizon.as_micros(),
         micros("up_to"),
         micros("pg_catalog.clock_timestamp()")
     );
-    let row = one(connection.query(&query, 6).map_err(Failure::Refused)?)?;
+    let row = one(connection.query(&query, 7).map_err(Failure::Refused)?)?;
     Ok(Moment {
         start,
         horizon: number(&row, 0)?,
@@ -128,6 +131,7 @@ pub(super) fn open_snapshot(
         },
         now: number(&row, 4)?,
         quarantine: text(&row, 5)? == "t",
+        copying: text(&row, 6)? == "t",
     })
 }
 
@@ -328,15 +332,7 @@ impl Described {
     /// Refuses where changes of the table are in quarantine on the provider, whoever made them: they count as applied there, so
     /// that they would come neither with the copy nor, later, by a stream.
     pub(super) fn require_applied(&self, connection: &mut Connection) -> Result<(), Failure> {
-        let oid = self.oid;
-        // Under whatever name they came: of the table, of one above it, or of a partition.
-        let names = format!(
-            "SELECT n.nspname::text, c.relname::text \
-               FROM (SELECT {oid}::oid AS relid UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree({oid}) \
-                      UNION SELECT relid::oid FROM pg_catalog.pg_partition_ancestors({oid})) t \
-               JOIN pg_catalog.pg_class c ON c.oid = t.relid \
-               JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
-        );
+        let names = self.names();
         let mut digests = Vec::new();
         for row in &connection.query(&names, 2).map_err(Failure::Refused)? {
             let shape = Shape::new(text(row, 0)?, text(row, 1)?, []);
@@ -355,6 +351,34 @@ impl Described {
                 origin: text(&row, 1)?.to_owned(),
             }),
         }
+    }
+
+    /// A query for all names that its changes may come by: of the table, of those above it, and of its partitions.
+    fn names(&self) -> String {
+        let oid = self.oid;
+        format!(
+            "SELECT n.nspname::text, c.relname::text \
+               FROM (SELECT {oid}::oid AS relid UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree({oid}) \
+                      UNION SELECT relid::oid FROM pg_catalog.pg_partition_ancestors({oid})) t \
+               JOIN pg_catalog.pg_class c ON c.oid = t.relid \
+               JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
+        )
+    }
+
+    /// The nodes, by id and name, from which the provider has yet to copy the table itself. It leaves their changes of it out
+    /// meanwhile, and counts them as applied.
+    pub(super) fn due_from(&self, connection: &mut Connection) -> Result<Vec<(i32, String)>, Failure> {
+        let query = format!(
+            "SELECT n.node_id::text, n.node_name::text \
+               FROM ha.subscription_tables t JOIN ha.subscriptions s USING (subscription_id) \
+               JOIN ha.nodes n ON n.node_name = s.provider_node \
+              WHERE t.state = 'init' AND (t.nspname::text, t.relname::text) IN ({})",
+            self.names()
+        );
+        let rows = connection.query(&query, 2).map_err(Failure::Refused)?;
+        rows.iter()
+            .map(|row| Ok((number(row, 0)?, text(row, 1)?.to_owned())))
+            .collect()
     }
 
     /// Which of the table and its partitions have been written anew since the snapshot, or were emptied: such rows bear a
