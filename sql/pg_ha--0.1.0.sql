@@ -698,7 +698,7 @@ CREATE FUNCTION ha.node_set(node_name name, option text, value text) RETURNS voi
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'node_set_wrapper';
 COMMENT ON FUNCTION ha.node_set(name, text, text) IS
-    'changes an option of a node: dsn (subscriptions that had its old one follow), region, priority (0 to 1000; 0 is never promoted, the highest is preferred), nofailover (on: never promoted by itself) or nosync (on: commits never wait for it). noloadbalance is not supported yet';
+    'changes an option of a node: dsn (this node''s subscription to it takes the string too, and connects again), region, priority (0 to 1000; 0 is never promoted, the highest is preferred), nofailover (on: never promoted by itself) or nosync (on: commits never wait for it). noloadbalance is not supported yet';
 
 CREATE FUNCTION ha.node_info(OUT node_id integer, OUT node_name name, OUT group_name name,
                              OUT system_identifier text, OUT dbname name, OUT extension_version text,

@@ -113,13 +113,17 @@ pub(crate) fn delete(id: i32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives subscriptions to a node its new connection string, where they had its old one.
-pub(crate) fn follow_node(node_id: i32, old_dsn: &str, new_dsn: &str) -> Result<usize, Error> {
+/// Gives the subscription to a node, if there is one, a new connection string.
+///
+/// Whatever it had: what `ha.node_catalog` says of a node changes whenever that tells of itself, so a comparison with it would
+/// depend on who was first.
+pub(crate) fn follow_node(node_id: i32, dsn: &str) -> Result<(), Error> {
     execute(
-        "UPDATE ha.subscription_catalog SET provider_dsn = $3, present_dsn = NULL \
-          WHERE provider_node_id = $1 AND provider_dsn = $2",
-        &[node_id.into(), old_dsn.into(), new_dsn.into()],
-    )
+        "UPDATE ha.subscription_catalog SET provider_dsn = $2, present_dsn = NULL \
+          WHERE provider_node_id = $1 AND provider_dsn <> $2",
+        &[node_id.into(), dsn.into()],
+    )?;
+    Ok(())
 }
 
 /// Where a subscription's changes come from now.

@@ -453,7 +453,6 @@ pub(crate) fn node_set(
         .detail("No node of that name is known in this database.")
         .hint("SELECT node_name FROM ha.nodes shows the nodes that are known.")
     })?;
-    let mut moved_from = None;
     match option.as_str() {
         "dsn" => {
             let dsn = arguments::required("value", value)?;
@@ -462,7 +461,7 @@ pub(crate) fn node_set(
             } else {
                 require_leads_to(&dsn, &node)?;
             }
-            moved_from = Some(std::mem::replace(&mut node.dsn, dsn));
+            node.dsn = dsn;
         }
         "region" => node.region = value,
         "priority" => node.priority = priority_of(value)?,
@@ -492,8 +491,8 @@ pub(crate) fn node_set(
     nodes::lock()?;
     nodes::update_settings(&node)?;
     group::set_member(&node, &option)?;
-    if let Some(old) = moved_from {
-        subscriptions::follow_node(node.node_id, &old, &node.dsn)?;
+    if option == "dsn" {
+        subscriptions::follow_node(node.node_id, &node.dsn)?;
     }
     xact::after_commit(move || {
         events::record(

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use super::quarantine::await_value;
 use super::support::{SECRET, add_everywhere, no_secret_in_logs, refused, wait_no_lag};
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
@@ -103,12 +104,12 @@ fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let password = format!("{SECRET}-2");
     one.exec("postgres", &format!("ALTER ROLE link PASSWORD '{password}'"))?;
     let new = literal(&dsn(stage, cluster, one, &password));
-    for node in [one, two] {
-        node.exec(
-            &cluster.database,
-            &format!("SELECT ha.node_set('n1', 'dsn', {new})"),
-        )?;
-    }
+    let tell = format!("SELECT ha.node_set('n1', 'dsn', {new})");
+    one.exec(&cluster.database, &tell)?;
+    // By then n2 has heard of it through the stream, and its subscription has another string than n1 has there.
+    let heard = format!("SELECT dsn = {new} FROM ha.node_catalog WHERE node_name = 'n1'");
+    await_value(two, cluster, &heard, "t")?;
+    two.exec(&cluster.database, &tell)?;
     one.restart()?;
     cluster.wait_replicating()?;
     one.exec(
