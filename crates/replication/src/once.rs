@@ -10,10 +10,14 @@
 //! already. [`Verdict::Late`] asks for a look at the row's version first, which is a total order of one origin's
 //! changes of a row.
 
+mod row;
+
 use std::collections::{HashMap, HashSet};
 
 use crate::codec::{Column, OldKind, Tuple};
 use crate::conflict::{Local, Operation, Version};
+
+pub use row::{Doubt, Left, Marks, Part, Passage, Row, moves_key};
 
 /// The most changes of one transaction that are noted; those beyond it are applied again when they come again, late.
 /// 8 bytes each.
@@ -132,7 +136,7 @@ impl Arrival {
     /// Such a change must not count twice, and ways differ in what they call it: an insert that met a row on its way is an
     /// update from there on, and what belonged to a life that was over is missing. Deletes that end a life come by all ways. So it is
     /// recognised by its key and the deletes before it.
-    pub fn meet_merged(&mut self, relation: u32, key: u64, deletes: bool) -> Verdict {
+    fn meet_merged(&mut self, relation: u32, key: u64, deletes: bool) -> Verdict {
         let mut digest = Digest::new();
         digest.number(key);
         digest.number(u64::from(deletes));
@@ -156,11 +160,6 @@ impl Arrival {
     /// The digests of what was applied now and not before, to be kept with the transaction.
     pub fn applied(&self) -> &[u64] {
         &self.applied
-    }
-
-    /// What was met since [`Self::applied`] had this length is not applied after all: another way is to bring it.
-    pub fn take_back(&mut self, length: usize) {
-        self.applied.truncate(length);
     }
 
     fn note(&mut self, digest: u64) {
@@ -217,7 +216,7 @@ impl Shape {
     }
 
     /// The same table where whole rows come, and the columns at these places are known to be a key all the same.
-    pub fn keyed_by(&self, places: &[usize]) -> Shape {
+    fn keyed_by(&self, places: &[usize]) -> Shape {
         let columns = (0..)
             .zip(&self.columns)
             .map(|(place, (name, _))| (*name, places.contains(&place)));
@@ -276,7 +275,7 @@ impl Shape {
 
     /// The digest of a row by the columns at these places alone, whatever the provider calls its key. Values that did not
     /// change and did not come are those of `old`.
-    pub fn key_at(
+    fn key_at(
         &self,
         places: &[usize],
         row: (OldKind, &Tuple<'_>),

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use pg_ha_replication::came::Came;
 use pg_ha_replication::codec::{self, OldKind, ReplicaIdentity};
+use pg_ha_replication::once::moves_key;
 use pgrx::pg_sys;
 
 use super::ApplyError;
@@ -152,26 +153,6 @@ impl RemoteTable {
     pub(crate) fn key_places(&self) -> impl Iterator<Item = usize> {
         (0..self.columns.len()).filter(|place| self.columns[*place].key)
     }
-}
-
-/// Whether an update changes any of the columns at the places of `key`. `sent`: those that a key row has.
-pub(crate) fn moves_key<'a>(
-    key: &[usize],
-    sent: &[usize],
-    (kind, old): (OldKind, &codec::Tuple<'a>),
-    new: &codec::Tuple<'a>,
-) -> bool {
-    let differs = |place: usize, value: codec::Column<'a>| {
-        let now = new.columns().nth(place).unwrap_or(codec::Column::Unchanged);
-        now != codec::Column::Unchanged && now != value
-    };
-    old.columns().enumerate().any(|(position, value)| {
-        let place = match kind {
-            OldKind::Full => Some(position),
-            OldKind::Key => sent.get(position).copied(),
-        };
-        place.is_some_and(|place| key.contains(&place) && differs(place, value))
-    })
 }
 
 /// Schemas whose tables describe this server; as in `catalog::relations`, which keeps them from being sent.

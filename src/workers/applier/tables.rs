@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use pg_ha_replication::codec;
-use pg_ha_replication::once::Shape;
+use pg_ha_replication::once::{Marks, Shape};
 use rustc_hash::FxHashMap;
 
 use crate::catalog::{self, copied_progress, subscription_tables};
@@ -36,6 +36,8 @@ pub(in crate::workers) struct Known {
     gate: Gate,
     /// Its local counterpart, until that changes.
     target: Option<Target>,
+    /// Of that counterpart, once they were asked for.
+    marks: Option<Rc<Marks>>,
     counters: Option<&'static TableCounters>,
     /// What is left of it, if an earlier transaction had it open.
     kept: Option<Kept>,
@@ -92,6 +94,7 @@ impl Tables {
             description: encoded(relation),
             remote: Rc::new(remote),
             target: None,
+            marks: None,
             counters: None,
             kept: None,
         };
@@ -230,6 +233,7 @@ impl Tables {
             }
             known.counters = table::counters(subscription_id, target.oid.to_u32());
             known.target = Some(target);
+            known.marks = None;
         }
         Ok(())
     }
@@ -238,6 +242,27 @@ impl Tables {
     pub(in crate::workers) fn shape(&self, id: u32) -> Result<Rc<Shape>, ApplyError> {
         let known = self.known.get(&id).ok_or(ApplyError::UnknownTable(id))?;
         Ok(Rc::clone(&known.shape))
+    }
+
+    /// By what they are recognised here. A table that is missing, or does not fit, is taken to be as on the provider: its changes
+    /// have to be recognised after it was mended.
+    pub(super) fn marks(&mut self, id: u32) -> Result<Rc<Marks>, ApplyError> {
+        let resolved = self.resolve(id).is_ok();
+        let known = self.known.get_mut(&id).ok_or(ApplyError::UnknownTable(id))?;
+        let (shape, remote) = (&known.shape, &known.remote);
+        let marks = |key, merges| Rc::new(Marks::new(shape, remote.key_places().collect(), key, merges));
+        let Some(target) = known.target.as_ref().filter(|_| resolved) else {
+            let key = remote.key_places().filter(|_| !remote.full_identity);
+            return Ok(marks(
+                key.collect(),
+                remote.columns.iter().any(|column| column.counted),
+            ));
+        };
+        let of_target = || match &target.key {
+            Key::Index { columns, .. } => marks(columns.clone(), !target.merges.is_empty()),
+            Key::Full | Key::None => marks(Vec::new(), !target.merges.is_empty()),
+        };
+        Ok(Rc::clone(known.marks.get_or_insert_with(of_target)))
     }
 
     /// How the provider described a table: as a frame of the stream, and as it was read.
@@ -293,7 +318,6 @@ impl Tables {
     /// them before. (Rights and indexes can change under that lock.)
     fn forget_changed(&mut self) {
         let changed = invalidation::take();
-        let in_use: Vec<u32> = self.open.iter().map(|(id, _)| *id).collect();
         let is_changed = |target: &Target| match &changed {
             Invalidated::Nothing => false,
             Invalidated::All => true,
@@ -302,6 +326,7 @@ impl Tables {
         if matches!(changed, Invalidated::Nothing) {
             return;
         }
+        let in_use: Vec<u32> = self.open.iter().map(|(id, _)| *id).collect();
         self.kept = 0;
         for (id, known) in &mut self.known {
             if let Some(kept) = known.kept.take() {

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::codec::{Begin, Commit, Decoder, Logical, Message};
 use pg_ha_replication::conflict::{SeenVersions, Version};
-use pg_ha_replication::once::Arrival;
+use pg_ha_replication::once::{Arrival, Left};
 use pg_ha_replication::skip::Verdict;
 use pg_ha_replication::stream::StreamCheck;
 
@@ -42,7 +42,7 @@ use crate::postgres::{clock, worker};
 use crate::shared_state::{self, horizon, layout, memory, seen_history};
 
 pub(in crate::workers) use failure::{Failure, Trouble};
-use others::{Left, row_change};
+use others::row_change;
 use prepared::opened;
 
 /// Who wants to know how far the stream is.

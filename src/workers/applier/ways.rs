@@ -210,9 +210,9 @@ impl Rivals {
     }
 
     /// Tells the changes of a table from those that were applied before it was copied, and went with its rows.
-    pub(super) fn since_copy(&self, shape: &Shape, digest: u64) -> u64 {
+    pub(super) fn era(&self, shape: &Shape) -> u64 {
         let copied = self.copied.get(&shape.table()).copied().unwrap_or_default();
-        digest ^ copied.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        copied.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
     /// Whether changes come to this node by other subscriptions too.

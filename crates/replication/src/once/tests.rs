@@ -85,17 +85,6 @@ fn what_was_noted_is_left_out_as_often_as_it_was() {
 }
 
 #[test]
-fn what_is_taken_back_is_left_to_other_ways() {
-    let mut first = Arrival::first();
-    first.meet(change(1, false, Operation::Insert));
-    first.meet(change(2, false, Operation::Insert));
-    first.take_back(1);
-    let mut second = Arrival::late(first.applied().iter().copied());
-    assert_eq!(second.meet(change(1, false, Operation::Insert)), Verdict::Skip);
-    assert_eq!(second.meet(change(2, false, Operation::Insert)), Verdict::Late);
-}
-
-#[test]
 fn what_follows_a_gap_is_made_good() {
     // A way without deletes brought the insert alone; this one deletes first and inserts anew.
     let mut arrival = Arrival::late([2]);

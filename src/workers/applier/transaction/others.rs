@@ -2,62 +2,23 @@
 //!
 //! What one way has set aside counts as brought: it waits once, and a retry need not ask who else has come meanwhile.
 
-use std::rc::Rc;
-
-use pg_ha_replication::codec::{Delete, Insert, List, Message, OldKind, Truncate, Tuple};
-use pg_ha_replication::once::{Change, Kind, Verdict};
+use pg_ha_replication::codec::{Delete, Insert, List, Message, Truncate};
+use pg_ha_replication::once::{Change, Doubt, Kind, Left, Part, Passage, Row, Verdict};
 
 use super::{Apply, Failure, Open};
 use crate::catalog::applied_changes::TransactionId;
 use crate::postgres::apply::table::{Look, RowChange};
-use crate::postgres::apply::target::{Key, moves_key};
 
-/// What is left of one change.
-#[derive(Clone, Copy)]
-pub(super) struct Left {
-    pub(super) verdict: Verdict,
-    part: Part,
-    /// What this way brings of it is of no use: it is not noted, so that the others bring theirs.
-    pub(super) doubt: Option<Doubt>,
-}
-
-/// What is wrong with a forwarded change of a table with merge columns.
-#[derive(Clone, Copy)]
-pub(super) enum Doubt {
-    /// It had been set aside on its way, and is not recognised: nobody can tell whether it has come.
-    MayCountTwice,
-    /// It is an update that does not tell what it added.
-    NotMerged,
-}
-
-/// Of a changed key another way may have brought one half.
-#[derive(Clone, Copy)]
-enum Part {
-    Whole,
-    Arrival,
-    Departure,
-}
-
-impl Left {
-    fn whole(verdict: Verdict) -> Left {
-        Left {
-            verdict,
-            part: Part::Whole,
-            doubt: None,
+/// What is to be applied of a change, unless the verdict is that nothing is.
+pub(super) fn rest<'t, 'a>(left: Left, change: RowChange<'t, 'a>) -> RowChange<'t, 'a> {
+    match (left.part, change) {
+        (Part::Arrival, RowChange::Update(_, new)) => RowChange::Insert(new, Look::First),
+        (Part::Departure, RowChange::Update(Some((kind, old)), _)) => RowChange::Delete(kind, old),
+        // What has come before is there: an insert would fail.
+        (_, RowChange::Insert(new, _)) if left.verdict != Verdict::Apply => {
+            RowChange::Insert(new, Look::First)
         }
-    }
-
-    /// What is to be applied, unless the verdict is that nothing is.
-    pub(super) fn of<'t, 'a>(self, change: RowChange<'t, 'a>) -> RowChange<'t, 'a> {
-        match (self.part, change) {
-            (Part::Arrival, RowChange::Update(_, new)) => RowChange::Insert(new, Look::First),
-            (Part::Departure, RowChange::Update(Some((kind, old)), _)) => RowChange::Delete(kind, old),
-            // What has come before is there: an insert would fail.
-            (_, RowChange::Insert(new, _)) if self.verdict != Verdict::Apply => {
-                RowChange::Insert(new, Look::First)
-            }
-            _ => change,
-        }
+        _ => change,
     }
 }
 
@@ -81,6 +42,15 @@ impl Open {
             origin: self.version.origin,
             position: self.position,
             time: self.version.timestamp,
+        }
+    }
+
+    /// Of one of its changes. `told`: its writer told what it knew.
+    pub(super) fn passage(&self, told: bool) -> Passage {
+        Passage {
+            forwarded: self.lane_number != 0,
+            told,
+            detained: self.detained,
         }
     }
 }
@@ -113,23 +83,6 @@ impl Apply {
         }
     }
 
-    /// Whether a table has merge columns, and the places of its key, if it has one. One that is missing here, or does not fit, is taken
-    /// to be as on the provider: its changes have to be recognised after it was mended.
-    fn merged_by(&mut self, relation: u32) -> Result<(bool, Vec<usize>), Failure> {
-        if self.tables.resolve(relation).is_ok() {
-            let target = self.tables.target(relation)?;
-            let key = match &target.key {
-                Key::Index { columns, .. } => columns.clone(),
-                Key::Full | Key::None => Vec::new(),
-            };
-            return Ok((!target.merges.is_empty(), key));
-        }
-        let remote = self.tables.described(relation)?.1;
-        let merges = remote.columns.iter().any(|column| column.counted);
-        let key = remote.key_places().filter(|_| !remote.full_identity);
-        Ok((merges, key.collect()))
-    }
-
     /// Looks whether a change of a row has come by another way, and notes it if not. `told`: its writer told what it knew.
     pub(super) fn meet_row(
         &mut self,
@@ -140,46 +93,23 @@ impl Apply {
         if let Some(left) = self.met_before(relation) {
             return Ok(left);
         }
-        let (merges, key) = self.merged_by(relation)?;
-        let (shape, remote) = (self.tables.shape(relation)?, self.tables.described(relation)?.1);
+        let marks = self.tables.marks(relation)?;
         let Some(open) = &mut self.open else {
             return Ok(Left::whole(Verdict::Apply));
         };
-        let Some(arrival) = &mut open.arrival else {
-            return Ok(Left::whole(Verdict::Apply));
+        let (passage, (old, new)) = (open.passage(told), change.rows());
+        let row = Row {
+            relation,
+            operation: change.operation(),
+            old,
+            new,
         };
-        let (noted, (old, new)) = (arrival.applied().len(), change.rows());
-        let mut left = if key.is_empty() || !merges {
-            // The old row that a forwarder tells is its own, and need not be the writer's.
-            let shape = match remote.full_identity && !key.is_empty() {
-                true => Rc::new(shape.keyed_by(&key)),
-                false => shape,
-            };
-            let operation = change.operation();
-            Left::whole(arrival.meet(Change {
-                digest: self.rivals.since_copy(&shape, shape.row(operation, old, new)),
-                relation,
-                keyed: shape.is_keyed() && !merges,
-                kind: Kind::Row(operation),
-            }))
-        } else {
-            let sent: Vec<usize> = remote.key_places().collect();
-            let leaves = old.filter(|old| new.is_none_or(|new| moves_key(&key, &sent, *old, new)));
-            by_halves(leaves, new, |row, deletes| {
-                let key = self.rivals.since_copy(&shape, shape.key_at(&key, row, old));
-                arrival.meet_merged(relation, key, deletes)
-            })
-        };
-        if merges && left.verdict != Verdict::Skip {
-            let untold = open.lane_number != 0 && !told && matches!(change, RowChange::Update(..));
-            left.doubt = match untold {
-                true => Some(Doubt::NotMerged),
-                false => open.detained.then_some(Doubt::MayCountTwice),
-            };
-        }
-        if left.doubt.is_some() {
-            arrival.take_back(noted);
-        }
+        let left = open
+            .arrival
+            .as_mut()
+            .map_or(Left::whole(Verdict::Apply), |arrival| {
+                arrival.meet_row(&marks, self.rivals.era(marks.shape()), row, passage)
+            });
         open.met.push((relation, left));
         Ok(left)
     }
@@ -189,13 +119,16 @@ impl Apply {
         if let Some(left) = self.met_before(relation) {
             return Ok(left.verdict);
         }
-        let (merges, shape) = (self.merged_by(relation)?.0, self.tables.shape(relation)?);
+        let (merges, shape) = (
+            self.tables.marks(relation)?.merges(),
+            self.tables.shape(relation)?,
+        );
         let Some(open) = &mut self.open else {
             return Ok(Verdict::Apply);
         };
         let verdict = open.arrival.as_mut().map_or(Verdict::Apply, |arrival| {
             arrival.meet(Change {
-                digest: self.rivals.since_copy(&shape, shape.truncate()),
+                digest: shape.truncate() ^ self.rivals.era(&shape),
                 relation,
                 keyed: shape.is_keyed() && !merges,
                 kind: Kind::Truncate,
@@ -249,7 +182,7 @@ impl Apply {
         if matches!(left.verdict, Verdict::Skip | Verdict::Remains) {
             return Ok(None);
         }
-        let rest = match left.of(change) {
+        let rest = match rest(left, change) {
             RowChange::Insert(new, _) => Message::Insert(Insert { relation, new: *new }),
             RowChange::Delete(kind, old) => Message::Delete(Delete {
                 relation,
@@ -261,25 +194,5 @@ impl Apply {
             rest,
             left.doubt.map(|doubt| self.refusal(relation, doubt)),
         )))
-    }
-}
-
-/// What is left of a change of a table with merge columns that `leaves` a key, brings a `new` row to one, or both. `meet` tells
-/// for each key that it deletes, or not, whether that has come.
-fn by_halves<'a>(
-    leaves: Option<(OldKind, &Tuple<'a>)>,
-    new: Option<&Tuple<'a>>,
-    mut meet: impl FnMut((OldKind, &Tuple<'a>), bool) -> Verdict,
-) -> Left {
-    let leaves = leaves.map(|old| meet(old, true));
-    let arrives = new.map(|new| meet((OldKind::Full, new), false));
-    let (verdict, part) = match (leaves, arrives) {
-        (Some(Verdict::Skip), Some(arrives)) => (arrives, Part::Arrival),
-        (Some(leaves), Some(Verdict::Skip)) => (leaves, Part::Departure),
-        _ => (arrives.or(leaves).unwrap_or(Verdict::Apply), Part::Whole),
-    };
-    Left {
-        part,
-        ..Left::whole(verdict)
     }
 }

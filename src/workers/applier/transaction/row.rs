@@ -3,12 +3,11 @@
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::conflict::Operation;
 use pg_ha_replication::convergence::{Outcome, Write};
-use pg_ha_replication::once::Verdict;
+use pg_ha_replication::once::{Doubt, Verdict};
 
 use super::super::judge::{Judging, Witness};
 use super::super::prior::Kept;
-use super::others::Doubt;
-use super::{Apply, Failure, prepared};
+use super::{Apply, Failure, others, prepared};
 use crate::postgres::apply::table::RowChange;
 use crate::postgres::apply::waiting;
 use crate::shared_state::horizon;
@@ -32,19 +31,20 @@ impl Apply {
             change.operation(),
             self.meet_row(relation, change, told.is_some())?,
         );
-        let (verdict, change) = (left.verdict, &left.of(change));
+        let (verdict, change) = (left.verdict, &others::rest(left, change));
         let Some(open) = self.open.as_mut().filter(|_| verdict != Verdict::Skip) else {
             return Ok(());
         };
         open.changes += 1;
-        let (remote, forwarded) = (open.version, open.lane_number != 0);
+        let (remote, passage) = (open.version, open.passage(told.is_some()));
         let origin_lsn = open.origin_lsn;
         let (target, table, counters) = self.tables.open(relation)?;
         if target.came.has(remote.origin, Lsn(origin_lsn)) {
             self.counts.skipped();
             return Ok(());
         }
-        if forwarded && operation == Operation::Update && told.is_none() && !target.merges.is_empty() {
+        // Also where this is the only way, and nothing was met.
+        if passage.hides_count(operation) && !target.merges.is_empty() {
             return Err(Failure::not_merged(&target.name, self.provider));
         }
         if matches!(left.doubt, Some(Doubt::MayCountTwice)) {
@@ -56,7 +56,7 @@ impl Apply {
         let prior = told.as_ref().and_then(Kept::prior);
         let witness = Witness::Stream {
             seen: &self.seen,
-            forwarder: forwarded.then_some(self.provider),
+            forwarder: passage.forwarded.then_some(self.provider),
             complete: &open.complete,
             // With changes in quarantine there, nothing tells what it has.
             gaps: self.provider_settled < horizon::told_gap(self.provider),
