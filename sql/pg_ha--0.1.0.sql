@@ -1036,7 +1036,7 @@ CREATE FUNCTION ha.sub_drop(subscription_name name, if_exists boolean = false) R
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'sub_drop_wrapper';
 COMMENT ON FUNCTION ha.sub_drop(name, boolean) IS
-    'ends a subscription and, once that is committed, drops its slot on the provider or says which slot is left there. Where changes come on several ways it is refused (55006) while the subscription has any in ha.exceptions';
+    'ends a subscription and, once that is committed, drops its slot on the provider or says which slot is left there. Where another subscription brings changes of the same origins it is refused (55006) while this one has any in ha.exceptions';
 
 CREATE FUNCTION ha.sub_enable(subscription_name name) RETURNS boolean
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp

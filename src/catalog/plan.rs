@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use pg_ha_model::Epoch;
+use pg_ha_model::{Epoch, NodeId};
+use pg_ha_replication::forwarding::{Sources, Wanted};
 use pg_ha_replication::subscription_options::SubscriptionOptions;
 use pgrx::JsonB;
 use pgrx::datum::TimestampWithTimeZone;
@@ -64,6 +65,35 @@ impl PlannedSubscription {
     pub(crate) fn start_after(&self, progress: u64) -> u64 {
         progress.max(self.slot_lsn)
     }
+
+    /// Whose changes come by it.
+    pub(crate) fn sources(&self, nodes: &[KnownNode]) -> Option<Sources> {
+        let id_of = |name: &str| {
+            let node = nodes.iter().find(|node| node.node_name == name)?;
+            // Any member stands for its group.
+            let origin = nodes
+                .iter()
+                .find(|other| other.group_name == node.group_name && other.is_origin());
+            NodeId::new(origin.unwrap_or(node).node_id.cast_unsigned()).ok()
+        };
+        Some(Sources {
+            provider: NodeId::new(self.provider_node.cast_unsigned()).ok()?,
+            // A name that is not known here may be there: better take a way into account that is none.
+            wanted: Wanted::from_names(&self.forward_origins, id_of).unwrap_or(Wanted::All),
+        })
+    }
+}
+
+/// Those of `all` subscriptions that can bring changes which the one of this id does.
+pub(crate) fn beside(id: i32, all: &[PlannedSubscription], nodes: &[KnownNode]) -> Vec<i32> {
+    let own = all.iter().find(|subscription| subscription.id == id);
+    let Some(own) = own.and_then(|own| own.sources(nodes)) else {
+        return Vec::new();
+    };
+    all.iter()
+        .filter(|other| other.id != id && other.sources(nodes).is_some_and(|other| other.overlaps(&own)))
+        .map(|other| other.id)
+        .collect()
 }
 
 /// All known nodes, in the order of their ids.

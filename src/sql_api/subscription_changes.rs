@@ -12,7 +12,7 @@ use super::{
 };
 use crate::catalog::nodes::{self, Node};
 use crate::catalog::subscriptions::{self, Subscription};
-use crate::catalog::{exceptions, prepared};
+use crate::catalog::{self, exceptions, plan, prepared};
 use crate::durable::events::{self, Severity};
 use crate::durable::{leftovers, subscription_names};
 use crate::network;
@@ -92,8 +92,14 @@ fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
 /// subscription may have left it out for this one's sake, and would go on without it.
 fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
     let pending = exceptions::count_pending(subscription.id)?;
-    let all = subscriptions::all()?;
-    if pending > 0 && all.len() > 1 && all.iter().any(|other| !other.forward_origins.is_empty()) {
+    if pending > 0
+        && !plan::beside(
+            subscription.id,
+            &plan::subscriptions(None)?,
+            &plan::nodes().map_err(catalog::Error::from)?,
+        )
+        .is_empty()
+    {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_IN_USE,
             format!(
@@ -102,7 +108,7 @@ fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
             ),
         )
         .detail(
-            "Changes come to this node on several ways, and the others do not bring what one has set aside.",
+            "Changes that it brings come to this node by other subscriptions too, and those do not bring what it has set aside.",
         )
         .hint("Retry them first with ha.exception_retry, or give them up with ha.exception_discard."));
     }

@@ -45,6 +45,30 @@ impl Wanted {
     }
 }
 
+/// Whose changes come by one subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sources {
+    /// Its provider's own.
+    pub provider: NodeId,
+    /// Those that it forwards.
+    pub wanted: Wanted,
+}
+
+impl Sources {
+    /// Whether changes of this origin come by it.
+    pub fn brings(&self, origin: NodeId) -> bool {
+        self.provider == origin || self.wanted.includes(origin)
+    }
+
+    /// Whether changes of any origin come by both.
+    pub fn overlaps(&self, other: &Sources) -> bool {
+        match &self.wanted {
+            Wanted::All => true,
+            Wanted::Only(ids) => ids.iter().chain([&self.provider]).any(|id| other.brings(*id)),
+        }
+    }
+}
+
 /// What becomes of a transaction that bears a replication origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
@@ -104,6 +128,29 @@ mod tests {
         );
         assert_eq!(Wanted::from_names(&names(&["n1", "all"]), id_of), Ok(Wanted::All));
         assert_eq!(Wanted::from_names(&names(&["n1", "m"]), id_of), Err("m"));
+    }
+
+    #[test]
+    fn ways_overlap_where_an_origin_comes_by_both() {
+        let of = |provider, wanted| Sources {
+            provider: node(provider),
+            wanted,
+        };
+        let only = |ids: &[u32]| Wanted::Only(ids.iter().map(|id| node(*id)).collect());
+        for (one, other, overlap) in [
+            (of(1, only(&[])), of(2, only(&[])), false),
+            (of(1, only(&[])), of(2, only(&[1])), true),
+            (of(1, only(&[])), of(2, only(&[3])), false),
+            (of(1, only(&[3])), of(2, only(&[3, 4])), true),
+            (of(1, only(&[3])), of(2, only(&[4])), false),
+            (of(1, only(&[])), of(2, Wanted::All), true),
+        ] {
+            assert_eq!(
+                [one.overlaps(&other), other.overlaps(&one)],
+                [overlap; 2],
+                "{one:?}, {other:?}"
+            );
+        }
     }
 
     #[test]

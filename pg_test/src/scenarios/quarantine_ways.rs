@@ -44,6 +44,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         dropped,
     ),
     scenario(
+        "quarantine_ways_apart",
+        "a subscription with changes in quarantine cannot be dropped, although no other one brings anything that it does",
+        apart,
+    ),
+    scenario(
         "quarantine_ways_not_merged",
         "a forwarder without the rule for a counter comes first, and its useless change stands for the writer's",
         not_merged,
@@ -257,6 +262,23 @@ fn dropped(stage: &Stage) -> Result<()> {
     sync_along(&cluster, &[1, 2, 3])?;
     compare::identical(&cluster, &["t", "log"])?;
     await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
+}
+
+fn apart(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(4))?;
+    cluster.create_nodes()?;
+    cluster.everywhere(TABLES)?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    cluster.subscribe(1, 2)?;
+    subscribe(&cluster, 2, 3, "{n1}")?;
+    cluster.subscribe(4, 3)?;
+    cluster.wait_replicating()?;
+    let three = cluster.node(3)?;
+    refuse_large(three, &cluster)?;
+    write(&cluster, 4, "INSERT INTO t VALUES (1, 200)")?;
+    cluster.sync(4, 3)?;
+    expect(three, &cluster, "SELECT count(*) FROM ha.exceptions", "1")?;
+    expect(three, &cluster, "SELECT ha.sub_drop('sub_n3_n4')", "t")
 }
 
 fn not_merged(stage: &Stage) -> Result<()> {

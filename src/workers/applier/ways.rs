@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Acquire;
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::codec::{Begin, CommitPrepared, Decoder, Message, Prepare, StreamCommit, is_chunk};
 use pg_ha_replication::conflict::Version;
-use pg_ha_replication::forwarding::Wanted;
+use pg_ha_replication::forwarding::Sources;
 use pg_ha_replication::once::{Arrival, Shape};
 use pgrx::PgSqlErrorCode;
 
@@ -102,16 +102,9 @@ pub(super) enum Stray {
 /// A subscription of this node, as far as it matters by which ways changes come.
 struct Path {
     subscription_id: i32,
-    provider: NodeId,
     provider_uid: String,
-    wanted: Wanted,
+    sources: Sources,
     created: PgTimestamp,
-}
-
-impl Path {
-    fn brings(&self, origin: NodeId) -> bool {
-        self.provider == origin || self.wanted.includes(origin)
-    }
 }
 
 /// The other subscriptions of this node, enabled or not: what comes by one of them too is applied once.
@@ -159,46 +152,18 @@ impl Rivals {
     }
 
     fn look(&mut self) -> Result<(), catalog::Error> {
-        let nodes = plan::nodes()?;
-        let id_of = |name: &str| {
-            let node = nodes.iter().find(|node| node.node_name == name)?;
-            // Any member stands for its group.
-            let origin = nodes
-                .iter()
-                .find(|other| other.group_name == node.group_name && other.is_origin());
-            NodeId::new(origin.unwrap_or(node).node_id.cast_unsigned()).ok()
-        };
-        self.paths = plan::subscriptions(None)?
+        let (nodes, subscriptions) = (plan::nodes()?, plan::subscriptions(None)?);
+        self.beside = plan::beside(self.subscription_id, &subscriptions, &nodes);
+        self.paths = subscriptions
             .into_iter()
             .filter_map(|subscription| {
                 Some(Path {
                     subscription_id: subscription.id,
                     created: PgTimestamp(subscription.created_at),
-                    provider: NodeId::new(subscription.provider_node.cast_unsigned()).ok()?,
+                    sources: subscription.sources(&nodes)?,
                     provider_uid: subscription.provider_uid,
-                    // A name that is not known here may be there: better take a way into account that is none.
-                    wanted: Wanted::from_names(&subscription.forward_origins, id_of).unwrap_or(Wanted::All),
                 })
             })
-            .collect();
-        let own = self
-            .paths
-            .iter()
-            .find(|path| path.subscription_id == self.subscription_id);
-        let origins = nodes
-            .iter()
-            .filter_map(|node| NodeId::new(node.node_id.cast_unsigned()).ok());
-        let brought: Vec<NodeId> = origins
-            .filter(|origin| own.is_some_and(|own| own.brings(*origin)))
-            .collect();
-        let shares = |path: &&Path| {
-            path.subscription_id != self.subscription_id && brought.iter().any(|origin| path.brings(*origin))
-        };
-        self.beside = self
-            .paths
-            .iter()
-            .filter(shares)
-            .map(|path| path.subscription_id)
             .collect();
         self.copied = subscription_tables::copied()?
             .into_iter()
@@ -237,7 +202,7 @@ impl Rivals {
         let others = self.paths.iter();
         others
             .filter(|path| path.subscription_id != self.subscription_id)
-            .any(|path| path.brings(origin))
+            .any(|path| path.sources.brings(origin))
     }
 
     /// Whether something was committed before any of the subscriptions was made that bring its origin: what it did is in the
@@ -246,18 +211,20 @@ impl Rivals {
         let mut paths = self
             .paths
             .iter()
-            .filter(|path| path.brings(version.origin))
+            .filter(|path| path.sources.brings(version.origin))
             .peekable();
         // Another forwarder may have been behind, and bring it still. This provider had it, and would have by now.
-        let certain =
-            |path: &Path| path.provider == version.origin || path.subscription_id == self.subscription_id;
+        let certain = |path: &Path| {
+            path.sources.provider == version.origin || path.subscription_id == self.subscription_id
+        };
         paths.peek().is_some() && paths.all(|path| certain(path) && version.timestamp < path.created)
     }
 
     /// Whether changes of an origin come from this subscription's provider, as forwarded, and from nobody else.
     pub(super) fn only_forwarded(&self, origin: NodeId) -> bool {
-        let mut brought = self.paths.iter().filter(|path| path.brings(origin));
-        let by_us = |path: &&Path| path.subscription_id == self.subscription_id && path.provider != origin;
+        let mut brought = self.paths.iter().filter(|path| path.sources.brings(origin));
+        let by_us =
+            |path: &&Path| path.subscription_id == self.subscription_id && path.sources.provider != origin;
         brought.next().as_ref().is_some_and(by_us) && brought.next().is_none()
     }
 
@@ -266,7 +233,7 @@ impl Rivals {
         let others = self.paths.iter();
         others
             .filter(|path| path.subscription_id != self.subscription_id)
-            .map(|path| shared_state::horizon::reached(path.provider))
+            .map(|path| shared_state::horizon::reached(path.sources.provider))
             .min()
             .unwrap_or(PgTimestamp(i64::MAX))
     }
@@ -360,7 +327,11 @@ impl Rivals {
         crate::workers::read(|| -> Result<bool, catalog::Error> {
             let mut more = false;
             for origin in applied_changes::origins()? {
-                let paths: Vec<&Path> = self.paths.iter().filter(|path| path.brings(origin)).collect();
+                let paths: Vec<&Path> = self
+                    .paths
+                    .iter()
+                    .filter(|path| path.sources.brings(origin))
+                    .collect();
                 if !paths.is_empty()
                     && !paths
                         .iter()
@@ -374,8 +345,9 @@ impl Rivals {
                     of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
                 });
                 // A forwarder that has passed a transaction may still bring it: by another lane, or once it is retried there.
-                let forwarders = paths.iter().filter(|path| path.provider != origin);
-                let settled = forwarders.map(|path| shared_state::horizon::told_settled(path.provider));
+                let forwarders = paths.iter().filter(|path| path.sources.provider != origin);
+                let settled =
+                    forwarders.map(|path| shared_state::horizon::told_settled(path.sources.provider));
                 let up_to = (
                     passed.min().unwrap_or(u64::MAX),
                     settled.min().unwrap_or(PgTimestamp(i64::MAX)),
