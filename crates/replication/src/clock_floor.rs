@@ -68,6 +68,43 @@ impl Skew {
     }
 }
 
+/// Notices that this server's clock was set back, and knows until when it shows times that it has shown before.
+#[derive(Debug, Clone, Copy)]
+pub struct Setback {
+    seen: PgTimestamp,
+    until: PgTimestamp,
+}
+
+/// By so much a clock may fall behind between two readings without harm.
+const HARMLESS: Duration = Duration::from_secs(1);
+
+impl Setback {
+    /// The clock shows `now`, and has shown `floor` before.
+    pub fn new(now: PgTimestamp, floor: PgTimestamp) -> Setback {
+        Setback {
+            seen: now,
+            until: floor,
+        }
+    }
+
+    /// It shows `now` after `passed` by a clock that nobody sets. By how much it was set back meanwhile, if it was.
+    pub fn read(&mut self, now: PgTimestamp, passed: Duration) -> Option<Duration> {
+        let passed = i64::try_from(passed.as_micros()).unwrap_or(i64::MAX);
+        let expected = PgTimestamp(self.seen.0.saturating_add(passed));
+        self.seen = now;
+        let lost = Duration::from_micros(u64::try_from(expected.0.saturating_sub(now.0)).ok()?);
+        (lost > HARMLESS).then(|| {
+            self.until = self.until.max(expected);
+            lost
+        })
+    }
+
+    /// Whether it may have shown a later time than at the last reading.
+    pub fn is_behind(&self) -> bool {
+        self.seen < self.until
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,6 +145,23 @@ mod tests {
             100,
             "the clock was set, a while ago"
         );
+    }
+
+    #[test]
+    fn a_clock_is_behind_until_it_shows_the_old_time_again() {
+        let second = |number: i64| PgTimestamp(number * 1_000_000);
+        assert!(Setback::new(second(100), second(101)).is_behind());
+        let mut clock = Setback::new(second(100), second(99));
+        let mut read = |now, passed| {
+            let lost = clock.read(second(now), Duration::from_secs(passed));
+            (lost.map(|lost| lost.as_secs()), clock.is_behind())
+        };
+        assert_eq!(read(104, 5), (None, false), "drift");
+        assert_eq!(read(200, 1), (None, false), "set forward");
+        assert_eq!(read(150, 5), (Some(55), true));
+        assert_eq!(read(140, 1), (Some(11), true), "once more");
+        assert_eq!(read(204, 64), (None, true));
+        assert_eq!(read(205, 1), (None, false));
     }
 
     proptest! {

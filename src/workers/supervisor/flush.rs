@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::PgTimestamp;
+use pg_ha_replication::clock_floor::Setback;
 use pgrx::prelude::*;
 
 use crate::postgres::{clock, now, server, wal};
@@ -13,40 +15,32 @@ use crate::postgres::{clock, now, server, wal};
 /// Time between two flushes: the WAL writer's usual one.
 const DELAY: Duration = Duration::from_millis(200);
 
-/// Microseconds by which a clock may fall behind without harm.
-const HARMLESS: i64 = 1_000_000;
-
 /// What the supervisor remembers of the clock.
 pub(super) struct Flush {
-    /// What it showed (TimestampTz), and when.
-    seen: (i64, Instant),
-    /// The latest time at which the WAL writer may have flushed.
-    until: i64,
+    clock: Setback,
+    read_at: Instant,
 }
 
 impl Flush {
     pub(super) fn new() -> Flush {
         Flush {
-            seen: (now(), Instant::now()),
             // It may have been set back before this process began.
-            until: clock::floor(),
+            clock: Setback::new(PgTimestamp(now()), PgTimestamp(clock::floor())),
+            read_at: Instant::now(),
         }
     }
 
     /// Flushes where the WAL writer does not; returns when to do so again.
     pub(super) fn tend(&mut self) -> Option<Duration> {
-        let passed = i64::try_from(self.seen.1.elapsed().as_micros()).unwrap_or(i64::MAX);
-        let expected = self.seen.0.saturating_add(passed);
-        let time = now();
-        self.seen = (time, Instant::now());
-        if expected - time > HARMLESS {
+        let passed = self.read_at.elapsed();
+        if let Some(lost) = self.clock.read(PgTimestamp(now()), passed) {
             log!(
                 "pg_ha finds that the clock of this server was set back by {} ms",
-                (expected - time) / 1000
+                lost.as_millis()
             );
-            self.until = self.until.max(expected);
         }
-        (time < self.until).then(|| {
+        self.read_at = Instant::now();
+        self.clock.is_behind().then(|| {
             server::flush_wal(wal::end_of_records());
             DELAY
         })
