@@ -412,10 +412,9 @@ impl Apply {
             && let Some(open) = &mut self.open
         {
             open.detained = true;
-            open.position = logical
-                .content
-                .try_into()
-                .map_or(open.position, u64::from_le_bytes);
+            let position = logical.content.try_into();
+            open.position =
+                u64::from_le_bytes(position.map_err(|_| Failure::Position(logical.content.len()))?);
             apply::relay::retried(open.position);
             // It is the transaction's first message.
             self.meet_others()?;

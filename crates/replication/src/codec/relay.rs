@@ -2,7 +2,7 @@
 //! tell what had come: subscribers to whom the transaction is forwarded need the change, not its effect here.
 //!
 //! `origin u16, tag u8`, then by the tag: `N` a [`Note`]; `I`, `U`, `D` relation u32 and two byte strings, the old and the
-//! new row, empty where there is none; `T` subtransaction u32, partial u8, varint count and the relations u32; `E`, `R` nothing. Numbers are
+//! new row, empty where there is none; `T` subtransaction u32, partial u8, varint count and the relations u32; `E` nothing; `R` position u64. Numbers are
 //! little-endian. Rows are as the server has them in memory, without values out of line.
 
 use super::Note;

@@ -27,6 +27,10 @@ pub(in crate::workers) enum Failure {
     Row(#[from] ApplyError),
     #[error("a message of the provider cannot be read: {0}")]
     Message(serde_json::Error),
+    #[error(
+        "the provider tells a position in {0} bytes, not 8: install the same version of pg_ha on both nodes"
+    )]
+    Position(usize),
     #[error(transparent)]
     Catalog(#[from] catalog::Error),
     #[error(transparent)]
