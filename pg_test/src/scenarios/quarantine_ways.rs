@@ -54,6 +54,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         not_merged,
     ),
     scenario(
+        "quarantine_ways_emptied_in_part",
+        "one way has emptied one of two tables, the other one sets the TRUNCATE aside, and its retry empties both",
+        emptied_in_part,
+    ),
+    scenario(
         "quarantine_partition_emptied",
         "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they stay for good",
         partition_emptied,
@@ -298,6 +303,27 @@ fn not_merged(stage: &Stage) -> Result<()> {
     both_ways(&cluster)?;
     let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%does not tell what it added%'";
     expect(three, &cluster, discard, "t")?;
+    expect(three, &cluster, RETRY, "t")?;
+    compare::identical(&cluster, &["t", "log"])
+}
+
+fn emptied_in_part(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
+    write(&cluster, 2, "SELECT ha.repset_remove_table('default', 't')")?;
+    refuse_large(three, &cluster)?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES ('before')",
+    )?;
+    both_ways(&cluster)?;
+    disable(&cluster, one, three)?;
+    write(&cluster, 1, "TRUNCATE t, log; INSERT INTO log VALUES ('after')")?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    enable(&cluster, one, three)?;
+    both_ways(&cluster)?;
+    accept_large(three, &cluster)?;
     expect(three, &cluster, RETRY, "t")?;
     compare::identical(&cluster, &["t", "log"])
 }
