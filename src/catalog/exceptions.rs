@@ -259,6 +259,7 @@ pub(crate) fn mended_table() -> Result<Option<String>, Error> {
                     SELECT k.xmin \
                      UNION ALL SELECT xmin FROM pg_catalog.pg_constraint WHERE conrelid = k.oid \
                      UNION ALL SELECT xmin FROM pg_catalog.pg_trigger WHERE tgrelid = k.oid \
+                     UNION ALL SELECT xmin FROM pg_catalog.pg_rewrite WHERE ev_class = k.oid \
                      UNION ALL SELECT xmin FROM pg_catalog.pg_inherits WHERE inhparent = k.oid \
                      UNION ALL SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = k.oid AND attnum > 0 \
                      UNION ALL SELECT y.xmin \

@@ -467,12 +467,13 @@ pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
     Ok(true)
 }
 
-/// Whether triggers of users' run where changes of a table, or of its partitions, are applied.
+/// Whether triggers or rules of users' run where changes of a table, or of its partitions, are applied.
 pub(crate) fn runs_triggers(table: Oid) -> Result<bool, Error> {
     let found = read_one(
         &format!(
             "SELECT EXISTS (SELECT FROM pg_catalog.pg_trigger \
-                             WHERE NOT tgisinternal AND tgenabled IN ('A', 'R') AND tgrelid = ANY ({}))",
+                             WHERE NOT tgisinternal AND tgenabled IN ('A', 'R') AND tgrelid = ANY ({})) \
+                 OR EXISTS (SELECT FROM pg_catalog.pg_rewrite WHERE ev_enabled IN ('A', 'R') AND ev_class = $1)",
             with_partitions("$1")
         ),
         &[table.into()],

@@ -119,6 +119,21 @@ pub(crate) unsafe fn index_beginscan(
     }
 }
 
+/// Runs a query to its end.
+///
+/// # Safety
+/// After ExecutorStart, once.
+pub(crate) unsafe fn run_executor(query: *mut pg_sys::QueryDesc) {
+    let forward = pg_sys::ScanDirection::ForwardScanDirection;
+    // SAFETY: the caller's promise.
+    unsafe {
+        #[cfg(not(feature = "pg18"))]
+        pg_sys::ExecutorRun(query, forward, 0, true);
+        #[cfg(feature = "pg18")]
+        pg_sys::ExecutorRun(query, forward, 0);
+    }
+}
+
 /// An executor state with a one-entry range table for `relation`, as PostgreSQL's own apply worker makes it.
 ///
 /// # Safety

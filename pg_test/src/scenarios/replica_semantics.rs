@@ -4,8 +4,9 @@
 
 use anyhow::{Result, ensure};
 
+use super::quarantine::await_value;
 use crate::cluster::{Cluster, Plan};
-use crate::scenario::{Scenario, Stage};
+use crate::scenario::{Scenario, Stage, scenario};
 use crate::sql;
 use crate::wait::{self, PATIENCE, Probe};
 
@@ -18,6 +19,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         stock: false,
         weight: 1,
     },
+    scenario(
+        "replica_rules",
+        "a rule that is enabled for replicas does not act, sees other rows than were written, or has the worker's rights",
+        rules,
+    ),
     Scenario {
         name: "replica_deferred_error",
         story: "a deferred trigger catches one error and raises another, and the transaction that it ended counts as applied",
@@ -97,7 +103,7 @@ fn replica(stage: &Stage) -> Result<()> {
         "SELECT string_agg(trigger || ' ' || op || ' ' || count, ', ' ORDER BY trigger, op) FROM
              (SELECT trigger, op, count(*) FROM log GROUP BY 1, 2) counted",
         "always DELETE 1, always INSERT 2, always UPDATE 2, changed UPDATE 1, of_column UPDATE 2, \
-         on_replica DELETE 1, on_replica INSERT 2, on_replica UPDATE 2",
+         on_replica DELETE 1, on_replica INSERT 2, on_replica UPDATE 2, rule INSERT 2",
     )?;
     // The stream's order is the provider's, who may have no such key; nothing cascades beside it.
     one.exec(
@@ -115,6 +121,130 @@ fn replica(stage: &Stage) -> Result<()> {
     one.exec(database, "INSERT INTO t VALUES (50, 50, 0)")?;
     shows(&cluster, "SELECT id FROM t WHERE v = 50", "50")?;
     shows(&cluster, "SELECT \"row\" ->> 'id' FROM ha.waiting_rows", "100")
+}
+
+const RULED: &str = "
+    CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \"V v\" text, twice int GENERATED ALWAYS AS (id * 2) STORED);
+    CREATE TABLE bare (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY);
+    CREATE TABLE archive (id int PRIMARY KEY, v int);
+    CREATE TABLE marked (id int PRIMARY KEY, v int);
+    CREATE TABLE parted (id int PRIMARY KEY, v int) PARTITION BY RANGE (id);
+    CREATE TABLE low PARTITION OF parted FOR VALUES FROM (0) TO (10);
+    CREATE TABLE high (v int, id int NOT NULL); ALTER TABLE parted ATTACH PARTITION high DEFAULT;";
+
+/// Rules: name, event, table, the rest, and where it acts.
+const RULES: &[[&str; 5]] = &[
+    [
+        "i",
+        "INSERT",
+        "t",
+        "DO ALSO INSERT INTO log (v) VALUES (concat('+', NEW.id, NEW.\"V v\", ' of ', (SELECT count(*) FROM t)))",
+        "REPLICA",
+    ],
+    [
+        "u",
+        "UPDATE",
+        "t",
+        "DO ALSO INSERT INTO log (v) VALUES (concat(OLD.\"V v\", '>', NEW.\"V v\"))",
+        "ALWAYS",
+    ],
+    [
+        "d",
+        "DELETE",
+        "t",
+        "DO ALSO (INSERT INTO log (v) VALUES (concat('-', OLD.twice)); NOTIFY gone)",
+        "REPLICA",
+    ],
+    ["ordinary", "INSERT", "t", "DO INSTEAD NOTHING", ""],
+    [
+        "u",
+        "UPDATE",
+        "bare",
+        "DO ALSO INSERT INTO log (v) VALUES (concat('bare', OLD.id))",
+        "REPLICA",
+    ],
+    ["keep", "DELETE", "archive", "DO INSTEAD NOTHING", "REPLICA"],
+    [
+        "large",
+        "INSERT",
+        "archive",
+        "WHERE NEW.v > 9 DO INSTEAD INSERT INTO log (v) VALUES (concat('large', NEW.v))",
+        "REPLICA",
+    ],
+    [
+        "grow",
+        "UPDATE",
+        "archive",
+        "WHERE NEW.v < OLD.v DO INSTEAD NOTHING",
+        "REPLICA",
+    ],
+    [
+        "u",
+        "UPDATE",
+        "parted",
+        "DO ALSO INSERT INTO log (v) VALUES (concat(OLD.id, ':', OLD.v, '>', NEW.v))",
+        "REPLICA",
+    ],
+    ["unnamed", "INSERT", "high", "DO INSTEAD NOTHING", "ALWAYS"],
+    [
+        "mark",
+        "DELETE",
+        "marked",
+        "DO ALSO (UPDATE marked SET v = -v WHERE id = OLD.id; INSERT INTO log (v) VALUES (OLD.v))",
+        "REPLICA",
+    ],
+];
+
+fn rules(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2).with("ha.exception_auto_retry", "on"))?;
+    cluster.create_nodes()?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let database = cluster.database.as_str();
+    one.exec(
+        database,
+        &format!("{RULED} SELECT * FROM ha.repset_add_tables('default', 'public.*')"),
+    )?;
+    let mut ours = format!(
+        "CREATE ROLE keeper; GRANT CREATE ON SCHEMA public TO keeper; SET ROLE keeper; {RULED}
+         CREATE TABLE log (n serial, who text DEFAULT current_user, v text CHECK (v <> 'a>refused'));"
+    );
+    for [name, event, table, rest, enabled] in RULES {
+        ours += &format!(
+            "CREATE RULE {name} AS ON {event} TO {table} {rest}; ALTER TABLE {table} ENABLE {enabled} RULE {name};"
+        );
+    }
+    two.exec(database, &ours)?;
+    cluster.subscribe(1, 2)?;
+    cluster.wait_replicating()?;
+    let logs = |statements: &str, wanted: &str| {
+        one.exec(database, statements)?;
+        let taken = "WITH gone AS (DELETE FROM log WHERE who = 'keeper' RETURNING *) SELECT string_agg(v, ', ' ORDER BY n) FROM gone";
+        shows(&cluster, taken, wanted)
+    };
+    logs(
+        "INSERT INTO t (\"V v\") VALUES ('a'), (NULL); UPDATE t SET \"V v\" = 'b' WHERE id = 2; DELETE FROM t WHERE id = 2",
+        "+1a of 1, +2 of 2, >b, -4",
+    )?;
+    logs(
+        "INSERT INTO bare DEFAULT VALUES; UPDATE bare SET id = DEFAULT",
+        "bare1",
+    )?;
+    logs(
+        "INSERT INTO archive VALUES (1, 5), (2, 10), (3, 5); UPDATE archive SET v = id * 2 WHERE id <> 2; DELETE FROM archive WHERE id = 1",
+        "large10",
+    )?;
+    shows(&cluster, "SELECT * FROM archive ORDER BY id", "1 | 5\n3 | 6")?;
+    logs("INSERT INTO marked VALUES (1, 7); DELETE FROM marked", "-7")?;
+    shows(&cluster, "SELECT count(*) FROM marked", "0")?;
+    // Both rows have the same place in their partitions.
+    logs(
+        "INSERT INTO parted VALUES (1, 1), (20, 2); UPDATE parted SET v = v + 5",
+        "1:1>6, 20:2>7",
+    )?;
+    one.exec(database, "UPDATE t SET \"V v\" = 'refused'")?;
+    shows(&cluster, "SELECT sqlstate FROM ha.exceptions", "23514")?;
+    two.exec(database, "ALTER TABLE t DISABLE RULE u")?;
+    await_value(two, &cluster, "SELECT * FROM t", "1 | refused | 2")
 }
 
 fn domain_defaults(stage: &Stage) -> Result<()> {

@@ -69,7 +69,7 @@ impl OpenTable {
             search,
             new: Some(new),
         };
-        let mut direct = self.direct_updates && !rivals::looks();
+        let mut direct = self.direct_updates && self.rules.is_none() && !rivals::looks();
         let mut incomplete = false;
         target.check(Operation::Update)?;
         // SAFETY: the slots belong to the open table.

@@ -479,7 +479,7 @@ unsafe fn scan_for(
 
 unsafe extern "C-unwind" {
     /// utils/datum.h: a copy in the current memory context.
-    fn datumCopy(value: pg_sys::Datum, by_value: bool, length: core::ffi::c_int) -> pg_sys::Datum;
+    pub(super) fn datumCopy(value: pg_sys::Datum, by_value: bool, length: core::ffi::c_int) -> pg_sys::Datum;
 
     /// utils/datum.h: whether two values are the same bytes, TOAST aside.
     fn datum_image_eq(

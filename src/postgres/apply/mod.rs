@@ -21,6 +21,7 @@ mod raw;
 mod recent;
 pub(crate) mod relay;
 pub(crate) mod remote_json;
+mod rewrite_rules;
 pub(crate) mod rivals;
 mod routed;
 pub(crate) mod table;

@@ -599,12 +599,13 @@ impl PartitionedTable {
         }
         let leaf_target = target.partition(oid)?;
         // SAFETY: what is opened lives in the memory of the table above, which is closed after its partitions.
-        let table = unsafe {
+        let mut table = unsafe {
             let previous = pg_sys::MemoryContextSwitchTo((*self.root.estate).es_query_cxt);
             let table = OpenTable::open(&leaf_target, false);
             pg_sys::MemoryContextSwitchTo(previous);
             table?
         };
+        table.rules.clone_from(&self.root.rules);
         // SAFETY: both relations are open.
         let places = unsafe {
             let (above, below) = ((*self.root.relation).rd_att, (*table.relation).rd_att);

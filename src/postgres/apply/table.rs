@@ -1,6 +1,7 @@
 //! A target table, opened for the current transaction, and the three changes of a row.
 
 use std::hash::Hasher;
+use std::rc::Rc;
 
 use pg_ha_replication::codec::{Column, OldKind, Tuple};
 use pg_ha_replication::conflict;
@@ -15,6 +16,7 @@ use super::find::{self, OpenIndex};
 use super::kept;
 use super::raw;
 use super::recent::Search;
+use super::rewrite_rules::Ruled;
 use super::target::{Key, Target};
 use super::waiting::{self, Named, Waits};
 use super::{ApplyError, Found, Judge, memory, old_rows, versions};
@@ -55,6 +57,8 @@ pub(crate) struct OpenTable {
     has_triggers: bool,
     /// Those of them that are kept apart.
     pub(super) deferred: Option<Deferred>,
+    /// The rules that act on its rows: of a partition those of the table that it was opened for.
+    pub(super) rules: Option<Rc<Ruled>>,
     /// Updates may go straight to the table: nothing of the table's definition wants to see them first.
     pub(super) direct_updates: bool,
     pub(super) indexes_open: bool,
@@ -253,6 +257,7 @@ impl OpenTable {
                 actor: target.actor,
                 has_triggers,
                 deferred,
+                rules: Ruled::of(target, relation),
                 direct_updates: !has_triggers
                     && !generates
                     && !target.partitioned

@@ -54,7 +54,7 @@ pub(crate) struct Target {
     pub(crate) partitioned: bool,
     /// What came with a copy and will come again, where rows have no key to be known by.
     pub(crate) came: Came,
-    /// Whether triggers of users' run when its rows, or those of its partitions, are changed here; once that was asked.
+    /// Whether triggers or rules of users' run when its rows, or those of its partitions, are changed here; once that was asked.
     pub(crate) runs_triggers: OnceCell<bool>,
     /// Those of the columns that are merged.
     pub(crate) merges: Vec<MergePlace>,

@@ -1,5 +1,6 @@
 //! Putting a composed row into its table, or taking a found one out of it.
 
+use pg_ha_replication::conflict::Operation;
 use pg_ha_replication::convergence::RowVersion;
 use pgrx::pg_sys;
 
@@ -12,15 +13,20 @@ use super::{ApplyError, Judge, raw};
 use crate::postgres::{origin, version};
 
 impl OpenTable {
+    /// Inserts the composed row. `note` comes directly before that, so that it is not taken for one of a rule's changes.
+    ///
     /// # Safety
     /// Within [`Self::apply`]; `new_row` holds a row.
-    pub(super) unsafe fn insert_new_row(&mut self) {
+    unsafe fn insert_after(&mut self, note: impl FnOnce(&mut Self)) {
         // SAFETY: the slots belong to the open table.
         unsafe {
-            self.open_indexes();
-            let (result, estate, row) = (self.result, self.estate, self.new_row);
-            raw::guarded(|| raw::ExecSimpleRelationInsert(result, estate, row));
-            self.queue_deferred(Queued::Insert);
+            self.by_rules(Operation::Insert, |table| {
+                note(table);
+                table.open_indexes();
+                let (result, estate, row) = (table.result, table.estate, table.new_row);
+                raw::guarded(|| raw::ExecSimpleRelationInsert(result, estate, row));
+                table.queue_deferred(Queued::Insert);
+            });
         }
     }
 
@@ -39,13 +45,12 @@ impl OpenTable {
         unsafe {
             let stands = self.may_stand(target, change, version, false, judge)?;
             if stands && self.null_columns.is_empty() {
-                self.relay_note(target, false, judge);
-                self.insert_new_row();
+                self.insert_after(|table| table.relay_note(target, false, judge));
                 return Ok(());
             }
             self.relay_row(target, false, judge);
             if stands {
-                origin::unsent(|| self.insert_new_row());
+                origin::unsent(|| self.insert_after(|_| ()));
             }
         }
         Ok(())
@@ -88,17 +93,16 @@ impl OpenTable {
                 self.waits.is_some(),
             );
             if stands && !waited && self.null_columns.is_empty() {
-                self.relay_note(target, true, judge);
-                self.update_locked_row();
+                self.update_after(|table| table.relay_note(target, true, judge));
                 return Ok(());
             }
             // Who waits, and what a counter shows, each node finds out by itself.
             self.relay_row(target, true, judge);
             origin::unsent(|| match (stands, waited) {
-                (true, false) => self.update_locked_row(),
+                (true, false) => self.update_after(|_| ()),
                 (true, true) => {
                     self.remove();
-                    self.insert_new_row();
+                    self.insert_after(|_| ());
                 }
                 (false, false) => self.delete_locked_row(),
                 (false, true) => {}
@@ -127,20 +131,20 @@ impl OpenTable {
         }
     }
 
+    /// `note` as for [`Self::insert_after`].
+    ///
     /// # Safety
     /// Within [`Self::apply`]; `local_row` holds a locked row, `new_row` what it becomes.
-    pub(super) unsafe fn update_locked_row(&mut self) {
+    unsafe fn update_after(&mut self, note: impl FnOnce(&mut Self)) {
         // SAFETY: the slots belong to the open table.
         unsafe {
-            self.open_indexes();
-            pg_sys::ExecSimpleRelationUpdate(
-                self.result,
-                self.estate,
-                self.epq,
-                self.local_row,
-                self.new_row,
-            );
-            self.queue_deferred(Queued::Update);
+            self.by_rules(Operation::Update, |table| {
+                note(table);
+                table.open_indexes();
+                let (old, new) = (table.local_row, table.new_row);
+                pg_sys::ExecSimpleRelationUpdate(table.result, table.estate, table.epq, old, new);
+                table.queue_deferred(Queued::Update);
+            });
         }
     }
 
@@ -149,9 +153,11 @@ impl OpenTable {
     pub(super) unsafe fn delete_locked_row(&mut self) {
         // SAFETY: the slots belong to the open table.
         unsafe {
-            self.open_indexes();
-            pg_sys::ExecSimpleRelationDelete(self.result, self.estate, self.epq, self.local_row);
-            self.queue_deferred(Queued::Delete);
+            self.by_rules(Operation::Delete, |table| {
+                table.open_indexes();
+                pg_sys::ExecSimpleRelationDelete(table.result, table.estate, table.epq, table.local_row);
+                table.queue_deferred(Queued::Delete);
+            });
         }
     }
 

@@ -222,7 +222,7 @@ pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
     };
     if runs {
         return Err(Failure::NotBeforeCommit(format!(
-            "triggers of table {} run for it",
+            "triggers or rules of table {} run for it",
             target.name
         )));
     }
