@@ -113,15 +113,11 @@ pub(crate) fn delete(id: i32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives the subscription to a node, if there is one, a new connection string.
-///
-/// Whatever it had: what `ha.node_catalog` says of a node changes whenever that tells of itself, so a comparison with it would
-/// depend on who was first.
-pub(crate) fn follow_node(node_id: i32, dsn: &str) -> Result<(), Error> {
+/// Gives a subscription a new connection string; `present` as in [`Present::dsn`].
+pub(crate) fn set_dsn(id: i32, dsn: &str, present: Option<String>) -> Result<(), Error> {
     execute(
-        "UPDATE ha.subscription_catalog SET provider_dsn = $2, present_dsn = NULL \
-          WHERE provider_node_id = $1 AND provider_dsn <> $2",
-        &[node_id.into(), dsn.into()],
+        "UPDATE ha.subscription_catalog SET provider_dsn = $2, present_dsn = $3 WHERE subscription_id = $1",
+        &[id.into(), dsn.into(), present.into()],
     )?;
     Ok(())
 }
@@ -136,8 +132,9 @@ pub(crate) struct Present {
     pub(crate) lineage: String,
 }
 
-/// Notes it; false if it was noted already.
-pub(crate) fn set_present(id: i32, present: &Present) -> Result<bool, Error> {
+/// Notes it; false if it was noted already. Its string is left out if the subscription's is not `given_dsn` any more: it has the
+/// old password.
+pub(crate) fn set_present(id: i32, given_dsn: &str, present: &Present) -> Result<bool, Error> {
     let arguments = [
         id.into(),
         present.node.as_str().into(),
@@ -145,13 +142,14 @@ pub(crate) fn set_present(id: i32, present: &Present) -> Result<bool, Error> {
         present.reign.generation.cast_signed().into(),
         present.reign.number.cast_signed().into(),
         present.lineage.as_str().into(),
+        given_dsn.into(),
     ];
     // Without a transaction number where nothing is new.
     let is_new = read_one(
         "SELECT true FROM ha.subscription_catalog \
           WHERE subscription_id = $1 AND (present_node::text, present_dsn, generation, epoch, lineage) \
                                          IS DISTINCT FROM ($2, $3, $4, $5, $6)",
-        &arguments,
+        &arguments[..6],
         |row| row.get::<bool>(1),
     )?;
     if is_new.is_none() {
@@ -159,7 +157,8 @@ pub(crate) fn set_present(id: i32, present: &Present) -> Result<bool, Error> {
     }
     execute(
         "UPDATE ha.subscription_catalog \
-            SET present_node = $2::text::name, present_dsn = $3, generation = $4, epoch = $5, lineage = $6 \
+            SET present_node = $2::text::name, generation = $4, epoch = $5, lineage = $6, \
+                present_dsn = CASE provider_dsn WHEN $7 THEN $3 ELSE present_dsn END \
           WHERE subscription_id = $1",
         &arguments,
     )?;

@@ -34,10 +34,10 @@ pub(crate) enum NotFound {
     NoPrimary(String),
 }
 
-/// The connection string of a subscription, `own`, with the address of a member.
-fn towards(own: &str, member: &Node) -> Option<String> {
+/// The connection string of a subscription, `own`, with the address in a member's.
+pub(crate) fn towards(own: &str, member: &str) -> Option<String> {
     let own = Conninfo::parse(own).ok()?;
-    Some(own.led_to(&Conninfo::parse(&member.dsn).ok()?).to_conninfo())
+    Some(own.led_to(&Conninfo::parse(member).ok()?).to_conninfo())
 }
 
 /// Asks where `first` leads to, then `members` and whoever they name, each for `timeout` at most. `past`: the newest reign
@@ -50,7 +50,7 @@ pub(crate) fn primary(
     timeout: Duration,
 ) -> Result<Found, NotFound> {
     let mut due: VecDeque<String> = VecDeque::from([first.to_owned()]);
-    due.extend(members.iter().filter_map(|member| towards(first, member)));
+    due.extend(members.iter().filter_map(|member| towards(first, &member.dsn)));
     let mut asked: Vec<String> = Vec::new();
     let (mut unreachable, mut others) = (None, Vec::new());
     while let Some(dsn) = due.pop_front() {
@@ -74,7 +74,7 @@ pub(crate) fn primary(
                 others.push(format!("\"{}\"", node.node_name));
                 let of_group = |other: &&Node| other.group_name == node.group_name && other.has_data();
                 let named = answer.nodes.iter().filter(of_group);
-                due.extend(named.filter_map(|member| towards(first, member)));
+                due.extend(named.filter_map(|member| towards(first, &member.dsn)));
             }
         }
     }

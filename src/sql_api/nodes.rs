@@ -10,12 +10,12 @@ use super::{
     require_local_node, slots, witness,
 };
 use crate::catalog::nodes::{self, Node};
-use crate::catalog::{self, subscriptions, table_rules};
+use crate::catalog::{self, plan, subscriptions, table_rules};
 use crate::durable::events::{self, Severity};
 use crate::durable::identity::{self, Identity};
 use crate::durable::subscription_names;
-use crate::network::exchange;
 use crate::network::peer::{Peer, Purpose, parse_dsn};
+use crate::network::{exchange, follow};
 use crate::postgres::error::{Answer, Report};
 use crate::postgres::libpq::Patience;
 use crate::postgres::{server, xact};
@@ -492,7 +492,7 @@ pub(crate) fn node_set(
     nodes::update_settings(&node)?;
     group::set_member(&node, &option)?;
     if option == "dsn" {
-        subscriptions::follow_node(node.node_id, &node.dsn)?;
+        tell_subscription(&node)?;
     }
     xact::after_commit(move || {
         events::record(
@@ -503,6 +503,25 @@ pub(crate) fn node_set(
         );
         shared_state::catalog_changed();
     });
+    Ok(())
+}
+
+/// Gives the subscription to a node's group, if there is one, that node's new connection string.
+///
+/// Whatever it had: what `ha.node_catalog` says of a node changes whenever that tells of itself, so a comparison with it would
+/// depend on who was first.
+fn tell_subscription(node: &Node) -> Answer<()> {
+    for subscription in plan::subscriptions(None)? {
+        let provider = nodes::by_id(subscription.provider_node)?;
+        if node.has_data() && provider.is_some_and(|provider| provider.group_name == node.group_name) {
+            // Copies must go on asking the member that the changes come from.
+            let elsewhere = subscription
+                .present_node
+                .is_some_and(|name| name != node.node_name);
+            let present = follow::towards(&node.dsn, &subscription.dsn).filter(|_| elsewhere);
+            subscriptions::set_dsn(subscription.id, &node.dsn, present)?;
+        }
+    }
     Ok(())
 }
 

@@ -33,6 +33,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         weight: 2,
     },
     Scenario {
+        name: "regions_new_string",
+        story: "the member that founded a provider's group is gone, and nobody can give the subscription a new password any more",
+        run: new_string,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
         name: "regions_fenced",
         story: "the region that subscribes may not commit for a while, and what arrives meanwhile is set aside or lost",
         run: fenced,
@@ -165,6 +173,39 @@ fn copy_beyond(stage: &Stage) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+fn new_string(stage: &Stage) -> Result<()> {
+    let regions = region::start(stage, &[3, 1])?;
+    let [group, single] = regions.as_slice() else {
+        bail!("two regions were asked for")
+    };
+    single.subscribe(group)?;
+    single.sync(group)?;
+    group.wait_copied()?;
+    let founder = group.founder()?;
+    founder.kill_server()?;
+    let primary = group.primary_but(Some(founder))?;
+    single.sync(group)?;
+    // Any member will do, the primary or not.
+    for member in group
+        .nodes()?
+        .into_iter()
+        .filter(|node| node.number != founder.number)
+    {
+        let name = &member.name;
+        let dsn = literal(&format!("{} application_name=by_{name}", member.dsn("demo")));
+        single
+            .primary()?
+            .exec("demo", &format!("SELECT ha.node_set('{name}', 'dsn', {dsn})"))?;
+        let streams =
+            format!("SELECT count(*) FROM pg_stat_replication WHERE application_name = 'by_{name}'");
+        wait::until("the subscription connects by its new string", PATIENCE, || {
+            let seen = primary.text("demo", &streams)?;
+            Ok(Probe::when(seen == "1", seen))
+        })?;
+    }
+    single.sync(group)
 }
 
 fn fenced(stage: &Stage) -> Result<()> {

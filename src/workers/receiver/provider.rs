@@ -177,7 +177,7 @@ fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Res
         reign: standing.reign(),
         lineage: standing.lineage.clone(),
     };
-    if !subscriptions::set_present(subscription.id, &present).map_err(told)? {
+    if !subscriptions::set_present(subscription.id, &subscription.given_dsn, &present).map_err(told)? {
         return Ok(false);
     }
     let mut changes = false;
