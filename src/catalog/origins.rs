@@ -66,12 +66,14 @@ pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
             rows.first().get_one::<i32>()
         }
     })?;
-    if let Some(known) = known {
-        return Ok(Some(Origin(known as u16)));
+    if let Some(known) = known.map(|known| Origin(known as u16))
+        && stands_for(known, node)
+    {
+        return Ok(Some(known));
     }
     // Two workers of one subscription may come here at once; the second one waits and finds the first one's row.
+    lock_to_map()?;
     let ordinal = Spi::connect_mut(|client| {
-        client.update("LOCK TABLE ha.origin_ids IN SHARE ROW EXCLUSIVE MODE", None, &[])?;
         client
             .update(
                 "SELECT coalesce(max(ordinal) + 1, 0), \
@@ -108,6 +110,38 @@ pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
     Ok(Some(origin))
 }
 
+/// Whether the server's origin of this number is still one of that node's.
+fn stands_for(origin: Origin, node_id: i32) -> bool {
+    let node = origin.name().as_deref().and_then(node_of_name);
+    node.is_some_and(|node| i32::from(node.get()) == node_id)
+}
+
+/// Keeps others from mapping origins, and forgets those that somebody has dropped: the progress under such a number is none, or
+/// another origin's. One that is made anew has none, so that a provider refuses to go on behind the gap.
+fn lock_to_map() -> Result<(), spi::Error> {
+    Spi::connect_mut(|client| {
+        client.update("LOCK TABLE ha.origin_ids IN SHARE ROW EXCLUSIVE MODE", None, &[])?;
+        for row in client.update("SELECT roident::int, node_id FROM ha.origin_ids", None, &[])? {
+            let (number, node_id) = (
+                row.get::<i32>(1)?.unwrap_or_default(),
+                row.get::<i32>(2)?.unwrap_or_default(),
+            );
+            if !stands_for(Origin(number as u16), node_id) {
+                pgrx::warning!(
+                    "pg_ha finds that replication origin {number}, which told how far the changes of node {node_id} are \
+                     applied, was dropped"
+                );
+                client.update(
+                    "DELETE FROM ha.origin_ids WHERE roident = $1::oid",
+                    None,
+                    &[number.into()],
+                )?;
+            }
+        }
+        Ok(())
+    })
+}
+
 /// All ways on which transactions of an origin have come here: the provider's uid, and the origin that keeps the
 /// progress. Without those of what was retried, which says nothing of how far anything is.
 pub(crate) fn ways_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error> {
@@ -131,10 +165,7 @@ pub(crate) fn ways_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error>
 /// The origin that rows copied from a node bear, made and mapped if this is the first time. It says whom they come from
 /// and nothing of how far that node has been applied, so that there is one for all nodes of this id. In a transaction.
 pub(crate) fn ensure_for_copies(node: NodeId, node_uid: &str) -> Result<Option<Origin>, spi::Error> {
-    Spi::connect_mut(|client| {
-        client.update("LOCK TABLE ha.origin_ids IN SHARE ROW EXCLUSIVE MODE", None, &[])?;
-        Ok::<(), spi::Error>(())
-    })?;
+    lock_to_map()?;
     let kind = OriginKind::Copy;
     let name = OriginName { node, kind }.to_string();
     if let Some(origin) = Origin::find(&name) {
@@ -176,8 +207,7 @@ fn map(origin: Origin, node: NodeId, ordinal: i32, node_uid: &str, lane: i32) ->
     Spi::connect_mut(|client| {
         client.update(
             "INSERT INTO ha.origin_ids (roident, node_id, ordinal, node_uid, lane) \
-             VALUES ($1::oid, $2, $3, $4::uuid, $5) \
-             ON CONFLICT (node_id, ordinal) DO UPDATE SET roident = excluded.roident",
+             VALUES ($1::oid, $2, $3, $4::uuid, $5)",
             None,
             &[
                 i32::from(origin.0).into(),

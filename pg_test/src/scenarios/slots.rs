@@ -28,6 +28,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         restored,
     ),
     scenario(
+        "slots_origin_dropped",
+        "somebody drops a subscription's replication origin, and it goes on by the progress of the next one with that number",
+        origin_dropped,
+    ),
+    scenario(
         "slots_retained",
         "the slot of a dead subscriber fills the provider's disk, or is ended without a word",
         retained,
@@ -229,7 +234,47 @@ fn restored(stage: &Stage) -> Result<()> {
             Ok(())
         },
     )?;
-    // The way out that the message tells.
+    way_out_of_gap(&cluster)
+}
+
+fn origin_dropped(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2))?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    one.exec(database, "SELECT ha.wait_slot_confirm_lsn(timeout => '30 s')")?;
+    disable(&cluster, one, two)?;
+    one.exec(
+        database,
+        "INSERT INTO t VALUES (2, 'meanwhile'), (3, 'meanwhile')",
+    )?;
+    let beyond = one.text(database, "SELECT pg_current_wal_flush_lsn()")?;
+    wait::until("the applier has let go of its origin", PATIENCE, || {
+        Ok(
+            match two.exec(database, "SELECT pg_replication_origin_drop('pg_ha_1')") {
+                Ok(()) => Probe::Ready(()),
+                Err(error) => Probe::NotYet(format!("{error:#}")),
+            },
+        )
+    })?;
+    two.exec(database, "SELECT pg_replication_origin_create('other')")?;
+    two.exec(
+        database,
+        &format!("SELECT pg_replication_origin_advance('other', '{beyond}')"),
+    )?;
+    let since = two.log_position();
+    enable(&cluster, one, two)?;
+    let name = Cluster::subscription_name(one, two);
+    cluster.wait_status(two, &name, "failed")?;
+    let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
+    ensure!(error.contains("gap in the stream"), "last_error is {error}");
+    let log = two.log_since(since)?;
+    ensure!(log.contains("was dropped"), "the log does not say why:\n{log}");
+    way_out_of_gap(&cluster)
+}
+
+/// What the message about a gap tells n2 to do; it lacks the rows 2 and 3.
+fn way_out_of_gap(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let name = Cluster::subscription_name(one, two);
     two.exec(
         &cluster.database,
         &format!("SELECT ha.sub_drop({})", literal(&name)),
