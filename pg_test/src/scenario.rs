@@ -20,6 +20,8 @@ pub(crate) enum Need {
     /// Disks that can hang: loop devices and fsfreeze.
     LoopDevice,
     Openssl,
+    /// The sources of locales.
+    Locales,
     /// A second server, of another major version.
     OtherVersion,
     /// Debian's way of starting its servers.
@@ -36,6 +38,7 @@ impl Need {
                 .arg("version")
                 .output()
                 .is_ok(),
+            Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
         };
@@ -46,6 +49,7 @@ impl Need {
             }
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
+            Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
         };

@@ -5,6 +5,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::copies::{NAME, subscribe_with_copy};
+use super::quarantine::await_value;
 use super::support::refused;
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
@@ -29,6 +30,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_indexes",
         "an index that a copy built late lacks rows, lets duplicates in, or stays unusable",
         indexes,
+    ),
+    scenario(
+        "copies_progress",
+        "the status views show nothing of a copy that runs, or that it is done when it is not",
+        progress,
     ),
     scenario(
         "copies_many_tables",
@@ -397,4 +403,39 @@ fn given_up(stage: &Stage) -> Result<()> {
         "{waiting} changes of tables that nobody wants were set aside"
     );
     Ok(())
+}
+
+fn progress(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY, v text)")?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    one.exec(
+        database,
+        "INSERT INTO t SELECT g, repeat('x', 200) FROM generate_series(1, 100000) g; ANALYZE t;
+         SELECT ha.repset_add_table('default', 't')",
+    )?;
+    let mut holder = two.session(database)?;
+    holder.exec(
+        "ALTER TABLE t ADD CHECK (CASE id WHEN 50000 THEN pg_advisory_xact_lock(1) IS NOT NULL END);
+         SELECT pg_advisory_lock(1)",
+    )?;
+    let dsn = literal(&one.dsn(database));
+    two.exec(
+        database,
+        &format!("SELECT ha.sub_create('{NAME}', {dsn}, synchronize_data => true)"),
+    )?;
+    let views = ["ha.status_subscriptions", "ha.status_tables"];
+    for view in views {
+        let half = format!(
+            "SELECT copy_rows BETWEEN 40000 AND 60000, copy_bytes / nullif(copy_rows, 0) BETWEEN 200 AND 250,
+                    copy_percent BETWEEN 35 AND 65, copy_eta > '0' FROM {view}"
+        );
+        await_value(two, &cluster, &half, "t | t | t | t")?;
+    }
+    holder.exec("SELECT pg_advisory_unlock(1)")?;
+    views.iter().try_for_each(|view| {
+        let done = format!("SELECT copy_rows, copy_percent = 100, copy_eta FROM {view}");
+        await_value(two, &cluster, &done, "100000 | t | NULL")
+    })
 }

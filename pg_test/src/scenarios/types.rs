@@ -1,10 +1,13 @@
 //! Failure story: a value arrives as another one: read under other settings, cut to another precision, as another label,
 //! or as the number of another object. Or it cannot be read, and nobody says which one it was.
 
+use std::process::Command;
+
 use anyhow::{Result, ensure};
 
 use super::every_type;
 use crate::cluster::{Cluster, Plan};
+use crate::install::run;
 use crate::node::Node;
 use crate::scenario::{Need, Scenario, Stage, scenario};
 use crate::sql::{self, literal};
@@ -21,6 +24,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         story: "a value of some type arrives changed at a server of another major version, or from one",
         run: every_version,
         needs: &[Need::OtherVersion],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "types_locales",
+        story: "money arrives a hundred times as much, or cannot be read, where the servers have other locales",
+        run: locales,
+        needs: &[Need::Locales],
         stock: false,
         weight: 1,
     },
@@ -373,6 +384,49 @@ fn convert(stage: &Stage) -> Result<()> {
     wait_for_copies(&cluster, two)?;
     let found = two.text(database, "SELECT string_agg(v, ',' ORDER BY id) FROM late")?;
     ensure!(found == "one,twelve", "late holds {found}");
+    Ok(())
+}
+
+fn locales(stage: &Stage) -> Result<()> {
+    let directory = stage.install.base.join(stage.name);
+    std::fs::create_dir_all(&directory)?;
+    let path = stage.install.inside(&directory).display().to_string();
+    let mut plan = Plan::nodes(2);
+    // A decimal comma, and a currency without fractions.
+    for (number, locale) in [(1, "de_DE"), (2, "ja_JP")] {
+        let name = format!("{locale}.UTF-8");
+        run(Command::new("localedef")
+            .args(["-i", locale, "-f", "UTF-8"])
+            .arg(directory.join(&name)))?;
+        plan = plan.node(number, |spec| {
+            spec.environment.push(("LOCPATH".to_owned(), path.clone()));
+            let settings = ["lc_monetary", "lc_numeric", "lc_time"];
+            spec.settings
+                .extend(settings.map(|setting| (setting.to_owned(), name.clone())));
+        });
+    }
+    let cluster = stage.cluster(plan)?;
+    cluster.create_nodes()?;
+    // Types of users travel as text.
+    cluster.everywhere(
+        "CREATE TYPE price AS (m money, n numeric, f float8, at date);
+         CREATE TABLE t (id int, m money, p price); ALTER TABLE t REPLICA IDENTITY FULL",
+    )?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let insert = |id| format!("INSERT INTO t VALUES ({id}, 1234.56, ROW(1234.56, 1.5, 2.5, '2020-03-02'))");
+    one.exec(
+        database,
+        &format!("SELECT ha.repset_add_table('default', 't'); {}", insert(1)),
+    )?;
+    subscribe_with_copy(&cluster)?;
+    one.exec(database, &format!("{}; UPDATE t SET id = id + 10", insert(2)))?;
+    cluster.sync(1, 2)?;
+    let shown = "SET lc_monetary = 'C'; SELECT * FROM t ORDER BY id";
+    let row = "$1,234.56 | (\"$1,234.56\",1.5,2.5,2020-03-02)";
+    let found = sql::show(&two.rows(database, shown)?);
+    ensure!(found == format!("11 | {row}\n12 | {row}"), "t holds {found}");
+    let own = two.text(database, "SELECT m FROM t LIMIT 1")?;
+    ensure!(own == "￥123,456", "n2 is not in its locale: {own}");
     Ok(())
 }
 
