@@ -28,7 +28,7 @@ const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Re
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
-        "clock_floor_behind",
+        "converges_c12_clock_behind",
         "a change made on a node whose clock is behind loses against what it was made from",
         behind,
     ),

@@ -3,10 +3,11 @@
 //! who may not read them.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use super::quarantine::await_value;
 use super::support::{CONFLICTS, add_everywhere, counter, disable, enable};
 use crate::cluster::{Cluster, Plan};
 use crate::compare;
@@ -35,6 +36,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "conflict_history_burst",
         "many conflicts at once make the stream fall behind, or the history grow without end",
         burst,
+    ),
+    scenario(
+        "conflict_history_sustained",
+        "conflicts that keep coming are lost while the oldest are taken out, or outrun that",
+        sustained,
     ),
 ];
 
@@ -442,6 +448,41 @@ fn transactions(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     kinds("update_origin_differs | apply_remote | 3000 | 3000")?;
     compare::identical(&cluster, &["t"])
+}
+
+/// Ten times a second a thousand rows conflict, and the history is full most of the time.
+fn sustained(stage: &Stage) -> Result<()> {
+    const AT_ONCE: usize = 1000;
+    const TICK: Duration = Duration::from_millis(100);
+    let ticks = stage.repetitions(10, 600);
+    let (rows, kept) = (ticks * AT_ONCE, ticks * AT_ONCE / 10);
+    let plan = Plan::nodes(2).with("ha.max_conflicts", &kept.to_string());
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v text, n int, at timestamptz DEFAULT now())";
+    let cluster = pair(stage, plan, schema, &["t"])?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let name = Cluster::subscription_name(two, one);
+    two.exec(
+        database,
+        &format!("INSERT INTO t SELECT g, repeat('v', 50), g FROM generate_series(1, {rows}) g"),
+    )?;
+    cluster.sync_all()?;
+    disable(&cluster, one, two)?;
+    one.exec(database, "UPDATE t SET n = 0")?;
+    let (mut session, started, mut behind) = (two.session(database)?, Instant::now(), 0);
+    for (tick, first) in (1..).zip((0..rows).step_by(AT_ONCE)) {
+        session.exec(&format!(
+            "UPDATE t SET n = n + 1 WHERE id > {first} AND id <= {first} + {AT_ONCE}"
+        ))?;
+        wait::let_run((TICK * tick).saturating_sub(started.elapsed()))?;
+        let met = counter(&cluster, one, &name, CONFLICTS)?;
+        behind = behind.max(((first + AT_ONCE) as u64).saturating_sub(met));
+    }
+    stage.measured(format!(
+        "{rows} conflicts in {:.1} s; a tenth of a second after each commit the stream was at most {behind} behind",
+        started.elapsed().as_secs_f64()
+    ));
+    let history = "SELECT count(*), max(conflict_id) FROM ha.conflicts";
+    await_value(one, &cluster, history, &format!("{kept} | {rows}"))
 }
 
 fn burst(stage: &Stage) -> Result<()> {

@@ -43,6 +43,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         truncated,
     ),
     scenario(
+        "converges_unique_bound",
+        "more rows wait than ha.max_waiting_rows allows, or the one for which there is no room is lost",
+        bound,
+    ),
+    scenario(
         "converges_unique_crash",
         "rows that wait are lost with a crash, or missing in a copy",
         crash,
@@ -101,6 +106,37 @@ fn ends(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
 const ROWS: &str = "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t";
 const WAITING: &str =
     "SELECT string_agg(\"row\" ->> 'id', ' ' ORDER BY \"row\" ->> 'id') FROM ha.waiting_rows";
+
+fn bound(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE)";
+    let cluster = prepare(
+        stage,
+        Plan::nodes(2).with("ha.max_waiting_rows", "1"),
+        schema,
+        &["t"],
+    )?;
+    at_once(
+        &cluster,
+        &[
+            (1, "INSERT INTO t VALUES (1, 'x')"),
+            (1, "INSERT INTO t VALUES (2, 'y')"),
+            (2, "INSERT INTO t VALUES (3, 'x')"),
+            (2, "INSERT INTO t VALUES (4, 'y')"),
+        ],
+    )?;
+    ends(&cluster, WAITING, "1")?;
+    ends(
+        &cluster,
+        "SELECT sqlstate, state FROM ha.exceptions",
+        "54000 | pending",
+    )?;
+    cluster.everywhere("ALTER SYSTEM SET ha.max_waiting_rows = 2")?;
+    cluster.everywhere("SELECT pg_reload_conf()")?;
+    ends(&cluster, "SHOW ha.max_waiting_rows", "2")?;
+    cluster.everywhere("SELECT ha.exception_retry()")?;
+    ends(&cluster, ROWS, "(3,x) (4,y)")?;
+    ends(&cluster, WAITING, "1 2")
+}
 
 fn two_constraints(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE, b text UNIQUE, v int)";

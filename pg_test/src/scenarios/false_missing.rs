@@ -17,7 +17,7 @@ use crate::wait;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        name: "false_missing",
+        name: "converges_c11_false_missing",
         story: "a row that is being updated locally is taken for missing, and the remote update of it is thrown away",
         run,
         needs: &[],
@@ -72,21 +72,22 @@ const ROWS: u64 = 20;
 const HAMMERS: u64 = 2;
 
 fn run(stage: &Stage) -> Result<()> {
-    let cluster = stage.mesh(Plan::nodes(2), TABLE)?;
+    let cluster = stage.mesh(Plan::nodes(3), TABLE)?;
     add_everywhere(&cluster, "default", &["hot"])?;
     let insert = format!("INSERT INTO hot SELECT g, g, repeat('x', 50) FROM generate_series(1, {ROWS}) AS g");
     cluster.node(1)?.exec(&cluster.database, &insert)?;
-    cluster.sync(1, 2)?;
+    cluster.sync_all()?;
 
     let (stop, updates) = (AtomicBool::new(false), AtomicU64::new(0));
-    let seconds = if stage.long { 60 } else { 6 };
+    // Writers are quicker than appliers: so many updates are applied in good time on a slow machine too.
+    let (seconds, most) = if stage.long { (60, 200_000) } else { (6, 6_000) };
     let outcomes: Vec<Result<()>> = thread::scope(|scope| {
         let mut running = Vec::new();
         for node in &cluster.nodes {
             for number in 0..HAMMERS {
                 let seed = stage.random(0..u64::MAX) ^ number;
                 let (cluster, stop, updates) = (&*cluster.database, &stop, &updates);
-                running.push(scope.spawn(move || hammer(node, cluster, seed, stop, updates)));
+                running.push(scope.spawn(move || hammer(node, cluster, seed, stop, (updates, most))));
             }
         }
         let waited = wait::let_run(Duration::from_secs(seconds));
@@ -118,10 +119,16 @@ fn run(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn hammer(node: &Node, database: &str, seed: u64, stop: &AtomicBool, updates: &AtomicU64) -> Result<()> {
+fn hammer(
+    node: &Node,
+    database: &str,
+    seed: u64,
+    stop: &AtomicBool,
+    (updates, most): (&AtomicU64, u64),
+) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut session = node.session(database)?;
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) && updates.load(Ordering::Relaxed) < most {
         let (id, v) = (random.u64(1..=ROWS), random.u32(..));
         session.exec(&format!("UPDATE hot SET v = {v} WHERE id = {id}"))?;
         updates.fetch_add(1, Ordering::Relaxed);

@@ -6,7 +6,7 @@ use super::merge_rules::{apart, expect, shown, write};
 use super::support::add_everywhere;
 use crate::cluster::{Cluster, Plan};
 use crate::node::Node;
-use crate::scenario::{Scenario, Stage};
+use crate::scenario::{Scenario, Stage, scenario};
 use crate::sql;
 use crate::wait::{self, PATIENCE, Probe};
 
@@ -19,6 +19,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         stock: false,
         weight: 1,
     },
+    scenario(
+        "merge_resolvers_by_side",
+        "apply_remote, keep_local or skip go by the times after all, spare deletes, or merge what they should not",
+        by_side,
+    ),
     Scenario {
         name: "merge_default_resolver",
         story: "ha.conflict_resolution is set, and conflicts of tables without a resolver are decided otherwise",
@@ -155,6 +160,54 @@ fn resolvers(stage: &Stage) -> Result<()> {
             ensure!(
                 found == 1,
                 "{} has set {found} changes aside for resolver {resolver}",
+                node.name
+            );
+        }
+    }
+    Ok(())
+}
+
+fn by_side(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(
+        Plan::nodes(2),
+        "CREATE TABLE t (id int PRIMARY KEY, v text, n int)",
+    )?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    let [one, two] = [cluster.node(1)?, cluster.node(2)?];
+    // What n2 ends with, whose changes are the later ones; and n1.
+    for (id, resolver, later, earlier) in [
+        (10, "apply_remote", "10|one|3", "10|two|3"),
+        (20, "keep_local", "20|two|3\n21|two|2", "20|one|3"),
+        (30, "skip", "30|two|2\n31|two|2", "30|one|1"),
+    ] {
+        cluster.everywhere(&format!(
+            "SELECT ha.table_set_conflict('t', 'update_origin_differs', '{resolver}'),
+                    ha.table_set_conflict('t', 'delete_origin_differs', '{resolver}')"
+        ))?;
+        write(
+            &cluster,
+            one,
+            &format!("INSERT INTO t VALUES ({id}, '', 0), ({id} + 1, '', 0)"),
+        )?;
+        apart(&cluster, stage, || {
+            write(
+                &cluster,
+                one,
+                &format!("UPDATE t SET v = 'one', n = n + 1 WHERE id = {id}; DELETE FROM t WHERE id > {id}"),
+            )?;
+            write(
+                &cluster,
+                two,
+                &format!("UPDATE t SET v = 'two', n = n + 2 WHERE id >= {id}"),
+            )
+        })?;
+        for (node, wanted) in [(two, later), (one, earlier)] {
+            let rows = format!("SELECT * FROM t WHERE id >= {id} ORDER BY id");
+            let found = shown(&node.rows(&cluster.database, &rows)?);
+            ensure!(
+                found == wanted,
+                "by {resolver} {} has {found:?} instead of {wanted:?}",
                 node.name
             );
         }

@@ -308,7 +308,7 @@ fn c10_a_truncate_takes_what_is_older() {
 }
 
 #[test]
-fn c12_and_c14_the_floor_and_missing_nodes_change_nothing_here() {
+fn c12_a_version_below_what_its_writer_had_seen_is_reported() {
     // A version below what its writer had seen loses everywhere but at the writer: hence the clock floor. It is
     // reported, though its writer had seen the row.
     let standing = Standing {
@@ -481,12 +481,23 @@ proptest! {
         one_end(&changes, if merges { MERGES } else { PLAIN });
     }
 
-    /// Idempotent as far as versions go: what is there already changes nothing.
+    /// Idempotent as far as versions go: a change that has come changes nothing when it comes again, whatever came between.
     #[test]
-    fn a_repeated_change_changes_nothing(timestamp in 1..9i64, origin in 1..4u32, kind in 0..3usize) {
-        let kind = [Kind::Insert, Kind::Update, Kind::Delete][kind];
-        let brings = (change(kind, v(timestamp, origin)), timestamp, 0);
-        let once = apply(Held::default(), brings, PLAIN);
-        prop_assert_eq!(apply(once, brings, PLAIN), once);
+    fn a_repeated_change_changes_nothing(
+        drawn in prop::collection::btree_map((1..9i64, 1..4u32), 0..3usize, 1..7)
+            .prop_map(Vec::from_iter)
+            .prop_shuffle(),
+    ) {
+        let changes: Vec<Brings> = drawn
+            .into_iter()
+            .map(|((timestamp, origin), kind)| {
+                let kind = [Kind::Insert, Kind::Update, Kind::Delete][kind];
+                (change(kind, v(timestamp, origin)), timestamp * 4 + i64::from(origin), 0)
+            })
+            .collect();
+        let held = changes.iter().fold(Held::default(), |held, brings| apply(held, *brings, PLAIN));
+        for brings in changes {
+            prop_assert_eq!(apply(held, brings, PLAIN), held);
+        }
     }
 }
