@@ -520,7 +520,7 @@ COMMENT ON COLUMN ha.conflicts.relation IS 'the local table; shown as a number o
 COMMENT ON COLUMN ha.conflicts.conflict_type IS
     'insert_exists, update_origin_differs, update_exists, update_missing, update_deleted, delete_origin_differs, delete_missing or multiple_unique_conflicts. With insert_exists, update_exists and multiple_unique_conflicts the local row may be one of another key that has a unique value of the remote one (the newest, of several): whichever lost waits in ha.waiting_rows';
 COMMENT ON COLUMN ha.conflicts.resolution IS
-    'apply_remote: the remote change won; keep_local: the local row did; merge: columns of both were merged; skip: the change was left out, there being no row';
+    'apply_remote: the remote change won; keep_local: the local row did; merge: columns of both were merged; skip: the change was left out, by the resolver of that name or there being no row';
 COMMENT ON COLUMN ha.conflicts.key IS
     'what the row was looked for by: the columns of its key, or the whole old row where there is none; like local_row and remote_row NULL for those who may not read the table (SELECT on all of it, without row security; of a dropped table: superusers, and members of pg_read_all_data with BYPASSRLS)';
 COMMENT ON COLUMN ha.conflicts.local_row IS 'the row as it stood here; NULL where there was none';
@@ -698,7 +698,7 @@ CREATE FUNCTION ha.node_set(node_name name, option text, value text) RETURNS voi
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'node_set_wrapper';
 COMMENT ON FUNCTION ha.node_set(name, text, text) IS
-    'changes an option of a node: dsn (this node''s subscription to it takes the string too, and connects again), region, priority (0 to 1000; 0 is never promoted, the highest is preferred), nofailover (on: never promoted by itself) or nosync (on: commits never wait for it). noloadbalance is not supported yet';
+    'changes an option of a node: dsn (this node''s subscription to its group takes the string too, and connects again), region, priority (0 to 1000; 0 is never promoted, the highest is preferred), nofailover (on: never promoted by itself) or nosync (on: commits never wait for it). noloadbalance is not supported yet';
 
 CREATE FUNCTION ha.node_info(OUT node_id integer, OUT node_name name, OUT group_name name,
                              OUT system_identifier text, OUT dbname name, OUT extension_version text,
