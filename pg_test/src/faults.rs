@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -259,85 +260,72 @@ pub(crate) fn mount_file(file: &Path, megabytes: u32, mount: &Path) -> Result<()
 
 const MKFS: &str = "/sbin/mkfs.ext4";
 
-const FAKETIME_PLACES: [&str; 3] = [
-    "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",
-    "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
-    "/usr/lib/faketime/libfaketime.so.1",
-];
-
-/// libfaketime, as the servers see it. It keeps a semaphore in /dev/shm, which a bare chroot does not have.
-pub(crate) fn faketime_library(install: &Install) -> Option<&'static str> {
-    use std::os::unix::fs::PermissionsExt;
-    let shared = fs::metadata(install.outside(Path::new("/dev/shm"))).ok()?;
-    if shared.permissions().mode() & 0o002 == 0 {
-        return None;
-    }
-    FAKETIME_PLACES
-        .into_iter()
-        .find(|path| install.outside(Path::new(path)).exists())
-}
-
-/// libfaketime shows the true time while a process is within `select`. The postmaster of PostgreSQL 15 starts its workers from
-/// signal handlers that interrupt just that, and they would keep the true time for life: so this one is loaded before it.
-const PLAIN_SELECT: &str = "int __select(int, void *, void *, void *, void *);
-int select(int count, void *in, void *out, void *other, void *time) { return __select(count, in, out, other, time); }
-";
-
 /// The wall clock of servers, which can be set while they run. Sleeps and time-outs keep their length.
 #[derive(Debug)]
 pub(crate) struct Clock {
+    /// What `wrong_clock.c` reads; that is built beside it.
     file: PathBuf,
-    library: &'static str,
+    /// The same as the servers see it.
+    inside: PathBuf,
 }
 
 impl Clock {
     /// A clock that is right.
     pub(crate) fn new(install: &Install) -> Result<Self> {
-        Self::off_by(install, "+0s")
+        Self::off_by(install, 0.0)
     }
 
-    pub(crate) fn off_by(install: &Install, offset: &str) -> Result<Self> {
-        use std::os::unix::fs::PermissionsExt;
+    pub(crate) fn off_by(install: &Install, seconds: f64) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let library = faketime_library(install).ok_or_else(|| anyhow!("libfaketime is not installed"))?;
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let file = std::env::temp_dir().join(format!("pgha-clock-{}-{number}", std::process::id()));
-        let clock = Self { file, library };
+        // Not with the servers' data, from where nothing may be run.
+        let inside = install
+            .temp_dir()
+            .join(format!("pgha-clock-{}-{number}", std::process::id()));
+        let clock = Self {
+            file: install.outside(&inside),
+            inside,
+        };
         let [source, built] = ["c", "so"].map(|kind| clock.file.with_extension(kind));
-        fs::write(&source, PLAIN_SELECT)?;
+        fs::write(&source, include_str!("wrong_clock.c"))?;
         run(Command::new("cc")
             .args(["-shared", "-fPIC", "-o"])
             .args([&built, &source]))?;
-        fs::set_permissions(&built, fs::Permissions::from_mode(0o755))?;
-        clock.set(offset)?;
+        fs::write(&clock.file, [0; 40])?;
+        for file in [&built, &clock.file] {
+            fs::set_permissions(file, fs::Permissions::from_mode(0o755))?;
+        }
+        clock.set(seconds)?;
         Ok(clock)
     }
 
     /// The environment of a server that has this clock.
     pub(crate) fn environment(&self) -> Vec<(String, String)> {
-        let file = self.file.display().to_string();
-        let libraries = format!("{file}.so {}", self.library);
-        let variables = [
-            ("LD_PRELOAD", libraries.as_str()),
-            ("FAKETIME_TIMESTAMP_FILE", file.as_str()),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-            ("FAKETIME_NO_CACHE", "1"),
-            // Whoever starts the server may be another user, whose semaphore it could not open.
-            ("FAKETIME_DISABLE_SHM", "1"),
-        ];
-        variables
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .to_vec()
+        let file = self.inside.display();
+        vec![
+            ("LD_PRELOAD".to_owned(), format!("{file}.so")),
+            ("PG_HA_TEST_CLOCK".to_owned(), file.to_string()),
+        ]
     }
 
-    /// Sets it so far off, from now on.
-    pub(crate) fn set(&self, offset: &str) -> Result<()> {
-        use std::os::unix::fs::PermissionsExt;
-        // As a whole: a server may read it at any time.
-        let new = self.file.with_extension("new");
-        fs::write(&new, format!("{offset}\n"))?;
-        fs::set_permissions(&new, fs::Permissions::from_mode(0o644))?;
-        fs::rename(&new, &self.file).with_context(|| format!("setting the clock in {}", self.file.display()))
+    /// Sets it so many seconds ahead, from now on.
+    pub(crate) fn set(&self, seconds: f64) -> Result<()> {
+        self.put(true, (seconds * 1e9) as i64)
+    }
+
+    /// It shows this second of the Unix epoch until it is set again.
+    pub(crate) fn stop_at(&self, second: i64) -> Result<()> {
+        self.put(false, second * 1_000_000_000)
+    }
+
+    fn put(&self, runs: bool, nanoseconds: i64) -> Result<()> {
+        let file = File::options().read(true).write(true).open(&self.file)?;
+        let mut in_force = [0];
+        file.read_exact_at(&mut in_force, 0)?;
+        let other = u8::from(in_force == [0]);
+        let setting = [i64::from(runs), nanoseconds].map(i64::to_ne_bytes).concat();
+        file.write_all_at(&setting, 8 + 16 * u64::from(other))?;
+        Ok(file.write_all_at(&[other], 0)?)
     }
 }
 

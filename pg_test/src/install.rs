@@ -100,8 +100,7 @@ impl Install {
             bail!("PG_HA_CHROOT needs root: chroot(2) is not for ordinary users");
         }
 
-        let temp = outside(Path::new("/tmp"));
-        let temp = if chroot.is_none() { env::temp_dir() } else { temp };
+        let temp = outside(&temp_dir(chroot.is_some()));
         let name = format!("pgha-{}", std::process::id());
         let on_disk = base.map_or_else(|| temp.join(&name), Path::to_owned);
         let in_memory =
@@ -168,6 +167,11 @@ impl Install {
             Some(root) => Path::new("/").join(path.strip_prefix(root).unwrap_or(path)),
             None => path.to_owned(),
         }
+    }
+
+    /// Where temporary files are in the servers' world.
+    pub(crate) fn temp_dir(&self) -> PathBuf {
+        temp_dir(self.chroot.is_some())
     }
 
     /// A path of the servers' world as we see it.
@@ -385,4 +389,8 @@ pub(crate) fn run(command: &mut Command) -> Result<String> {
         );
     }
     Ok(stdout)
+}
+
+fn temp_dir(in_chroot: bool) -> PathBuf {
+    if in_chroot { "/tmp".into() } else { env::temp_dir() }
 }

@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 
 const LOG_LINES: usize = 30;
+const CRASH_LINES: usize = 10;
 /// Of each view; a schema of hundreds of tables would bury what matters.
 const ROWS: usize = 20;
 const VIEWS: [&str; 3] = ["ha.status", "ha.status_subscriptions", "ha.status_tables"];
@@ -32,10 +33,23 @@ pub(crate) fn describe(cluster: &Cluster) -> String {
                 }
             }
         }
+        if let Some(crash) = last_crash(&node.log_since(0).unwrap_or_default()) {
+            text.push_str("  the last crash of one of its processes:\n");
+            text.push_str(&indent(&crash));
+        }
         text.push_str(&format!("  the last {LOG_LINES} lines of its log:\n"));
         text.push_str(&indent(&node.log_tail(LOG_LINES)));
     }
     text
+}
+
+/// What a log says around it: by the time that a scenario fails, recovery has pushed that out of the last lines.
+fn last_crash(log: &str) -> Option<String> {
+    let lines: Vec<&str> = log.lines().collect();
+    let at = lines
+        .iter()
+        .rposition(|line| line.contains("terminating any other active server processes"))?;
+    Some(lines[at.saturating_sub(CRASH_LINES)..at].join("\n"))
 }
 
 /// Whether to go on asking, and the rows. Asked from a thread of its own: a server that is stuck must not keep us from telling what went wrong.

@@ -16,7 +16,8 @@ use crate::report;
 pub(crate) enum Need {
     /// Namespaces or mounts.
     Root,
-    Faketime,
+    /// A C compiler, for clocks that are wrong.
+    Compiler,
     /// Disks that can hang: loop devices and fsfreeze.
     LoopDevice,
     Openssl,
@@ -30,23 +31,19 @@ pub(crate) enum Need {
 
 impl Need {
     pub(crate) fn missing(self, install: &Install) -> Option<&'static str> {
+        let answers = |program, question| std::process::Command::new(program).arg(question).output().is_ok();
         let there = match self {
             Need::Root => install.is_root(),
-            Need::Faketime => faults::faketime_library(install).is_some(),
+            Need::Compiler => answers("cc", "--version"),
             Need::LoopDevice => install.is_root() && faults::can_hang(),
-            Need::Openssl => std::process::Command::new("openssl")
-                .arg("version")
-                .output()
-                .is_ok(),
+            Need::Openssl => answers("openssl", "version"),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
         };
         let reason = match self {
             Need::Root => "needs root (network namespaces or mounts)",
-            Need::Faketime => {
-                "needs libfaketime (Debian package: faketime) and a writable /dev/shm where the servers run"
-            }
+            Need::Compiler => "needs cc to build a wrong clock",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
             Need::Locales => "needs the sources of locales (Debian package: locales)",

@@ -13,10 +13,8 @@ use crate::{layout, process};
 /// To build the extension: pgrx generates its bindings with libclang from the server's headers.
 const BUILD: &[&str] = &["clang", "libclang-dev", "pkg-config", "libssl-dev", "libpq-dev"];
 
-/// The cluster scenarios cut networks, bend clocks, and make certificates and locales.
-const SCENARIOS: &[&str] = &[
-    "iproute2", "iptables", "nftables", "faketime", "openssl", "locales",
-];
+/// The cluster scenarios cut networks, and make certificates and locales.
+const SCENARIOS: &[&str] = &["iproute2", "iptables", "nftables", "openssl", "locales"];
 
 /// To run servers of another Debian release with that release's own C library.
 pub(crate) const OTHER_RELEASE: &[&str] = &["patchelf"];

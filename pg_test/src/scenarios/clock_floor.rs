@@ -20,7 +20,7 @@ const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Re
         name,
         story,
         run,
-        needs: &[Need::Faketime],
+        needs: &[Need::Compiler],
         stock: false,
         weight: 1,
     }
@@ -59,7 +59,7 @@ fn refuses(node: &Node, database: &str, statement: &str) -> Result<()> {
 }
 
 fn behind(stage: &Stage) -> Result<()> {
-    let clock = Clock::off_by(&stage.install, "+20s")?;
+    let clock = Clock::off_by(&stage.install, 20.0)?;
     let ahead = clock.environment();
     let plan = Plan::nodes(3)
         .with("max_prepared_transactions", "5")
@@ -156,7 +156,7 @@ fn set_back(stage: &Stage) -> Result<()> {
     one.exec(db, "INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
     cluster.sync_all()?;
     // While it runs,
-    clock.set("-1h")?;
+    clock.set(-3600.0)?;
     refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
     // after a restart, and after a crash: by its own commits,
     one.stop(Stop::Fast)?;
@@ -165,14 +165,14 @@ fn set_back(stage: &Stage) -> Result<()> {
     one.kill_server()?;
     one.start()?;
     refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
-    clock.set("+0s")?;
+    clock.set(0.0)?;
     // and once the clock is right, all is as before.
     one.exec(db, "UPDATE t SET v = 'second' WHERE id = 1")?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     // What was applied counts as what was written: of a node that is ahead, also after a crash.
-    clock.set("+60s")?;
+    clock.set(60.0)?;
     one.exec(db, "INSERT INTO t VALUES (3, 'ahead')")?;
     cluster.sync(1, 2)?;
     refuses(two, db, "UPDATE t SET v = 'lost' WHERE id = 3")?;
@@ -180,9 +180,9 @@ fn set_back(stage: &Stage) -> Result<()> {
     two.start()?;
     refuses(two, db, "UPDATE t SET v = 'lost' WHERE id = 3")?;
     // A short step is waited out: by the newest commit, a moment after the clock was set.
-    clock.set("+61s")?;
+    clock.set(61.0)?;
     one.exec(db, "UPDATE t SET v = 'third' WHERE id = 2")?;
-    clock.set("+60.8s")?;
+    clock.set(60.8)?;
     one.exec(db, "UPDATE t SET v = 'fourth' WHERE id = 2")?;
     cluster.wait_replicating()?;
     cluster.sync(1, 2)?;

@@ -35,7 +35,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c1_equal_times",
         "of changes that commit at the very same time another one wins on each node",
         equal_times,
-        &[Need::Faketime],
+        &[Need::Compiler],
     ),
     scenario(
         "converges_c13_prepared",
@@ -168,11 +168,8 @@ fn equal_times(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     cut_all(&cluster)?;
     // The clock stands still; whoever commits then does so at the same time, and not past it.
-    let still = cluster.node(1)?.text(
-        &cluster.database,
-        "SELECT to_char((now() + interval '30 s') AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS')",
-    )?;
-    clock.set(&still)?;
+    let still = "SELECT extract(epoch FROM now())::bigint + 30";
+    clock.stop_at(cluster.node(1)?.number(&cluster.database, still)?)?;
     let below = "SET ha.max_clock_skew = 0; SET ha.clock_skew_action = 'warn';";
     for node in &cluster.nodes {
         let name = &node.name;
@@ -203,7 +200,7 @@ fn equal_times(stage: &Stage) -> Result<()> {
         times.iter().all(|time| *time == times[0]),
         "not at the same time: {times:?}"
     );
-    clock.set("+60s")?;
+    clock.set(60.0)?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
     all_show(

@@ -249,7 +249,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const fn random(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     Scenario {
-        needs: &[Need::Root, Need::Faketime],
+        needs: &[Need::Root, Need::Compiler],
         weight: 2,
         ..scenario(name, story, run)
     }

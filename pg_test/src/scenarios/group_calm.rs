@@ -30,7 +30,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         name: "group_calm_clock",
         story: "somebody sets the clock of a member, and leases, time-outs or another primary come of it",
         run: clock,
-        needs: &[Need::Faketime],
+        needs: &[Need::Compiler],
         stock: false,
         weight: 1,
     },
@@ -38,7 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         name: "group_calm_idle_clock",
         story: "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old time, and the group takes the disk for dead",
         run: idle_clock,
-        needs: &[Need::Faketime],
+        needs: &[Need::Compiler],
         stock: false,
         weight: 1,
     },
@@ -201,8 +201,8 @@ fn clock(stage: &Stage) -> Result<()> {
         let number = trial.primary()?.number;
         ensure!(number == 1, "n{number} is primary, and n1 has the clock");
         for (what, offset) in [
-            ("a clock that jumps an hour ahead", "+3600s"),
-            ("a clock that jumps two hours back", "-3600s"),
+            ("a clock that jumps an hour ahead", 3600.0),
+            ("a clock that jumps two hours back", -3600.0),
         ] {
             trial.endures(what, |primary| {
                 clock.set(offset)?;
@@ -235,7 +235,7 @@ fn idle_clock(stage: &Stage) -> Result<()> {
     };
     let before = reign()?;
     // Several times: a commit of a worker may take one along.
-    for offset in [["+0s"; 8], ["-3600s"; 8]].concat() {
+    for offset in [[0.0; 8], [-3600.0; 8]].concat() {
         clock.set(offset)?;
         let end = primary.text(
             database,

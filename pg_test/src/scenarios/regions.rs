@@ -60,7 +60,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         name: "regions_clock",
         story: "the promoted standby's clock is behind, and what is written there loses against the older rows that it was made from",
         run: clock,
-        needs: &[Need::Faketime],
+        needs: &[Need::Compiler],
         stock: false,
         weight: 2,
     },
@@ -294,7 +294,7 @@ fn both_fail_over(stage: &Stage) -> Result<()> {
 
 /// Both standbys are behind by more than a failover takes.
 fn clock(stage: &Stage) -> Result<()> {
-    let clock = Clock::off_by(&stage.install, "-7s")?;
+    let clock = Clock::off_by(&stage.install, -7.0)?;
     let behind = clock.environment();
     let regions = region::start_as(stage, &[3, 1], |plan| {
         let plan = plan.with("ha.max_clock_skew", "20s");

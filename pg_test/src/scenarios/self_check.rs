@@ -37,7 +37,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         name: "self_check_clock",
         story: "a wrong clock that is right after all makes every clock test pass for nothing",
         run: clock,
-        needs: &[Need::Faketime],
+        needs: &[Need::Compiler],
         stock: true,
         weight: 1,
     },
@@ -187,7 +187,7 @@ fn network(stage: &Stage) -> Result<()> {
 }
 
 fn clock(stage: &Stage) -> Result<()> {
-    let clock = Clock::off_by(&stage.install, "+5s")?;
+    let clock = Clock::off_by(&stage.install, 5.0)?;
     let ahead = clock.environment();
     let cluster = stage.cluster(Plan::nodes(2).node(2, |spec| spec.environment = ahead))?;
     let now = "SELECT extract(epoch FROM clock_timestamp())";

@@ -13,13 +13,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
     name: "wrong_clock",
     story: "with one clock 5 s ahead the nodes disagree on which change won",
     run,
-    needs: &[Need::Faketime],
+    needs: &[Need::Compiler],
     stock: false,
     weight: 2,
 }];
 
 fn run(stage: &Stage) -> Result<()> {
-    let clock = Clock::off_by(&stage.install, "+5s")?;
+    let clock = Clock::off_by(&stage.install, 5.0)?;
     let ahead = clock.environment();
     // Who is behind what came from n2 waits for it.
     let plan = Plan::nodes(3)

@@ -64,8 +64,8 @@ pub(super) struct Round {
     fault: Fault,
     victim: usize,
     other: usize,
-    /// Of the second site's clock.
-    offset: &'static str,
+    /// Of the second site's clock, in seconds.
+    offset: f64,
     freeze: bool,
     /// Who copies which table, and the call.
     copy: Option<(usize, String)>,
@@ -86,7 +86,7 @@ impl fmt::Display for Round {
         } = self;
         write!(
             out,
-            "n{victim}: {fault:?} (the other is n{other}), the clock of n2 is off by {offset}"
+            "n{victim}: {fault:?} (the other is n{other}), the clock of n2 is off by {offset} s"
         )?;
         self.besides.iter().try_for_each(|what| write!(out, ", {what}"))
     }
@@ -132,7 +132,7 @@ impl Round {
             fault: pick(stage, &faults)?,
             victim,
             other: victim % sites.len() + 1,
-            offset: pick(stage, &["+0s", "+0.3s", "-0.3s", "+1.5s", "-3600s"])?,
+            offset: pick(stage, &[0.0, 0.3, -0.3, 1.5, -3600.0])?,
             freeze: stage.random(0..2) == 0,
             copy: None,
             besides: Vec::new(),
@@ -184,7 +184,7 @@ impl Round {
             },
             victim: 1,
             other: 2,
-            offset: "+0s",
+            offset: 0.0,
             freeze: false,
             copy: None,
             besides: vec![format!("n{new} joins")],
@@ -275,7 +275,7 @@ impl Round {
             })
         })?;
         network.heal()?;
-        sites.clock.set("+0s")?;
+        sites.clock.set(0.0)?;
         if self.freeze {
             let mut session = sites.primary(self.other)?.session(&sites.cluster.database)?;
             session.exec(PATIENTLY)?;
