@@ -59,6 +59,9 @@ pub struct ServerStatus {
     /// How far its WAL is durable. On a standby: what would be replayed, received or not; the timeline is that of the
     /// last record.
     pub end: WalEnd,
+    /// On a primary: where the segment begins that it inserts into. A standby is there as soon as it has the record that ends the one
+    /// before, and the primary's WAL is durable up to there only once it has filled the rest with zeros.
+    pub segment: Lsn,
     /// On a standby: whether the last record is the shutdown checkpoint of the primary whose timeline it bears.
     pub ends_in_shutdown: bool,
     /// On a standby: how far it has replayed.
@@ -101,6 +104,7 @@ impl ServerStatus {
             done: 0,
             role: ServerRole::Down,
             end: WalEnd::default(),
+            segment: Lsn(0),
             ends_in_shutdown: false,
             replayed: Lsn(0),
             upstream: Upstream::Unknown,

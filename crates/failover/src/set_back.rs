@@ -47,7 +47,7 @@ impl Controller {
             .values()
             .filter(|member| member.id.node != self.me)
             .filter_map(|member| Some((member, self.told_end(member)?)))
-            .find(|(_, end)| end.timeline == own.timeline && end.lsn > own.lsn);
+            .find(|(_, end)| end.timeline == own.timeline && end.lsn > own.lsn.max(self.server.segment));
         let heard = match self.proof {
             Proof::Missing | Proof::Begun(_) => self.hear_out(state),
             proof => proof,

@@ -136,6 +136,7 @@ impl Observer {
                     role == ServerRole::Standby && status.replayed == end.lsn && self.ends_in_shutdown(end);
             }
             ServerRole::Primary => {
+                status.segment = Lsn(wal::end_of_records() / wal::segment_size() * wal::segment_size());
                 status.working = self.pulse.beats(end.lsn);
                 if let Some((state, _)) = known {
                     // One that has parted from this history streams the end of an earlier timeline too, before it finds out.

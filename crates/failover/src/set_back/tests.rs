@@ -45,6 +45,10 @@ struct Restarted {
 type Told = (u32, u64, u64);
 
 fn restart(size: u32, standbys: &[Told]) -> Restarted {
+    restart_in(Lsn(0), size, standbys)
+}
+
+fn restart_in(segment: Lsn, size: u32, standbys: &[Told]) -> Restarted {
     look(&group(size), reign_of(1), &[], |field| {
         let mut primary = Controller::new(node(1), 7, Millis(0));
         let state = Box::new(field.state.clone());
@@ -61,6 +65,7 @@ fn restart(size: u32, standbys: &[Told]) -> Restarted {
                 done: u64::MAX,
                 role: ServerRole::Primary,
                 end: at(500),
+                segment,
                 names: Some(field.state.coverage[0].clone()),
                 working: true,
                 ..ServerStatus::unknown()
@@ -126,6 +131,13 @@ fn a_primary_that_was_set_back_accepts_nothing_and_steps_down() {
     assert_eq!(restart(2, &[(2, 900, 300)]), set_back);
     // One has no more than it, and another one, which is slower to answer, has.
     assert_eq!(restart(3, &[(2, 500, 0), (3, 900, 300)]), set_back);
+}
+
+#[test]
+fn a_standby_that_has_replayed_a_switch_of_segments_is_not_ahead() {
+    let demoted = |end| restart_in(Lsn(1024), 2, &[(2, end, 300)]).demoted;
+    assert_eq!(demoted(1024), None);
+    assert_eq!(demoted(1032), Some(350));
 }
 
 #[test]

@@ -437,6 +437,7 @@ impl Node {
             done: server.done,
             role,
             end: server.end(),
+            segment: Lsn(0),
             replayed: server.end().lsn,
             ends_in_shutdown: server.ends_in_shutdown() || around.broken == Breakage::AlwaysDrained,
             upstream: server.upstream,
