@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+
+use crate::wait;
 
 /// Sends a signal; a process that is already gone is no error.
 pub(crate) fn signal(pid: u32, signal: Signal) {
@@ -118,6 +120,25 @@ pub(crate) fn started_by_children(parent: u32, program: &str) -> Vec<(u32, u32)>
         .collect()
 }
 
+/// Stops a process; its children. One that `forks`, or has any, may be in the middle of making another, which is listed only once
+/// it has come to a halt. One that hangs on a disk never does.
+fn stop(pid: u32, forks: bool) -> Vec<u32> {
+    signal(pid, Signal::SIGSTOP);
+    if !forks && children(pid).is_empty() {
+        return Vec::new();
+    }
+    let since = Instant::now();
+    let patience = || match stat(pid) {
+        Some(('R' | 'S', _)) => wait::PATIENCE,
+        Some(('D', _)) => Duration::from_millis(500),
+        _ => Duration::ZERO,
+    };
+    while since.elapsed() < patience() {
+        wait::pause(Duration::from_micros(200));
+    }
+    children(pid)
+}
+
 /// SIGKILL for a process and everything below it. Each parent is stopped first: a postmaster that still runs would
 /// answer the death of a child by starting another one while we count.
 pub(crate) fn kill_tree(parent: u32) -> Vec<u32> {
@@ -127,8 +148,7 @@ pub(crate) fn kill_tree(parent: u32) -> Vec<u32> {
     let mut tree = vec![parent];
     let mut seen = 0;
     while let Some(pid) = tree.get(seen).copied() {
-        signal(pid, Signal::SIGSTOP);
-        tree.extend(children(pid));
+        tree.extend(stop(pid, pid == parent));
         seen += 1;
     }
     let segments: Vec<PathBuf> = tree.iter().flat_map(|pid| shared_segments(*pid)).collect();
@@ -156,8 +176,7 @@ fn shared_segments(pid: u32) -> Vec<PathBuf> {
 /// Stops or resumes a server: the postmaster first when stopping, last when resuming, so that it never sees
 /// its children in a state that it would react to.
 pub(crate) fn freeze_tree(parent: u32) {
-    signal(parent, Signal::SIGSTOP);
-    for pid in children(parent) {
+    for pid in stop(parent, true) {
         signal(pid, Signal::SIGSTOP);
     }
 }

@@ -8,6 +8,15 @@ use crate::sql;
 /// What each node knows of the rows that are not on all of them, for a failure.
 pub(super) fn differences(cluster: &Cluster) -> String {
     let mut told = String::new();
+    // Else each of the many questions would wait for its time-out.
+    let locked = "BEGIN; SET LOCAL lock_timeout = '5s'; LOCK t, counters, pairs IN ACCESS SHARE MODE; COMMIT";
+    for node in &cluster.nodes {
+        if let Err(error) = node.exec(&cluster.database, locked)
+            && sql::refusal(&error).is_some_and(|refusal| refusal.sqlstate == "55P03")
+        {
+            return format!("rows cannot be compared: {error:#}\n");
+        }
+    }
     for node in &cluster.nodes {
         let question = "SELECT relation, operation, remote_origin, message FROM ha.exceptions WHERE state = 'pending' ORDER BY exception_id LIMIT 5";
         let waiting = node.rows(&cluster.database, question).unwrap_or_default();
