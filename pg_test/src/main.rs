@@ -2,35 +2,20 @@
 //!
 //! It knows the extension only from outside: SQL, ports and processes.
 
-mod cleanup;
-mod cluster;
-mod compare;
 mod faults;
-mod group;
-mod install;
-mod menagerie;
-mod node;
-mod process;
-mod proxy;
-mod region;
-mod report;
+mod harness;
 mod runner;
-mod scenario;
 mod scenarios;
-mod sql;
-mod template;
-mod trial;
-mod wait;
 mod workload;
-mod writer;
 
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 
-use crate::install::Install;
-use crate::scenario::{Need, Scenario};
+use crate::harness::install::Install;
+use crate::harness::{cleanup, wait};
+use crate::runner::scenario::{Need, Scenario};
 
 const USAGE: &str = "\
 usage: pg_ha_test list

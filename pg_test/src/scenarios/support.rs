@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 
-use crate::cluster::Cluster;
-use crate::compare;
-use crate::node::Node;
-use crate::sql::{self, Refusal, literal};
-use crate::wait::{self, PATIENCE, Probe};
+use crate::harness::cluster::Cluster;
+use crate::harness::compare;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, Refusal, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
 
 /// A password that a scenario uses in connection strings: it must never come back, not in an answer, not in a
 /// view, not in the server's log.

@@ -1,0 +1,230 @@
+//! A group under a client, going through faults. After each of them the same is looked at: whether another member took
+//! over (or none did, where none should), that the fallen one is a streaming standby again without help, that
+//! `ha.history` tells it alike everywhere; and in the end what the client has to say.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, Session};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::Stage;
+use crate::workload::client::Writer;
+
+/// The longest time without a write that a test accepts: what is promised is measured elsewhere, on a quiet machine.
+const LONGEST_GAP: Duration = Duration::from_secs(20);
+/// After several changes of primary in a few minutes the next one waits, longer each time.
+const LONGEST_DAMPED_GAP: Duration = Duration::from_secs(90);
+const CALM_CHANGES: u32 = 3;
+
+#[derive(Debug)]
+pub(crate) struct Trial<'a> {
+    stage: &'a Stage,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) writer: Writer,
+    changes: Cell<u32>,
+    /// Nobody waits for standbys.
+    asynchronous: Cell<bool>,
+}
+
+impl<'a> Trial<'a> {
+    pub(crate) fn start(stage: &'a Stage, plan: Plan) -> Result<Self> {
+        let cluster = group::start(stage, plan)?;
+        let writer = Writer::start(&cluster);
+        writer.wait_for_more(50)?;
+        Ok(Self {
+            stage,
+            cluster,
+            writer,
+            changes: Cell::new(0),
+            asynchronous: Cell::new(false),
+        })
+    }
+
+    pub(crate) fn primary(&self) -> Result<&Node> {
+        group::primary(&self.cluster)
+    }
+
+    /// All members but this one.
+    pub(crate) fn others(&self, node: &Node) -> Vec<&Node> {
+        let number = node.number;
+        let others = self.cluster.nodes.iter().filter(|other| other.number != number);
+        others.collect()
+    }
+
+    /// Turns to the policy `async`.
+    pub(crate) fn wait_for_nobody(&self) -> Result<()> {
+        self.primary()?.exec(
+            &self.cluster.database,
+            "SELECT ha.config_set('sync_policy', 'async')",
+        )?;
+        self.asynchronous.set(true);
+        self.wait_whole()
+    }
+
+    /// All are there again, and what commits wait for is what it should be.
+    pub(crate) fn wait_whole(&self) -> Result<()> {
+        if self.asynchronous.get() {
+            group::wait_streaming(&self.cluster, &["async"])
+        } else {
+            group::wait_whole(&self.cluster)
+        }
+    }
+
+    /// The primary falls, another one takes over, the fallen one is raised and comes back by itself.
+    pub(crate) fn takeover(
+        &self,
+        what: &str,
+        fell: impl FnOnce(&Node) -> Result<()>,
+        raise: impl FnOnce(&Node) -> Result<()>,
+    ) -> Result<()> {
+        self.writer.wait_for_more(50)?;
+        let old = self.primary()?;
+        let before = self.reigns(old)?;
+        self.writer.take_longest_gap();
+        fell(old)?;
+        let new = group::other_primary(&self.cluster, old)?;
+        self.writer.wait_for_more(50)?;
+        self.outage(what)?;
+        raise(old)?;
+        self.wait_whole()?;
+        self.told(new, before + 1)
+    }
+
+    /// How long nobody could write since the last look: not for too long.
+    pub(crate) fn outage(&self, what: &str) -> Result<()> {
+        let gap = self.writer.take_longest_gap();
+        self.stage
+            .measured(format!("write gap after {what}: {} ms", gap.as_millis()));
+        self.changes.set(self.changes.get() + 1);
+        let limit = if self.changes.get() > CALM_CHANGES {
+            LONGEST_DAMPED_GAP
+        } else {
+            LONGEST_GAP
+        };
+        ensure!(
+            gap < limit,
+            "after {what} nobody could write for {:.1} s",
+            gap.as_secs_f64()
+        );
+        Ok(())
+    }
+
+    /// Something that is no reason for another primary.
+    pub(crate) fn endures(&self, what: &str, fault: impl FnOnce(&Node) -> Result<()>) -> Result<()> {
+        self.writer.wait_for_more(50)?;
+        let primary = self.primary()?;
+        let before = self.reigns(primary)?;
+        self.writer.take_longest_gap();
+        fault(primary)?;
+        self.writer.wait_for_more(50)?;
+        let gap = self.writer.take_longest_gap();
+        self.stage
+            .measured(format!("write gap during {what}: {} ms", gap.as_millis()));
+        self.wait_whole()?;
+        let history = sql::show(&primary.rows(
+            &self.cluster.database,
+            "SELECT epoch, node_name, reason FROM ha.history ORDER BY epoch",
+        )?);
+        ensure!(
+            self.reigns(primary)? == before,
+            "{what} led to another primary:\n{history}"
+        );
+        self.told(primary, before)
+    }
+
+    /// Clients can write for so long without a pause that they would call an outage.
+    pub(crate) fn writes_for(&self, time: Duration) -> Result<()> {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            self.writer.wait_for_more(10)?;
+        }
+        Ok(())
+    }
+
+    /// Reads on all standbys that a change on the primary, which they have received, has to wait for. Each with its node's
+    /// number.
+    pub(crate) fn readers_in_the_way(&self, primary: &Node) -> Result<Vec<(usize, Session)>> {
+        let database = self.cluster.database.as_str();
+        primary.exec(database, "CREATE TABLE IF NOT EXISTS held (id int)")?;
+        let position = primary.text(database, "SELECT pg_current_wal_insert_lsn()")?;
+        let mut readers = Vec::new();
+        for standby in self.others(primary) {
+            let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
+            wait::until(&format!("{} has the table", standby.name), PATIENCE, || {
+                let answer = standby.text(database, &replayed)?;
+                Ok(Probe::when(answer == "t", "it has not"))
+            })?;
+            let mut reader = standby.session(database)?;
+            reader.exec("BEGIN; SELECT count(*) FROM held")?;
+            readers.push((standby.number, reader));
+        }
+        primary.exec(database, "TRUNCATE held")?;
+        let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'";
+        for standby in self.others(primary) {
+            wait::until(&format!("replay on {} waits", standby.name), PATIENCE, || {
+                let count = standby.number(database, waits)?;
+                Ok(Probe::when(count > 0, "it does not"))
+            })?;
+        }
+        Ok(readers)
+    }
+
+    /// How many reigns `ha.history` tells of on this member.
+    pub(crate) fn reigns(&self, node: &Node) -> Result<i64> {
+        node.number(&self.cluster.database, "SELECT count(*) FROM ha.history")
+    }
+
+    /// `ha.history` tells the same story everywhere, which ends with this primary's reign, and no two reigns share a
+    /// timeline.
+    pub(crate) fn told(&self, primary: &Node, count: i64) -> Result<()> {
+        let database = &self.cluster.database;
+        let story = "SELECT string_agg(epoch || ' ' || node_name || ' ' || timeline, ', ' ORDER BY epoch) FROM ha.history";
+        for node in &self.cluster.nodes {
+            wait::until(
+                &format!("{} tells of {count} reigns", node.name),
+                PATIENCE,
+                || {
+                    let found = self.reigns(node)?;
+                    Ok(Probe::when(found == count, format!("{found} reigns")))
+                },
+            )?;
+            let last = node.text(
+                database,
+                "SELECT node_name FROM ha.history ORDER BY epoch DESC LIMIT 1",
+            )?;
+            ensure!(last == primary.name, "{} says that {last} is primary", node.name);
+            ensure!(
+                node.text(database, story)? == primary.text(database, story)?,
+                "{} tells another history than {}",
+                node.name,
+                primary.name
+            );
+        }
+        let twice = "SELECT count(*) - count(DISTINCT timeline) FROM ha.history";
+        ensure!(
+            primary.number(database, twice)? == 0,
+            "two reigns share a timeline"
+        );
+        Ok(())
+    }
+
+    /// What the client has seen, against what is there.
+    pub(crate) fn end(self) -> Result<()> {
+        self.end_but_for(0)
+    }
+
+    /// The same where each change of primary may lose the rows in the last `bytes` of WAL.
+    pub(crate) fn end_but_for(self, bytes: i64) -> Result<()> {
+        let rows = self.writer.check(&self.cluster, bytes)?;
+        self.stage.measured(format!("{rows} rows acknowledged"));
+        // Repetitions begin with a group of their own.
+        self.stage.dismiss(&self.cluster);
+        Ok(())
+    }
+}

@@ -1,0 +1,341 @@
+//! Faults that belong to no single server: the network between them, the disk under them, the clock beside them.
+//! (Killing and freezing processes is in `node`, the slow link in `proxy`.)
+
+pub(crate) mod fault_run;
+pub(crate) mod proxy;
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use anyhow::{Context, Result, anyhow, bail};
+
+use crate::harness::cleanup::{self, Registration, Resource};
+use crate::harness::install::{Install, run};
+
+/// A switch, and one network namespace per node plugged into it. Everything lives in namespaces of its own,
+/// so that clusters of several scenarios (and the machine's own network) don't see one another.
+#[derive(Debug)]
+pub(crate) struct Network {
+    switch: String,
+    members: Vec<String>,
+    has_nft: bool,
+    _registrations: Vec<Registration>,
+}
+
+/// Which way packets are lost.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Direction {
+    OneWay,
+    BothWays,
+}
+
+impl Network {
+    pub(crate) fn create(scenario: &str, nodes: usize) -> Result<Self> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let tag = format!(
+            "pgha-{}-{}",
+            std::process::id(),
+            COUNT.fetch_add(1, Ordering::Relaxed)
+        );
+        let has_nft = Command::new("nft")
+            .arg("--version")
+            .output()
+            .is_ok_and(|output| output.status.success());
+        let mut network = Self {
+            switch: format!("{tag}-sw"),
+            members: Vec::new(),
+            has_nft,
+            _registrations: Vec::new(),
+        };
+        network.add_namespace(scenario, &network.switch.clone())?;
+        ip(&["-n", &network.switch, "link", "add", "br0", "type", "bridge"])?;
+        ip(&["-n", &network.switch, "link", "set", "br0", "up"])?;
+        for number in 1..=nodes {
+            let name = format!("{tag}-n{number}");
+            network.add_namespace(scenario, &name)?;
+            let port = format!("p{number}");
+            let switch = network.switch.clone();
+            ip(&[
+                "-n", &name, "link", "add", "eth0", "type", "veth", "peer", "name", &port, "netns", &switch,
+            ])?;
+            ip(&["-n", &switch, "link", "set", &port, "master", "br0", "up"])?;
+            ip(&[
+                "-n",
+                &name,
+                "addr",
+                "add",
+                &format!("{}/24", Self::address(number)),
+                "dev",
+                "eth0",
+            ])?;
+            ip(&["-n", &name, "link", "set", "lo", "up"])?;
+            ip(&["-n", &name, "link", "set", "eth0", "up"])?;
+            if network.has_nft {
+                network.nft(number, "add table inet pgha")?;
+                network.nft(
+                    number,
+                    "add chain inet pgha in { type filter hook input priority 0; }",
+                )?;
+            }
+            network.members.push(name);
+        }
+        Ok(network)
+    }
+
+    fn add_namespace(&mut self, scenario: &str, name: &str) -> Result<()> {
+        ip(&["netns", "add", name])?;
+        self._registrations
+            .push(cleanup::register(scenario, Resource::Namespace(name.to_owned())));
+        Ok(())
+    }
+
+    pub(crate) fn address(number: usize) -> String {
+        format!("10.77.0.{number}")
+    }
+
+    pub(crate) fn namespace(&self, number: usize) -> Result<&str> {
+        let name = number.checked_sub(1).and_then(|index| self.members.get(index));
+        name.map(String::as_str)
+            .ok_or_else(|| anyhow!("this network has no node {number}"))
+    }
+
+    /// Packets from one node to another vanish (with `BothWays` also the other way round).
+    pub(crate) fn cut(&self, from: usize, to: usize, direction: Direction) -> Result<()> {
+        self.drop_packets(from, to)?;
+        match direction {
+            Direction::OneWay => Ok(()),
+            Direction::BothWays => self.drop_packets(to, from),
+        }
+    }
+
+    /// One node loses sight of all the others.
+    pub(crate) fn isolate(&self, number: usize) -> Result<()> {
+        (1..=self.members.len())
+            .filter(|other| *other != number)
+            .try_for_each(|other| self.cut(number, other, Direction::BothWays))
+    }
+
+    pub(crate) fn heal(&self) -> Result<()> {
+        for number in 1..=self.members.len() {
+            if self.has_nft {
+                self.nft(number, "flush chain inet pgha in")?;
+            } else {
+                self.execute(number, &["iptables", "-F", "INPUT"])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn drop_packets(&self, from: usize, to: usize) -> Result<()> {
+        let source = Self::address(from);
+        if self.has_nft {
+            self.nft(to, &format!("add rule inet pgha in ip saddr {source} drop"))
+        } else {
+            self.execute(to, &["iptables", "-A", "INPUT", "-s", &source, "-j", "DROP"])
+        }
+    }
+
+    fn nft(&self, number: usize, rule: &str) -> Result<()> {
+        self.execute(number, &["nft", rule])
+    }
+
+    fn execute(&self, number: usize, words: &[&str]) -> Result<()> {
+        let prefix = self.switch.trim_end_matches("-sw");
+        let name = format!("{prefix}-n{number}");
+        run(Command::new("ip").args(["netns", "exec", &name]).args(words)).map(drop)
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        for name in self.members.iter().chain([&self.switch]) {
+            cleanup::release(&Resource::Namespace(name.clone()), false);
+        }
+    }
+}
+
+fn ip(words: &[&str]) -> Result<()> {
+    run(Command::new("ip").args(words)).map(drop)
+}
+
+/// A file that takes all the room a file system has left, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Ballast {
+    path: PathBuf,
+}
+
+impl Ballast {
+    pub(crate) fn fill(directory: &Path) -> Result<Self> {
+        let path = directory.join("ballast");
+        let mut file = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
+        let ballast = Self { path };
+        // Ever smaller pieces, so that not even a single page is left.
+        for size in [1 << 20, 8192, 512, 1] {
+            let piece = vec![0_u8; size];
+            let mut pieces = 0_u64;
+            while let Ok(()) = file.write_all(&piece) {
+                pieces += 1;
+                if pieces > 100_000 {
+                    bail!(
+                        "{} takes more than 100 GB: that is no small disk",
+                        directory.display()
+                    );
+                }
+            }
+        }
+        Ok(ballast)
+    }
+
+    /// All but so much of it.
+    pub(crate) fn leave(directory: &Path, megabytes: u64) -> Result<Self> {
+        let ballast = Self::fill(directory)?;
+        let file = File::options().write(true).open(&ballast.path)?;
+        let size = file.metadata()?.len();
+        file.set_len(size.saturating_sub(megabytes << 20))?;
+        Ok(ballast)
+    }
+}
+
+impl Drop for Ballast {
+    fn drop(&mut self) {
+        let _already_gone = fs::remove_file(&self.path);
+    }
+}
+
+/// A file system of a server's own that can stop answering writes, as a disk does that hangs. Whoever writes then cannot
+/// even be killed, so that it goes on by itself after a while, whatever becomes of us.
+#[derive(Debug)]
+pub(crate) struct Hang {
+    mount: PathBuf,
+    watchdog: Child,
+}
+
+impl Hang {
+    const LONGEST_SECONDS: u32 = 60;
+
+    /// The disk hangs until this is dropped.
+    pub(crate) fn begin(mount: &Path) -> Result<Self> {
+        let watchdog = Command::new("sh")
+            .arg("-c")
+            .arg("sleep \"$1\"; fsfreeze --unfreeze \"$2\"")
+            .args(["sh", &Self::LONGEST_SECONDS.to_string()])
+            .arg(mount)
+            .stderr(Stdio::null())
+            .spawn()?;
+        let hang = Self {
+            mount: mount.to_owned(),
+            watchdog,
+        };
+        run(Command::new("fsfreeze").arg("--freeze").arg(mount))?;
+        Ok(hang)
+    }
+}
+
+impl Drop for Hang {
+    fn drop(&mut self) {
+        let _not_frozen = run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.mount));
+        crate::harness::process::kill_tree(self.watchdog.id());
+        let _ended = self.watchdog.wait();
+    }
+}
+
+/// Whether files can be mounted here, and made to hang.
+pub(crate) fn can_hang() -> bool {
+    let works = |program: &str| {
+        Command::new(program)
+            .arg("--version")
+            .output()
+            .is_ok_and(|output| output.status.success())
+    };
+    Path::new("/dev/loop0").exists() && works("fsfreeze") && works("losetup") && Path::new(MKFS).exists()
+}
+
+/// Makes a file system in a file and mounts it.
+pub(crate) fn mount_file(file: &Path, megabytes: u32, mount: &Path) -> Result<()> {
+    File::create(file)?.set_len(u64::from(megabytes) << 20)?;
+    run(Command::new(MKFS).arg("-q").arg(file))?;
+    run(Command::new("mount").args(["-o", "loop"]).arg(file).arg(mount)).map(drop)
+}
+
+const MKFS: &str = "/sbin/mkfs.ext4";
+
+/// The wall clock of servers, which can be set while they run. Sleeps and time-outs keep their length.
+#[derive(Debug)]
+pub(crate) struct Clock {
+    /// What `wrong_clock.c` reads; that is built beside it.
+    file: PathBuf,
+    /// The same as the servers see it.
+    inside: PathBuf,
+}
+
+impl Clock {
+    /// A clock that is right.
+    pub(crate) fn new(install: &Install) -> Result<Self> {
+        Self::off_by(install, 0.0)
+    }
+
+    pub(crate) fn off_by(install: &Install, seconds: f64) -> Result<Self> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        // Not with the servers' data, from where nothing may be run.
+        let inside = install
+            .temp_dir()
+            .join(format!("pgha-clock-{}-{number}", std::process::id()));
+        let clock = Self {
+            file: install.outside(&inside),
+            inside,
+        };
+        let [source, built] = ["c", "so"].map(|kind| clock.file.with_extension(kind));
+        fs::write(&source, include_str!("wrong_clock.c"))?;
+        run(Command::new("cc")
+            .args(["-shared", "-fPIC", "-o"])
+            .args([&built, &source]))?;
+        fs::write(&clock.file, [0; 40])?;
+        for file in [&built, &clock.file] {
+            fs::set_permissions(file, fs::Permissions::from_mode(0o755))?;
+        }
+        clock.set(seconds)?;
+        Ok(clock)
+    }
+
+    /// The environment of a server that has this clock.
+    pub(crate) fn environment(&self) -> Vec<(String, String)> {
+        let file = self.inside.display();
+        vec![
+            ("LD_PRELOAD".to_owned(), format!("{file}.so")),
+            ("PG_HA_TEST_CLOCK".to_owned(), file.to_string()),
+        ]
+    }
+
+    /// Sets it so many seconds ahead, from now on.
+    pub(crate) fn set(&self, seconds: f64) -> Result<()> {
+        self.put(true, (seconds * 1e9) as i64)
+    }
+
+    /// It shows this second of the Unix epoch until it is set again.
+    pub(crate) fn stop_at(&self, second: i64) -> Result<()> {
+        self.put(false, second * 1_000_000_000)
+    }
+
+    fn put(&self, runs: bool, nanoseconds: i64) -> Result<()> {
+        let file = File::options().read(true).write(true).open(&self.file)?;
+        let mut in_force = [0];
+        file.read_exact_at(&mut in_force, 0)?;
+        let other = u8::from(in_force == [0]);
+        let setting = [i64::from(runs), nanoseconds].map(i64::to_ne_bytes).concat();
+        file.write_all_at(&setting, 8 + 16 * u64::from(other))?;
+        Ok(file.write_all_at(&[other], 0)?)
+    }
+}
+
+impl Drop for Clock {
+    fn drop(&mut self) {
+        for kind in ["", "c", "so"] {
+            let _ = fs::remove_file(self.file.with_extension(kind));
+        }
+    }
+}

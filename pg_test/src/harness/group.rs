@@ -1,0 +1,201 @@
+//! A group: a primary with physical standbys. (Its client is in `writer`, what both go through in `trial`.)
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use nix::sys::signal::Signal;
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::node::Node;
+use crate::harness::process;
+use crate::harness::sql::{self, literal};
+use crate::harness::template;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::Stage;
+use crate::workload::client;
+
+/// A plan for a group of `count` members, all of them with what a member needs.
+pub(crate) fn plan(count: usize) -> Plan {
+    let mut plan = Plan::nodes(count)
+        .with("wal_log_hints", "on")
+        .with("hot_standby_feedback", "on");
+    for number in 1..=count {
+        plan = plan.node(number, |spec| {
+            spec.settings
+                .push(("ha.node_name".to_owned(), format!("n{number}")));
+            spec.later = number > 1;
+        });
+    }
+    plan
+}
+
+/// Starts the group: node 1 is created, the others are registered and are base backups of it.
+pub(crate) fn start(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = found(stage, plan)?;
+    let first = cluster.node(1)?;
+    for node in cluster.nodes.iter().skip(1) {
+        register(first, node, &cluster.database)?;
+    }
+    cluster.on_all(|node| match node.number {
+        1 => Ok(()),
+        _ => node.copy_with(first, &[]).and_then(|()| node.start()),
+    })?;
+    wait_whole(&cluster)?;
+    Ok(cluster)
+}
+
+/// Node 1 alone, with the writer's table.
+pub(crate) fn found(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(plan)?;
+    let first = cluster.node(1)?;
+    template::use_ready_database(first, &cluster.database)?;
+    cluster.create_node(first)?;
+    first.exec(&cluster.database, client::TABLE)?;
+    Ok(cluster)
+}
+
+/// Registers a standby on node 1, and starts it as a base backup of that.
+pub(crate) fn join(cluster: &Cluster, node: &Node) -> Result<()> {
+    join_with(cluster, node, &[])
+}
+
+/// The same with further options for pg_basebackup.
+pub(crate) fn join_with(cluster: &Cluster, node: &Node, options: &[String]) -> Result<()> {
+    let first = cluster.node(1)?;
+    register(first, node, &cluster.database)?;
+    node.copy_with(first, options)?;
+    node.start()
+}
+
+/// Tells a primary of a standby that is to come.
+pub(crate) fn register(primary: &Node, standby: &Node, database: &str) -> Result<()> {
+    let (name, dsn) = (literal(&standby.name), literal(&standby.dsn(database)));
+    primary.exec(database, &format!("SELECT ha.standby_create({name}, {dsn})"))
+}
+
+/// Waits until one member is primary and accepts writes, all others stream from it, commits wait for at least one of them
+/// (where there are others), and none can be on the primary alone any more.
+pub(crate) fn wait_whole(cluster: &Cluster) -> Result<()> {
+    wait_streaming(cluster, &["quorum", "sync"])?;
+    let uncovered =
+        "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%acknowledged commits may be%'";
+    wait::until("no commit can be on the primary alone", PATIENCE, || {
+        for node in &cluster.nodes {
+            if node.number(&cluster.database, uncovered)? > 0 {
+                return Ok(Probe::NotYet(format!("{} does not know that yet", node.name)));
+            }
+        }
+        Ok(Probe::Ready(()))
+    })
+}
+
+/// The same where all standbys are in one of these states of `sync_state`.
+pub(crate) fn wait_streaming(cluster: &Cluster, sync_states: &[&str]) -> Result<()> {
+    wait::until("the group is whole", PATIENCE, || {
+        let mut seen = Vec::new();
+        let mut primaries = 0;
+        let mut whole = true;
+        for node in &cluster.nodes {
+            let rows = node.rows(
+                &cluster.database,
+                "SELECT node_name, role, state, coalesce(sync_state, '') FROM ha.status ORDER BY 1",
+            )?;
+            seen.push(format!("{}:\n{}", node.name, sql::show(&rows)));
+            let count = |role: &str, state: &str| {
+                rows.iter()
+                    .filter(|row| row[1].as_deref() == Some(role) && row[2].as_deref() == Some(state))
+                    .count()
+            };
+            whole &=
+                count("primary", "running") == 1 && count("standby", "streaming") + 1 == cluster.nodes.len();
+            whole &= rows
+                .iter()
+                .filter(|row| {
+                    row[3]
+                        .as_deref()
+                        .is_some_and(|state| sync_states.contains(&state))
+                })
+                .count()
+                + 1
+                == cluster.nodes.len();
+            if node.text(&cluster.database, "SHOW transaction_read_only")? == "off" {
+                primaries += 1;
+            }
+        }
+        Ok(Probe::when(whole && primaries == 1, seen.join("\n")))
+    })
+}
+
+/// The member that accepts writes now; waits for it.
+pub(crate) fn primary(cluster: &Cluster) -> Result<&Node> {
+    wait::until("the group has a primary that accepts writes", PATIENCE, || {
+        let mut seen = Vec::new();
+        for node in cluster
+            .nodes
+            .iter()
+            .filter(|node| node.is_running() && !node.is_frozen())
+        {
+            match node.text(&cluster.database, "SHOW transaction_read_only") {
+                Ok(answer) if answer == "off" => return Ok(Probe::Ready(node)),
+                Ok(_) => seen.push(format!("{} is read-only", node.name)),
+                Err(error) => seen.push(format!("{}: {error:#}", node.name)),
+            }
+        }
+        Ok(Probe::NotYet(seen.join("; ")))
+    })
+}
+
+/// Asks a primary to give its place to another member. Its answer may get lost, since its server ends then.
+pub(crate) fn switch_over(database: &str, old: &Node, target: &Node) -> Result<()> {
+    let asking = format!("SELECT ha.switchover({})", literal(&target.name));
+    match old.exec(database, &asking) {
+        Err(error) if sql::refusal(&error).is_none_or(|refusal| refusal.sqlstate.starts_with("57P")) => {
+            Ok(())
+        }
+        answer => answer,
+    }
+}
+
+/// Node 1, the primary, does something of which no standby gets the WAL, and is killed.
+pub(crate) fn die_alone(cluster: &Cluster, last: impl FnOnce() -> Result<()>) -> Result<()> {
+    let primary = cluster.node(1)?;
+    let senders = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE 'pg\\_ha\\_%'";
+    for pid in primary
+        .rows(&cluster.database, senders)?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        process::signal(pid.parse()?, Signal::SIGSTOP);
+    }
+    last()?;
+    primary.exec(&cluster.database, "CHECKPOINT")?;
+    primary.kill_server()
+}
+
+/// After several changes of primary in a few minutes the next one waits, for a minute at most.
+const PATIENCE_WITH_CALM: Duration = Duration::from_secs(100);
+
+/// The member that accepts writes now, other than `old`; waits for it.
+pub(crate) fn other_primary<'a>(cluster: &'a Cluster, old: &Node) -> Result<&'a Node> {
+    wait::until(
+        &format!("another node than {} is primary", old.name),
+        PATIENCE_WITH_CALM,
+        || {
+            let mut seen = Vec::new();
+            let others = cluster
+                .nodes
+                .iter()
+                .filter(|node| node.number != old.number && node.is_running() && !node.is_frozen());
+            for node in others {
+                match node.text(&cluster.database, "SHOW transaction_read_only") {
+                    Ok(answer) if answer == "off" => return Ok(Probe::Ready(node)),
+                    Ok(_) => seen.push(format!("{} is read-only", node.name)),
+                    Err(error) => seen.push(format!("{}: {error:#}", node.name)),
+                }
+            }
+            Ok(Probe::NotYet(seen.join("; ")))
+        },
+    )
+}

@@ -1,0 +1,396 @@
+//! The server's files: where the binaries are, who runs them, what they know.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, anyhow, bail};
+use nix::sys::statvfs::{FsFlags, statvfs};
+
+use crate::harness::cleanup::{self, Registration, Resource};
+use crate::harness::template;
+
+pub(crate) const PG_CTLCLUSTER: &str = "/usr/bin/pg_ctlcluster";
+
+/// Names a second prefix, of another major version.
+const OTHER: &str = "PG_HA_INSTALL_OTHER";
+
+/// The unprivileged account that servers run under when the harness itself is root.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Account {
+    uid: u32,
+    gid: u32,
+}
+
+#[derive(Debug)]
+pub(crate) struct Install {
+    /// The binaries' directory, as the servers see it.
+    pub(crate) bin: PathBuf,
+    chroot: Option<PathBuf>,
+    account: Option<Account>,
+    pub(crate) major: u32,
+    /// Whether pg_ha's library is among the server's.
+    pub(crate) has_extension: bool,
+    /// Every setting that this server knows.
+    settings: BTreeSet<String>,
+    pub(crate) pgbench: Option<PathBuf>,
+    /// Everything a run writes is below this directory.
+    pub(crate) base: PathBuf,
+    /// The same for scenarios that are about the disk.
+    pub(crate) on_disk: PathBuf,
+    pub(crate) keep: bool,
+    /// A server of another major version, for clusters of both.
+    pub(crate) other: Option<Arc<Install>>,
+    registrations: Vec<Registration>,
+}
+
+/// Scenarios kill processes, never the machine: to most of them a disk adds nothing but a third more time.
+const MEMORY: &str = "/dev/shm";
+
+fn memory_has_room() -> bool {
+    const ROOM: u64 = 12 << 30;
+    statvfs(MEMORY).is_ok_and(|found| {
+        found.blocks_available() * found.fragment_size() >= ROOM
+            && !found.flags().intersects(FsFlags::ST_NOEXEC | FsFlags::ST_RDONLY)
+    })
+}
+
+impl Install {
+    /// What the environment names, with the server of another version if it names one.
+    pub(crate) fn find(keep: bool) -> Result<Self> {
+        let mut install = Self::at("PG_HA_INSTALL", None, keep)?;
+        if env::var_os(OTHER).is_some_and(|value| !value.is_empty()) {
+            let other = Self::at(OTHER, Some(&install.base.join("other")), keep)?;
+            if other.major == install.major || !other.has_extension {
+                bail!(
+                    "{OTHER} must hold pg_ha on another major version than {}, and holds {}",
+                    install.major,
+                    other.major
+                );
+            }
+            install.other = Some(Arc::new(other));
+        }
+        Ok(install)
+    }
+
+    /// What the variable names, or the host's own server; everything is written below `base`, or a new directory.
+    fn at(variable: &str, base: Option<&Path>, keep: bool) -> Result<Self> {
+        let chroot = env::var_os("PG_HA_CHROOT")
+            .filter(|v| !v.is_empty())
+            .map(PathBuf::from);
+        let prefix = env::var_os(variable).filter(|v| !v.is_empty()).map(PathBuf::from);
+        let outside = |path: &Path| match &chroot {
+            Some(root) => root.join(path.strip_prefix("/").unwrap_or(path)),
+            None => path.to_owned(),
+        };
+        let wanted = prefix.clone().unwrap_or_else(|| PathBuf::from("/usr"));
+        let bin = find_binaries(&wanted, &outside)?;
+        let is_root = nix::unistd::geteuid().is_root();
+        let account = if is_root {
+            Some(find_account(chroot.as_deref())?)
+        } else {
+            None
+        };
+        if chroot.is_some() && !is_root {
+            bail!("PG_HA_CHROOT needs root: chroot(2) is not for ordinary users");
+        }
+
+        let temp = outside(&temp_dir(chroot.is_some()));
+        let name = format!("pgha-{}", std::process::id());
+        let on_disk = base.map_or_else(|| temp.join(&name), Path::to_owned);
+        let in_memory =
+            base.is_none() && chroot.is_none() && env::var_os("TMPDIR").is_none() && memory_has_room();
+        let base = if in_memory {
+            Path::new(MEMORY).join(&name)
+        } else {
+            on_disk.clone()
+        };
+        let mut registrations = Vec::new();
+        for directory in BTreeSet::from([&base, &on_disk]) {
+            fs::create_dir(directory).with_context(|| format!("creating {}", directory.display()))?;
+            fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
+            registrations.push(cleanup::register("", Resource::Directory(directory.clone())));
+        }
+
+        let mut install = Self {
+            major: 0,
+            has_extension: has_library(&outside(&wanted)),
+            settings: BTreeSet::new(),
+            pgbench: find_pgbench(&outside(&bin), chroot.is_some()),
+            bin,
+            chroot,
+            account,
+            base,
+            keep,
+            other: None,
+            on_disk,
+            registrations,
+        };
+        if prefix.is_some() && !install.has_extension {
+            bail!(
+                "{variable}={} holds no pg_ha library: build and install the extension there",
+                wanted.display()
+            );
+        }
+        install.major = major_version(&run(install.command("postgres", None).arg("--version"))?)?;
+        install.settings = run(install.command("postgres", None).arg("--describe-config"))?
+            .lines()
+            .filter_map(|line| line.split('\t').next())
+            .map(str::to_owned)
+            .collect();
+        template::create(&install)?;
+        Ok(install)
+    }
+
+    pub(crate) fn knows(&self, setting: &str) -> bool {
+        self.settings.contains(setting)
+    }
+
+    /// Whether the host's distribution has a server of this version.
+    pub(crate) fn is_packaged(&self) -> bool {
+        let psql = format!("/usr/lib/postgresql/{}/bin/psql", self.major);
+        self.chroot.is_none() && Path::new(&psql).exists()
+    }
+
+    pub(crate) fn is_root(&self) -> bool {
+        self.account.is_some()
+    }
+
+    /// A path as the servers see it.
+    pub(crate) fn inside(&self, path: &Path) -> PathBuf {
+        match &self.chroot {
+            Some(root) => Path::new("/").join(path.strip_prefix(root).unwrap_or(path)),
+            None => path.to_owned(),
+        }
+    }
+
+    /// Where temporary files are in the servers' world.
+    pub(crate) fn temp_dir(&self) -> PathBuf {
+        temp_dir(self.chroot.is_some())
+    }
+
+    /// A path of the servers' world as we see it.
+    pub(crate) fn outside(&self, path: &Path) -> PathBuf {
+        match &self.chroot {
+            Some(root) => root.join(path.strip_prefix("/").unwrap_or(path)),
+            None => path.to_owned(),
+        }
+    }
+
+    /// One of the server's programs: under the servers' account, in its root directory and network namespace.
+    /// Each wrapper replaces itself by the next program, so the child's process id is the server's.
+    pub(crate) fn command(&self, program: &str, namespace: Option<&str>) -> Command {
+        self.command_in(program, namespace, &[])
+    }
+
+    /// The same with further variables in its environment, which the wrappers do not get: what is preloaded would run as
+    /// another user in them.
+    pub(crate) fn command_in(
+        &self,
+        program: &str,
+        namespace: Option<&str>,
+        environment: &[(String, String)],
+    ) -> Command {
+        let enter = namespace.map(|name| ["ip", "netns", "exec", name]);
+        self.command_under(
+            program,
+            enter.as_ref().map_or(&[], |words| words.as_slice()),
+            environment,
+        )
+    }
+
+    /// The same started by another program, which runs as we do.
+    pub(crate) fn command_under(
+        &self,
+        program: &str,
+        starter: &[&str],
+        environment: &[(String, String)],
+    ) -> Command {
+        let mut words: Vec<String> = starter.iter().map(|word| (*word).to_owned()).collect();
+        let direct = starter.is_empty();
+        if let (Some(root), Some(Account { uid, gid })) = (&self.chroot, self.account) {
+            words.extend([
+                "chroot".to_owned(),
+                format!("--userspec={uid}:{gid}"),
+                "--groups=".to_owned(),
+            ]);
+            words.push(root.display().to_string());
+        } else if let (false, Some(Account { uid, gid })) = (direct, self.account) {
+            words.extend([
+                "setpriv".to_owned(),
+                format!("--reuid={uid}"),
+                format!("--regid={gid}"),
+            ]);
+            words.push("--clear-groups".to_owned());
+        }
+        if !environment.is_empty() {
+            words.push("env".to_owned());
+            words.extend(environment.iter().map(|(name, value)| format!("{name}={value}")));
+        }
+        words.push(self.bin.join(program).display().to_string());
+
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]).current_dir("/").stdin(Stdio::null());
+        // Each server in a process group of its own: Ctrl-C is ours to handle.
+        command.process_group(0);
+        if let (true, None, Some(Account { uid, gid })) = (direct, &self.chroot, self.account) {
+            command.uid(uid).gid(gid);
+        }
+        for name in [
+            "RUST_BACKTRACE",
+            "RUST_LIB_BACKTRACE",
+            // The caller's home is not the servers': libpq in them would look for certificates in it, and fail.
+            "HOME",
+            "PGDATA",
+            "PGHOST",
+            "PGPORT",
+            "PGUSER",
+            "PGDATABASE",
+        ] {
+            // A backtrace in the DETAIL of every error would hide what a person is meant to read.
+            command.env_remove(name);
+        }
+        command.env("LC_ALL", "C");
+        command
+    }
+
+    /// Gives a file or directory to the servers' account.
+    pub(crate) fn hand_over(&self, path: &Path) -> Result<()> {
+        if let Some(Account { uid, gid }) = self.account {
+            chown(path, Some(uid), Some(gid)).with_context(|| format!("chown of {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// A directory that belongs to the servers and to nobody else.
+    pub(crate) fn private_directory(&self, path: &Path) -> Result<()> {
+        fs::create_dir_all(path).with_context(|| format!("creating {}", path.display()))?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
+        self.hand_over(path)
+    }
+
+    /// Mount options that make a file system's root directory the servers' own.
+    pub(crate) fn mount_owner(&self) -> String {
+        match self.account {
+            Some(Account { uid, gid }) => format!("uid={uid},gid={gid},mode=700"),
+            None => "mode=700".to_owned(),
+        }
+    }
+}
+
+impl Drop for Install {
+    fn drop(&mut self) {
+        for directory in [&self.base, &self.on_disk] {
+            cleanup::release(&Resource::Directory(directory.clone()), self.keep);
+        }
+        self.registrations.clear();
+    }
+}
+
+fn find_binaries(prefix: &Path, outside: &dyn Fn(&Path) -> PathBuf) -> Result<PathBuf> {
+    let mut candidates: Vec<(u32, PathBuf)> = Vec::new();
+    let versions = prefix.join("lib/postgresql");
+    if let Ok(listing) = fs::read_dir(outside(&versions)) {
+        for entry in listing.flatten() {
+            let name = entry.file_name();
+            if let Some(major) = name.to_str().and_then(|name| name.parse().ok()) {
+                candidates.push((major, versions.join(name).join("bin")));
+            }
+        }
+    }
+    candidates.push((0, prefix.join("bin")));
+    candidates.sort();
+    candidates
+        .into_iter()
+        .rev()
+        .map(|(_, bin)| bin)
+        .find(|bin| outside(&bin.join("initdb")).exists() && outside(&bin.join("postgres")).exists())
+        .ok_or_else(|| {
+            anyhow!(
+                "no PostgreSQL server below {}: looked for lib/postgresql/*/bin and bin",
+                prefix.display()
+            )
+        })
+}
+
+/// pg_ha.so, wherever the layout of this installation puts loadable libraries.
+fn has_library(prefix: &Path) -> bool {
+    let mut places = vec![prefix.join("lib"), prefix.join("lib/postgresql")];
+    if let Ok(listing) = fs::read_dir(prefix.join("lib/postgresql")) {
+        places.extend(listing.flatten().map(|entry| entry.path().join("lib")));
+    }
+    places.iter().any(|place| place.join("pg_ha.so").exists())
+}
+
+/// The installation's own pgbench, or the host's: it only speaks SQL, any version will do.
+fn find_pgbench(bin: &Path, in_chroot: bool) -> Option<PathBuf> {
+    let own = bin.join("pgbench");
+    if own.exists() && !in_chroot {
+        return Some(own);
+    }
+    let mut found: Vec<PathBuf> = fs::read_dir("/usr/lib/postgresql")
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path().join("bin/pgbench"))
+        .filter(|path| path.exists())
+        .collect();
+    found.sort();
+    found.pop()
+}
+
+fn find_account(chroot: Option<&Path>) -> Result<Account> {
+    let file = chroot.unwrap_or(Path::new("/")).join("etc/passwd");
+    let text = fs::read_to_string(&file).with_context(|| format!("reading {}", file.display()))?;
+    let account = text.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split(':').collect();
+        match fields.as_slice() {
+            ["postgres", _, uid, gid, ..] => Some(Account {
+                uid: uid.parse().ok()?,
+                gid: gid.parse().ok()?,
+            }),
+            _ => None,
+        }
+    });
+    account.ok_or_else(|| {
+        anyhow!(
+            "servers refuse to run as root, and {} has no user postgres",
+            file.display()
+        )
+    })
+}
+
+fn major_version(answer: &str) -> Result<u32> {
+    // "postgres (PostgreSQL) 15.20 (Debian …)", "… 18devel"
+    let version = answer.split_whitespace().nth(2).unwrap_or_default();
+    let digits: String = version.chars().take_while(char::is_ascii_digit).collect();
+    digits
+        .parse()
+        .with_context(|| format!("no version number in {answer:?}"))
+}
+
+/// Runs a command to its end and returns what it printed; a failure carries both outputs.
+pub(crate) fn run(command: &mut Command) -> Result<String> {
+    let output = command
+        .output()
+        .with_context(|| format!("starting {command:?}"))?;
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!(
+            "{command:?} ended with {}: {}{}",
+            output.status,
+            stderr.trim_end(),
+            stdout.trim_end()
+        );
+    }
+    Ok(stdout)
+}
+
+fn temp_dir(in_chroot: bool) -> PathBuf {
+    if in_chroot { "/tmp".into() } else { env::temp_dir() }
+}

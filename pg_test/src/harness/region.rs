@@ -1,0 +1,365 @@
+//! Regions: several groups in one cluster, each a primary with its standbys, that subscribe to one another; and clients
+//! that write to each region's primary and remember what was acknowledged.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use postgres::{Client, Config, NoTls};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, literal};
+use crate::harness::template;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::Stage;
+
+/// What the clients write. Rows of `noted` have no key, so that one that was applied twice is there twice.
+const TABLES: &str = "CREATE TABLE written (id bigint PRIMARY KEY, region text NOT NULL);
+     CREATE TABLE noted (id bigint NOT NULL, region text NOT NULL);
+     CREATE TABLE counted (id int PRIMARY KEY, total bigint NOT NULL);
+     INSERT INTO counted VALUES (1, 0);
+     SELECT ha.column_set_merge('counted', 'total', 'delta')";
+
+/// After several changes of primary in a few minutes the next one waits, for a minute at most.
+const CHANGE: Duration = Duration::from_secs(100);
+
+/// One group. Its first member founds it.
+#[derive(Debug, Clone)]
+pub(crate) struct Region {
+    cluster: Arc<Cluster>,
+    members: Vec<usize>,
+}
+
+/// Regions with so many members each; nodes are numbered through.
+pub(crate) fn start(stage: &Stage, sizes: &[usize]) -> Result<Vec<Region>> {
+    start_as(stage, sizes, |plan| plan)
+}
+
+/// The same with changes to the plan.
+pub(crate) fn start_as(
+    stage: &Stage,
+    sizes: &[usize],
+    change: impl FnOnce(Plan) -> Plan,
+) -> Result<Vec<Region>> {
+    let count = sizes.iter().sum();
+    let mut plan = Plan::nodes(count)
+        .with("wal_log_hints", "on")
+        .with("hot_standby_feedback", "on")
+        .with("ha.max_clock_skew", "5s");
+    let mut regions = Vec::new();
+    let mut first = 1;
+    for size in sizes {
+        let members: Vec<usize> = (first..first + size).collect();
+        for number in &members {
+            plan = plan.node(*number, |spec| {
+                spec.settings
+                    .push(("ha.node_name".to_owned(), format!("n{number}")));
+                spec.later = *number != first;
+            });
+        }
+        regions.push(members);
+        first += size;
+    }
+    let cluster = stage.cluster(change(plan))?;
+    let regions: Vec<Region> = regions
+        .into_iter()
+        .map(|members| Region::of(&cluster, members))
+        .collect();
+    for region in &regions {
+        region.found()?;
+    }
+    Ok(regions)
+}
+
+impl Region {
+    /// The nodes with these numbers, whether they are a group yet or not.
+    pub(crate) fn of(cluster: &Arc<Cluster>, members: Vec<usize>) -> Region {
+        Region {
+            cluster: Arc::clone(cluster),
+            members,
+        }
+    }
+
+    fn database(&self) -> &str {
+        &self.cluster.database
+    }
+
+    pub(crate) fn nodes(&self) -> Result<Vec<&Node>> {
+        self.members
+            .iter()
+            .map(|number| self.cluster.node(*number))
+            .collect()
+    }
+
+    /// The member that founded it: others know its changes by this name.
+    pub(crate) fn founder(&self) -> Result<&Node> {
+        self.cluster
+            .node(self.members.first().copied().unwrap_or_default())
+    }
+
+    fn found(&self) -> Result<()> {
+        let (first, database) = (self.founder()?, self.database());
+        template::use_ready_database(first, database)?;
+        self.cluster.create_node(first)?;
+        first.exec(database, TABLES)?;
+        first.exec(
+            database,
+            "SELECT * FROM ha.repset_add_tables('default', 'public.*')",
+        )?;
+        for node in self.nodes()?.into_iter().skip(1) {
+            group::register(first, node, database)?;
+        }
+        self.cluster.on_all(|node| {
+            let is_standby = self.members.contains(&node.number) && node.number != first.number;
+            match is_standby {
+                true => node.copy_from(first).and_then(|()| node.start()),
+                false => Ok(()),
+            }
+        })?;
+        self.wait_whole()
+    }
+
+    /// Every standby streams, and commits wait for one where there is one.
+    pub(crate) fn wait_whole(&self) -> Result<()> {
+        let standbys = self.members.len() - 1;
+        let sql = "SELECT count(*) FILTER (WHERE role = 'standby' AND state = 'streaming' AND sync_state = 'quorum') \
+                     FROM ha.status s WHERE s.group_name = (SELECT group_name FROM ha.status WHERE is_local)";
+        wait::until("the region is whole", CHANGE, || {
+            let primary = self.primary()?;
+            let seen = primary.text(self.database(), sql)?;
+            Ok(Probe::when(
+                seen == standbys.to_string(),
+                format!("{} sees {seen} of {standbys} standbys", primary.name),
+            ))
+        })
+    }
+
+    /// Every standby has copies of the slots that others read from, so that any of them can take over.
+    pub(crate) fn wait_copied(&self) -> Result<()> {
+        let sql = format!(
+            "SELECT coalesce(bool_and(cardinality(copied_to) = {}), false) FROM ha.status_slots WHERE slot_type = 'logical'",
+            self.members.len() - 1
+        );
+        wait::until("the standbys have copies of the slots", CHANGE, || {
+            let copied = self.primary()?.text(self.database(), &sql)?;
+            Ok(Probe::when(copied == "t", "some are missing"))
+        })
+    }
+
+    /// The member that accepts writes now; waits for it.
+    pub(crate) fn primary(&self) -> Result<&Node> {
+        self.primary_but(None)
+    }
+
+    /// The same, other than this one.
+    pub(crate) fn primary_but(&self, old: Option<&Node>) -> Result<&Node> {
+        wait::until("the region has a primary that accepts writes", CHANGE, || {
+            let mut seen = Vec::new();
+            for node in self.nodes()? {
+                if !node.is_running() || old.is_some_and(|old| old.number == node.number) {
+                    continue;
+                }
+                match node.text(self.database(), "SHOW transaction_read_only") {
+                    Ok(answer) if answer == "off" => return Ok(Probe::Ready(node)),
+                    Ok(_) => seen.push(format!("{} is read-only", node.name)),
+                    Err(error) => seen.push(format!("{}: {error:#}", node.name)),
+                }
+            }
+            Ok(Probe::NotYet(seen.join("; ")))
+        })
+    }
+
+    /// Subscribes to another region, through whoever is primary there.
+    pub(crate) fn subscribe(&self, to: &Region) -> Result<()> {
+        let (from, here) = (to.primary()?, self.primary()?);
+        let name = format!("from_{}", to.founder()?.name);
+        here.rows(
+            self.database(),
+            &format!(
+                "SELECT ha.sub_create({}, {})",
+                literal(&name),
+                literal(&from.dsn(self.database()))
+            ),
+        )?;
+        Ok(())
+    }
+
+    /// Everything that was committed in the other region before this call is applied here after it.
+    pub(crate) fn sync(&self, from: &Region) -> Result<()> {
+        let lsn = from.primary()?.text(self.database(), "SELECT ha.sync_event()")?;
+        let waiting = format!(
+            "SELECT ha.wait_for_sync_event({}, '{lsn}', '{} s')",
+            literal(&from.founder()?.name),
+            PATIENCE.as_secs()
+        );
+        let here = self.primary()?;
+        ensure!(
+            here.text(self.database(), &waiting)? == "t",
+            "{} has not applied what {} sent before {lsn}: {}",
+            here.name,
+            from.founder()?.name,
+            sql::show(&here.rows(
+                self.database(),
+                "SELECT subscription_name, status, provider_node, applied_lsn, last_error FROM ha.status_subscriptions"
+            )?)
+        );
+        Ok(())
+    }
+
+    /// Every member has every row of `ids` once, and as many rows in all as there are numbers.
+    pub(crate) fn check(&self, ids: &BTreeSet<i64>) -> Result<()> {
+        let primary = self.primary()?;
+        let position = primary.text(self.database(), "SELECT pg_current_wal_flush_lsn()")?;
+        for node in self.nodes()? {
+            let reached = format!(
+                "SELECT NOT pg_is_in_recovery() OR coalesce(pg_last_wal_replay_lsn() >= '{position}', false)"
+            );
+            wait::until(
+                &format!("{} has replayed up to {position}", node.name),
+                PATIENCE,
+                || {
+                    let answer = node.text(self.database(), &reached)?;
+                    Ok(Probe::when(answer == "t", "behind"))
+                },
+            )?;
+            for table in ["written", "noted"] {
+                let rows = node.rows(self.database(), &format!("SELECT id FROM {table} ORDER BY id"))?;
+                let there: Vec<i64> = rows
+                    .iter()
+                    .filter_map(|row| row.first()?.as_deref()?.parse().ok())
+                    .collect();
+                let once: BTreeSet<i64> = there.iter().copied().collect();
+                let missing: Vec<&i64> = ids.difference(&once).collect();
+                ensure!(
+                    missing.is_empty(),
+                    "{} lacks {} of {} acknowledged rows in {table}, the first is {:?}",
+                    node.name,
+                    missing.len(),
+                    ids.len(),
+                    missing.first()
+                );
+                ensure!(
+                    once.len() == there.len(),
+                    "{} has {} rows of {table} more than once",
+                    node.name,
+                    there.len() - once.len()
+                );
+            }
+            let total = node.text(
+                self.database(),
+                "SELECT (SELECT total FROM counted) = (SELECT count(*) FROM written)",
+            )?;
+            ensure!(total == "t", "{} has counted other than it has rows", node.name);
+        }
+        Ok(())
+    }
+
+    /// The sum of all rows, to be compared between regions.
+    pub(crate) fn sum(&self) -> Result<String> {
+        let sql = "SELECT (SELECT count(*) || ' ' || sum(id) || ' ' || sum(hashtext(region)) FROM written) || ' ' || \
+                          (SELECT count(*) || ' ' || sum(id) FROM noted) || ' ' || (SELECT total FROM counted)";
+        self.primary()?.text(self.database(), sql)
+    }
+}
+
+/// A client of one region.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    stop: Arc<AtomicBool>,
+    written: Arc<AtomicI64>,
+    thread: Option<JoinHandle<BTreeSet<i64>>>,
+}
+
+impl Writer {
+    /// Writes rows whose numbers have the remainder `share` by 10.
+    pub(crate) fn start(region: &Region, share: i64) -> Result<Self> {
+        let hosts: Vec<(PathBuf, u16)> = region
+            .nodes()?
+            .iter()
+            .map(|node| (node.directory.clone(), node.port))
+            .collect();
+        let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicI64::new(0)));
+        let (database, stopped, count) = (
+            region.database().to_owned(),
+            Arc::clone(&stop),
+            Arc::clone(&written),
+        );
+        let thread = thread::spawn(move || {
+            let mut acknowledged = BTreeSet::new();
+            let mut next = share;
+            while !stopped.load(Ordering::Relaxed) {
+                // A member that is gone or accepts no writes is passed over.
+                for mut session in hosts.iter().filter_map(|host| connect(host, &database).ok()) {
+                    while !stopped.load(Ordering::Relaxed) {
+                        next += 10;
+                        if write(&mut session, next, share).is_err() {
+                            break;
+                        }
+                        acknowledged.insert(next);
+                        count.fetch_add(1, Ordering::Relaxed);
+                        wait::pause(Duration::from_millis(5));
+                    }
+                }
+                wait::pause(Duration::from_millis(20));
+            }
+            acknowledged
+        });
+        Ok(Self {
+            stop,
+            written,
+            thread: Some(thread),
+        })
+    }
+
+    /// Waits until so many more rows were acknowledged.
+    pub(crate) fn wait_for_more(&self, count: i64) -> Result<()> {
+        let before = self.written.load(Ordering::Relaxed);
+        wait::until(&format!("{count} more rows are acknowledged"), CHANGE, || {
+            let more = self.written.load(Ordering::Relaxed) - before;
+            Ok(Probe::when(more >= count, format!("{more} more")))
+        })
+    }
+
+    /// Ends it; returns what was acknowledged.
+    pub(crate) fn finish(mut self) -> Result<BTreeSet<i64>> {
+        self.stop.store(true, Ordering::Relaxed);
+        let thread = self.thread.take().ok_or_else(|| anyhow!("no writer"))?;
+        thread.join().map_err(|_| anyhow!("the writer panicked"))
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+fn connect((directory, port): &(PathBuf, u16), database: &str) -> Result<Client> {
+    let mut client = Config::new()
+        .host_path(directory)
+        .port(*port)
+        .user("postgres")
+        .dbname(database)
+        .application_name("writer")
+        .connect_timeout(Duration::from_secs(2))
+        .connect(NoTls)?;
+    let row = client.query_one("SHOW transaction_read_only", &[])?;
+    ensure!(row.get::<_, &str>(0) == "off", "it is read-only");
+    Ok(client)
+}
+
+fn write(session: &mut Client, id: i64, share: i64) -> Result<()> {
+    let region = share.to_string();
+    let mut transaction = session.transaction()?;
+    transaction.execute("INSERT INTO written VALUES ($1, $2)", &[&id, &region])?;
+    transaction.execute("INSERT INTO noted VALUES ($1, $2)", &[&id, &region])?;
+    transaction.execute("UPDATE counted SET total = total + 1", &[])?;
+    transaction.commit()?;
+    Ok(())
+}

@@ -1,0 +1,181 @@
+//! What a scenario is, and what it gets to work with.
+
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use crate::faults;
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::install::{Install, PG_CTLCLUSTER};
+use crate::runner::report;
+
+/// What a scenario cannot do without. Where it is missing the scenario is skipped, and says why.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Namespaces or mounts.
+    Root,
+    /// A C compiler, for clocks that are wrong.
+    Compiler,
+    /// Disks that can hang: loop devices and fsfreeze.
+    LoopDevice,
+    Openssl,
+    /// The sources of locales.
+    Locales,
+    /// A second server, of another major version.
+    OtherVersion,
+    /// Debian's way of starting its servers.
+    Debian,
+}
+
+impl Need {
+    pub(crate) fn missing(self, install: &Install) -> Option<&'static str> {
+        let answers = |program, question| std::process::Command::new(program).arg(question).output().is_ok();
+        let there = match self {
+            Need::Root => install.is_root(),
+            Need::Compiler => answers("cc", "--version"),
+            Need::LoopDevice => install.is_root() && faults::can_hang(),
+            Need::Openssl => answers("openssl", "version"),
+            Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
+            Need::OtherVersion => install.other.is_some(),
+            Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
+        };
+        let reason = match self {
+            Need::Root => "needs root (network namespaces or mounts)",
+            Need::Compiler => "needs cc to build a wrong clock",
+            Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
+            Need::Openssl => "needs the openssl command to make certificates",
+            Need::Locales => "needs the sources of locales (Debian package: locales)",
+            Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
+            Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
+        };
+        (!there).then_some(reason)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Scenario {
+    pub(crate) name: &'static str,
+    /// The failure that a user would suffer if this did not hold.
+    pub(crate) story: &'static str,
+    pub(crate) run: fn(&Stage) -> Result<()>,
+    pub(crate) needs: &'static [Need],
+    /// Works on a server without pg_ha (checks of the harness itself).
+    pub(crate) stock: bool,
+    /// How many jobs' worth of machine it takes.
+    pub(crate) weight: usize,
+}
+
+/// One that needs nothing of the machine, and no more of it than most.
+pub(crate) const fn scenario(
+    name: &'static str,
+    story: &'static str,
+    run: fn(&Stage) -> Result<()>,
+) -> Scenario {
+    Scenario {
+        name,
+        story,
+        run,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    }
+}
+
+/// What a scenario plays on. Clusters live until the runner has told how it ended.
+#[derive(Debug)]
+pub(crate) struct Stage {
+    pub(crate) name: &'static str,
+    pub(crate) install: Arc<Install>,
+    pub(crate) seed: u64,
+    pub(crate) long: bool,
+    clusters: RefCell<Vec<Arc<Cluster>>>,
+    /// How many there were.
+    made: Cell<usize>,
+    random: RefCell<fastrand::Rng>,
+    measured: RefCell<Vec<String>>,
+}
+
+impl Stage {
+    pub(crate) fn new(scenario: &Scenario, install: &Arc<Install>, seed: u64, long: bool) -> Self {
+        // The same seed gives every scenario a stream of its own, whichever others run beside it.
+        let own = scenario.name.bytes().fold(seed, |hash, byte| {
+            hash.wrapping_mul(31).wrapping_add(u64::from(byte))
+        });
+        Self {
+            name: scenario.name,
+            install: Arc::clone(install),
+            seed,
+            long,
+            clusters: RefCell::new(Vec::new()),
+            made: Cell::new(0),
+            random: RefCell::new(fastrand::Rng::with_seed(own)),
+            measured: RefCell::default(),
+        }
+    }
+
+    pub(crate) fn cluster(&self, plan: Plan) -> Result<Arc<Cluster>> {
+        let number = self.made.replace(self.made.get() + 1);
+        let base = if plan.on_disk {
+            &self.install.on_disk
+        } else {
+            &self.install.base
+        };
+        let directory = base.join(self.name).join(number.to_string());
+        let cluster = Arc::new(Cluster::start(&self.install, self.name, directory, plan)?);
+        self.clusters.borrow_mut().push(Arc::clone(&cluster));
+        Ok(cluster)
+    }
+
+    /// The scenario is through with it: its servers end as soon as nobody holds it.
+    pub(crate) fn dismiss(&self, cluster: &Arc<Cluster>) {
+        self.clusters
+            .borrow_mut()
+            .retain(|known| !Arc::ptr_eq(known, cluster));
+    }
+
+    /// Servers, extension, nodes and a mesh of subscriptions on tables that `schema` creates everywhere.
+    pub(crate) fn mesh(&self, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
+        let cluster = self.cluster(plan)?;
+        cluster.create_nodes()?;
+        cluster.everywhere(schema)?;
+        cluster.mesh()?;
+        Ok(cluster)
+    }
+
+    /// Something worth telling of a run that passed.
+    pub(crate) fn measured(&self, what: String) {
+        self.measured.borrow_mut().push(what);
+    }
+
+    /// All of it.
+    pub(crate) fn take_measured(&self) -> Vec<String> {
+        self.measured.take()
+    }
+
+    pub(crate) fn repetitions(&self, verify: usize, long: usize) -> usize {
+        if self.long { long } else { verify }
+    }
+
+    pub(crate) fn random(&self, range: std::ops::Range<u64>) -> u64 {
+        self.random.borrow_mut().u64(range)
+    }
+
+    pub(crate) fn pick<'a, T>(&self, from: &'a [T]) -> Option<&'a T> {
+        self.random.borrow_mut().choice(from)
+    }
+
+    pub(crate) fn shuffle<T>(&self, all: &mut [T]) {
+        self.random.borrow_mut().shuffle(all);
+    }
+
+    /// Status rows and log tails of all nodes, for a failure.
+    pub(crate) fn describe(&self) -> String {
+        self.clusters
+            .borrow()
+            .iter()
+            .map(|cluster| report::describe(cluster))
+            .collect()
+    }
+}

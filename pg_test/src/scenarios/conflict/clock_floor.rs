@@ -1,0 +1,192 @@
+//! Failure story: a server's clock is behind what it has seen, and what is written there loses against what it was made
+//! from; or the clock is set back, and so are the versions of rows.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::faults::Clock;
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::node::{Node, Stop};
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::support::{add_everywhere, refused};
+
+const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
+    Scenario {
+        name,
+        story,
+        run,
+        needs: &[Need::Compiler],
+        stock: false,
+        weight: 1,
+    }
+}
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "converges_c12_clock_behind",
+        "a change made on a node whose clock is behind loses against what it was made from",
+        behind,
+    ),
+    scenario(
+        "clock_floor_set_back",
+        "after a clock was set back, or a restart with a wrong one, new changes lose against old ones",
+        set_back,
+    ),
+];
+
+const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
+
+fn prepare(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = stage.mesh(plan, TABLE)?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    Ok(cluster)
+}
+
+fn refuses(node: &Node, database: &str, statement: &str) -> Result<()> {
+    refused(
+        node,
+        database,
+        statement,
+        &["55000"],
+        &["clock", "ha.max_clock_skew is 500 ms", "clock_skew in ha.status"],
+    )
+    .map(drop)
+}
+
+fn behind(stage: &Stage) -> Result<()> {
+    let clock = Clock::off_by(&stage.install, 20.0)?;
+    let ahead = clock.environment();
+    let plan = Plan::nodes(3)
+        .with("max_prepared_transactions", "5")
+        .node(2, |spec| spec.environment = ahead);
+    let cluster = prepare(stage, plan)?;
+    let (one, two, three, db) = (
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        &cluster.database,
+    );
+    one.exec(db, "INSERT INTO t SELECT g, 'n1' FROM generate_series(1, 9) g")?;
+    one.exec(
+        db,
+        "BEGIN; INSERT INTO t VALUES (50, 'prepared'); PREPARE TRANSACTION 'p'",
+    )?;
+    cluster.sync_all()?;
+    // How far it is off shows before it does harm.
+    let skew = "SELECT node_name, round(extract(epoch FROM clock_skew)) FROM ha.status ORDER BY 1";
+    wait::until("ha.status tells of the clock that is ahead", PATIENCE, || {
+        let seen = sql::show(&one.rows(db, skew)?);
+        Ok(Probe::when(seen == "n1 | 0\nn2 | 20\nn3 | 0", seen))
+    })?;
+    two.exec(db, "UPDATE t SET v = 'n2' WHERE id < 5")?;
+    cluster.sync(2, 1)?;
+    cluster.sync(2, 3)?;
+    // Reading goes on, writing does not, in whatever way.
+    one.exec(
+        db,
+        "SELECT count(*) FROM t; CREATE TEMP TABLE gone (id int) ON COMMIT DROP; ROLLBACK",
+    )?;
+    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    refuses(
+        one,
+        db,
+        "DO $$ BEGIN INSERT INTO t VALUES (99, 'lost'); COMMIT; END $$",
+    )?;
+    refuses(one, db, "COMMIT PREPARED 'p'")?;
+    let found = sql::show(&one.rows(
+        db,
+        "SELECT ok, found LIKE '%ms behind the newest commit%', wanted FROM ha.doctor() WHERE check_name = 'local node: clock'",
+    )?);
+    ensure!(
+        found == "f | t | at most 500 ms behind (ha.max_clock_skew)",
+        "ha.doctor() says {found}"
+    );
+    // What is applied bears its own time and does not wait.
+    two.exec(db, "UPDATE t SET v = 'again' WHERE id = 4")?;
+    cluster.sync(2, 1)?;
+    // Who waits is newer.
+    let started = Instant::now();
+    one.exec(
+        db,
+        "SET ha.max_clock_skew = '1min'; UPDATE t SET v = 'n1 again' WHERE id = 1",
+    )?;
+    let waited = started.elapsed();
+    ensure!(
+        waited > Duration::from_secs(3),
+        "the commit waited for {waited:?} only"
+    );
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t"])?;
+    let won = one.text(db, "SELECT v FROM t WHERE id = 1")?;
+    ensure!(won == "n1 again", "{won} won");
+    // The prepared one can commit again, and is newer, too.
+    one.exec(db, "COMMIT PREPARED 'p'")?;
+    // Who will not wait may go below, and is told.
+    two.exec(db, "UPDATE t SET v = 'n2' WHERE id = 2")?;
+    cluster.sync(2, 3)?;
+    three.exec(
+        db,
+        "SET ha.clock_skew_action = 'warn'; SET client_min_messages = 'warning'; INSERT INTO t VALUES (70, 'below')",
+    )?;
+    let log = three.log_since(0)?;
+    ensure!(
+        log.lines()
+            .any(|line| line.contains("WARNING") && line.contains("clock of this server is behind")),
+        "a commit below the floor went through without a word"
+    );
+    let same = "SELECT (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 70) < (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 2)";
+    ensure!(three.text(db, same)? == "t", "nothing was below the floor");
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t"])
+}
+
+fn set_back(stage: &Stage) -> Result<()> {
+    let clock = Clock::new(&stage.install)?;
+    let environment = clock.environment();
+    let plan = Plan::nodes(2)
+        .with("ha.settle_interval", "100ms")
+        .node(1, |spec| spec.environment = environment);
+    let cluster = prepare(stage, plan)?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    one.exec(db, "INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
+    cluster.sync_all()?;
+    // While it runs,
+    clock.set(-3600.0)?;
+    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    // after a restart, and after a crash: by its own commits,
+    one.stop(Stop::Fast)?;
+    one.start()?;
+    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    one.kill_server()?;
+    one.start()?;
+    refuses(one, db, "UPDATE t SET v = 'lost' WHERE id = 1")?;
+    clock.set(0.0)?;
+    // and once the clock is right, all is as before.
+    one.exec(db, "UPDATE t SET v = 'second' WHERE id = 1")?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t"])?;
+    // What was applied counts as what was written: of a node that is ahead, also after a crash.
+    clock.set(60.0)?;
+    one.exec(db, "INSERT INTO t VALUES (3, 'ahead')")?;
+    cluster.sync(1, 2)?;
+    refuses(two, db, "UPDATE t SET v = 'lost' WHERE id = 3")?;
+    two.kill_server()?;
+    two.start()?;
+    refuses(two, db, "UPDATE t SET v = 'lost' WHERE id = 3")?;
+    // A short step is waited out: by the newest commit, a moment after the clock was set.
+    clock.set(61.0)?;
+    one.exec(db, "UPDATE t SET v = 'third' WHERE id = 2")?;
+    clock.set(60.8)?;
+    one.exec(db, "UPDATE t SET v = 'fourth' WHERE id = 2")?;
+    cluster.wait_replicating()?;
+    cluster.sync(1, 2)?;
+    let arrived = two.text(db, "SELECT v FROM t WHERE id = 2")?;
+    ensure!(arrived == "fourth", "{arrived} is what arrived");
+    compare::identical(&cluster, &["t"])
+}

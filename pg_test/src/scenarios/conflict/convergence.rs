@@ -1,0 +1,680 @@
+//! Failure stories that every node-by-node replication knows: changes of one row meet in another order on each node, and
+//! the nodes end up different. By the numbers that they have in the documentation of the rule's tests.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::node::Node;
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::support::{add_everywhere, disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "converges_c2_delete_and_update",
+        "an older delete takes a newer row away, or a newer delete leaves an older row",
+        delete_and_update,
+    ),
+    scenario(
+        "converges_c3_insert_after_delete",
+        "an insert that arrives after its row was deleted brings the row back",
+        insert_after_delete,
+    ),
+    scenario(
+        "converges_c4_update_before_insert",
+        "an update that arrives before the insert of its row is lost, or the two are told of as a conflict",
+        update_before_insert,
+    ),
+    scenario(
+        "converges_unfinished",
+        "a commit waits for a subscriber, which asks for a row that it changed: each waits for the other, or the row ends as it was",
+        unfinished,
+    ),
+    scenario(
+        "converges_deleted_on_its_way",
+        "a row is given another key while a delete of that key comes by another stream, and stands on one node for ever",
+        deleted_on_its_way,
+    ),
+    scenario(
+        "converges_c5_vacuum",
+        "whether an old update brings a deleted row back depends on whether VACUUM ran",
+        vacuum,
+    ),
+    scenario(
+        "converges_c6_frozen",
+        "a frozen row has lost its version, and an older change wins over it",
+        frozen,
+    ),
+    scenario(
+        "converges_c7_key_changes",
+        "keys that change at once, onto each other or away from an update, leave the nodes different",
+        key_changes,
+    ),
+    scenario(
+        "converges_c9_unchanged_values",
+        "a large value that an update left alone is taken from a row that is older than the writer's",
+        unchanged_values,
+    ),
+    scenario(
+        "converges_c10_truncate",
+        "a TRUNCATE takes newer rows along, or lets older ones come back",
+        truncate,
+    ),
+    scenario(
+        "converges_c14_partial_arrival",
+        "a node dies when its change has reached one other node, and the nodes end up different",
+        partial_arrival,
+    ),
+    scenario(
+        "converges_in_turn",
+        "three nodes that change rows in turn, each having seen the others' changes, are told of conflicts that are none",
+        in_turn,
+    ),
+    scenario(
+        "converges_joins",
+        "a node that copies its tables gets rows back from another node's stream that were deleted before",
+        joins,
+    ),
+    scenario(
+        "converges_crash",
+        "servers that crash forget what they deleted, and an older change brings it back",
+        crash,
+    ),
+    scenario(
+        "converges_forgets",
+        "deletes are remembered for ever, or so short that a node that was cut off brings deleted rows back",
+        forgets,
+    ),
+];
+
+const TABLE: &str =
+    "CREATE TABLE t (id int PRIMARY KEY, v text, big text); ALTER TABLE t ALTER big SET STORAGE EXTERNAL;";
+
+/// Three nodes, each subscribed to the others.
+struct Three(Arc<Cluster>);
+
+impl Three {
+    fn start(stage: &Stage) -> Result<Three> {
+        Self::start_as(stage, Plan::nodes(3))
+    }
+
+    fn start_as(stage: &Stage, plan: Plan) -> Result<Three> {
+        let cluster = stage.mesh(plan.with("ha.settle_interval", "200ms"), TABLE)?;
+        add_everywhere(&cluster, "default", &["t"])?;
+        cluster.sync_all()?;
+        Ok(Three(cluster))
+    }
+
+    fn node(&self, number: usize) -> Result<&Node> {
+        self.0.node(number)
+    }
+
+    /// Runs a statement on a node.
+    fn on(&self, number: usize, sql: &str) -> Result<()> {
+        self.node(number)?.exec(&self.0.database, sql)
+    }
+
+    /// Nothing travels from the one to the other.
+    fn cut(&self, from: usize, to: usize) -> Result<()> {
+        disable(&self.0, self.node(from)?, self.node(to)?)
+    }
+
+    fn heal(&self, from: usize, to: usize) -> Result<()> {
+        enable(&self.0, self.node(from)?, self.node(to)?)
+    }
+
+    fn cut_all(&self) -> Result<()> {
+        self.0
+            .pairs()
+            .into_iter()
+            .try_for_each(|(from, to)| disable(&self.0, from, to))
+    }
+
+    /// Everything travels again; waits until it has arrived.
+    fn heal_all(&self) -> Result<()> {
+        for (from, to) in self.0.pairs() {
+            enable(&self.0, from, to)?;
+        }
+        self.settled()
+    }
+
+    fn settled(&self) -> Result<()> {
+        self.0.wait_replicating()?;
+        self.0.sync_all()
+    }
+
+    /// What all nodes have to hold.
+    fn holds(&self, wanted: &str) -> Result<()> {
+        compare::identical(&self.0, &["t"])?;
+        let sql = "SELECT string_agg(id || '=' || v, ' ' ORDER BY id) FROM t";
+        for node in &self.0.nodes {
+            let found = node.value(&self.0.database, sql)?.unwrap_or_default();
+            ensure!(
+                found == wanted,
+                "{} should hold {wanted:?} and holds {found:?}",
+                node.name
+            );
+        }
+        Ok(())
+    }
+
+    /// The types of conflicts that a node has told of.
+    fn told(&self, number: usize, wanted: &str) -> Result<()> {
+        let sql =
+            "SELECT string_agg(conflict_type || ' ' || resolution, ', ' ORDER BY conflict_type, resolution)
+                     FROM ha.conflicts";
+        let node = self.node(number)?;
+        let found = node.value(&self.0.database, sql)?.unwrap_or_default();
+        ensure!(
+            found == wanted,
+            "{} should tell of {wanted:?} and tells of {found:?}:\n{}",
+            node.name,
+            sql::show(&node.rows(
+                &self.0.database,
+                "SELECT conflict_type, resolution, key, local_row, local_origin, local_commit_ts, remote_row, remote_origin, remote_commit_ts FROM ha.conflicts"
+            )?)
+        );
+        Ok(())
+    }
+
+    fn tells_of(&self, number: usize, wanted: &str) -> Result<()> {
+        let node = self.node(number)?;
+        let found = node.number(
+            &self.0.database,
+            &format!(
+                "SELECT count(*) FROM ha.conflicts WHERE conflict_type || ' ' || resolution = '{wanted}'"
+            ),
+        )?;
+        ensure!(found > 0, "{} tells of no {wanted}", node.name);
+        Ok(())
+    }
+
+    fn nobody_told(&self) -> Result<()> {
+        (1..=3).try_for_each(|number| self.told(number, ""))
+    }
+}
+
+fn delete_and_update(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'start'), (2, 'start'), (3, 'start')")?;
+    nodes.settled()?;
+    nodes.cut_all()?;
+    nodes.on(1, "DELETE FROM t WHERE id IN (1, 3)")?;
+    nodes.on(2, "UPDATE t SET v = 'early' WHERE id = 2")?;
+    nodes.on(2, "UPDATE t SET v = 'late' WHERE id = 1")?;
+    nodes.on(3, "DELETE FROM t WHERE id IN (2, 3)")?;
+    nodes.heal_all()?;
+    nodes.holds("1=late")?;
+    // Whichever change comes first: whoever deleted is told of the update, and of the other's delete.
+    for (number, wanted) in [
+        (1, "update_deleted apply_remote"),
+        (1, "delete_missing skip"),
+        (3, "update_deleted skip"),
+        (3, "delete_missing skip"),
+    ] {
+        nodes.tells_of(number, wanted)?;
+    }
+    Ok(())
+}
+
+fn insert_after_delete(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.cut(1, 3)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'first'), (2, 'first')")?;
+    nodes.0.sync(1, 2)?;
+    nodes.on(2, "DELETE FROM t")?;
+    nodes.0.sync(2, 3)?;
+    nodes.on(3, "INSERT INTO t VALUES (2, 'second')")?;
+    nodes.heal(1, 3)?;
+    nodes.settled()?;
+    nodes.holds("2=second")?;
+    nodes.nobody_told()
+}
+
+fn update_before_insert(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.cut(1, 3)?;
+    nodes.on(
+        1,
+        "INSERT INTO t VALUES (1, 'first', repeat('x', 5000)), (2, 'first', NULL)",
+    )?;
+    nodes.0.sync(1, 2)?;
+    nodes.on(2, "UPDATE t SET v = 'second'")?;
+    nodes.0.sync(2, 3)?;
+    let row = nodes.node(3)?.text(
+        &nodes.0.database,
+        "SELECT string_agg(concat_ws(' ', id, v, length(big)), ', ' ORDER BY id) FROM t",
+    )?;
+    ensure!(
+        row == "1 second 5000, 2 second",
+        "the updates should have brought whole rows: {row:?}"
+    );
+    nodes.heal(1, 3)?;
+    nodes.settled()?;
+    nodes.holds("1=second 2=second")?;
+    nodes.nobody_told()
+}
+
+/// The stream brings a commit as soon as it is in the provider's WAL, and sessions there see it once it is acknowledged: by
+/// the very subscriber that has to ask for the rows.
+fn unfinished(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    let database = nodes.0.database.as_str();
+    nodes.cut(1, 3)?;
+    nodes.on(
+        1,
+        "INSERT INTO t SELECT g, 'first', repeat(g::text, 5000) FROM generate_series(1, 3) g",
+    )?;
+    nodes.0.sync(1, 2)?;
+    let (two, three) = (nodes.node(2)?, nodes.node(3)?);
+    let subscription = Cluster::subscription_name(two, three);
+    let wait_for = |names: &str| -> Result<()> {
+        two.configure(&[("synchronous_standby_names", names)])?;
+        two.exec("postgres", "SELECT pg_reload_conf()")
+    };
+    wait_for(&subscription)?;
+    wait::until("commits wait for n3", PATIENCE, || {
+        let seen = sql::show(&two.rows(
+            database,
+            "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'",
+        )?);
+        Ok(Probe::when(seen == "1", seen))
+    })?;
+    let mut session = two.session(database)?;
+    std::thread::scope(|scope| -> Result<()> {
+        let update = scope.spawn(move || {
+            session.exec("BEGIN; UPDATE t SET v = 'second' WHERE id < 3; UPDATE t SET id = id + 10 WHERE id > 1; COMMIT")
+        });
+        let ends = wait::until("the commit is acknowledged by n3", PATIENCE, || {
+            let found = three.number(database, "SELECT count(*) FROM t")?;
+            Ok(Probe::when(update.is_finished(), format!("n3 has {found} rows")))
+        });
+        // Whatever was found, or the session waits for ever.
+        wait_for("")?;
+        let updated = update
+            .join()
+            .map_err(|_| anyhow!("the session ended in a panic"))?;
+        ends.and(updated)
+    })?;
+    let there = three.text(
+        database,
+        "SELECT string_agg(id || left(big, 1) || length(big), ' ' ORDER BY id) FROM t",
+    )?;
+    ensure!(
+        there == "115000 1225000 1335000",
+        "n3 should have all three rows: {there}"
+    );
+    nodes.heal_all()?;
+    nodes.holds("1=second 12=second 13=first")
+}
+
+/// The applier of one stream has looked at the new key and waits for the row at the old one; that of another stream finds
+/// nothing to delete at the new key meanwhile.
+fn deleted_on_its_way(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    let database = nodes.0.database.as_str();
+    for node in &nodes.0.nodes {
+        node.exec(
+            database,
+            "CREATE TABLE parted (id int PRIMARY KEY, v text) PARTITION BY RANGE (id);
+             CREATE TABLE low PARTITION OF parted FOR VALUES FROM (0) TO (10);
+             CREATE TABLE high PARTITION OF parted FOR VALUES FROM (10) TO (20)",
+        )?;
+    }
+    add_everywhere(&nodes.0, "default", &["parted"])?;
+    nodes.settled()?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'first')")?;
+    nodes.on(1, "INSERT INTO parted VALUES (1, 'stays'), (2, 'goes')")?;
+    nodes.settled()?;
+    let two = nodes.node(2)?;
+    for (held, moves, deletes) in [
+        ("t", "UPDATE t SET id = 2", "DELETE FROM t"),
+        (
+            "parted WHERE id = 1",
+            "UPDATE parted SET id = 3 WHERE id = 1",
+            "DELETE FROM parted WHERE id = 3",
+        ),
+        (
+            "parted WHERE id = 2",
+            "UPDATE parted SET id = 12 WHERE id = 2",
+            "DELETE FROM parted WHERE id = 12",
+        ),
+    ] {
+        let mut session = two.session(database)?;
+        session.exec(&format!("BEGIN; SELECT FROM {held} FOR UPDATE"))?;
+        nodes.on(1, moves)?;
+        wait::until("the applier waits for the row", PATIENCE, || {
+            let seen = sql::show(&two.rows(
+                database,
+                "SELECT count(*) FROM ha.status_subscriptions WHERE blocked_by IS NOT NULL",
+            )?);
+            Ok(Probe::when(seen == "1", seen))
+        })?;
+        nodes.0.sync(1, 3)?;
+        nodes.on(3, deletes)?;
+        nodes.0.sync(3, 2)?;
+        session.exec("COMMIT")?;
+        nodes.settled()?;
+        compare::identical(&nodes.0, &["t", "parted"]).with_context(|| moves.to_owned())?;
+    }
+    nodes.holds("")
+}
+
+fn vacuum(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'start')")?;
+    nodes.settled()?;
+    nodes.cut(2, 1)?;
+    nodes.cut(2, 3)?;
+    nodes.cut(1, 2)?;
+    nodes.on(2, "UPDATE t SET v = 'old'")?;
+    nodes.on(1, "DELETE FROM t")?;
+    nodes.0.sync(1, 3)?;
+    // Of the row itself nothing is left on either; the other has all of it.
+    nodes.on(1, "VACUUM t")?;
+    nodes.on(1, "VACUUM (FREEZE) ha.dead_row_entries")?;
+    nodes.heal_all()?;
+    nodes.holds("")
+}
+
+fn frozen(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'start')")?;
+    nodes.settled()?;
+    nodes.cut_all()?;
+    nodes.on(2, "UPDATE t SET v = 'old'")?;
+    nodes.on(1, "UPDATE t SET v = 'new'")?;
+    nodes.on(1, "VACUUM (FREEZE) t")?;
+    nodes.on(2, "VACUUM (FREEZE) t")?;
+    nodes.heal_all()?;
+    nodes.holds("1=new")
+}
+
+fn key_changes(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(
+        1,
+        // Of a row that is all in the stream nobody asks the provider whether it is still there.
+        "INSERT INTO t SELECT g, 'r' || g, CASE WHEN g <> 4 THEN repeat('y', 4000) END FROM generate_series(1, 8) g",
+    )?;
+    nodes.settled()?;
+    nodes.cut_all()?;
+    // To two keys at once: both rows are there.
+    nodes.on(1, "UPDATE t SET id = 11 WHERE id = 1")?;
+    nodes.on(2, "UPDATE t SET id = 12 WHERE id = 1")?;
+    // Two rows to one key: the newer one.
+    nodes.on(1, "UPDATE t SET id = 20 WHERE id = 2")?;
+    nodes.on(2, "UPDATE t SET id = 20 WHERE id = 3")?;
+    // Away from an update: older, and newer.
+    nodes.on(3, "UPDATE t SET v = 'early' WHERE id = 4")?;
+    nodes.on(1, "UPDATE t SET id = 40 WHERE id = 4")?;
+    nodes.on(1, "UPDATE t SET id = 50 WHERE id = 5")?;
+    nodes.on(3, "UPDATE t SET v = 'late' WHERE id = 5")?;
+    // Onto a key that somebody takes.
+    nodes.on(2, "INSERT INTO t VALUES (60, 'taken')")?;
+    nodes.on(3, "UPDATE t SET id = 60 WHERE id = 6")?;
+    // Onto a key that is deleted elsewhere, and round.
+    nodes.on(1, "DELETE FROM t WHERE id = 8")?;
+    nodes.on(
+        2,
+        "BEGIN; DELETE FROM t WHERE id = 8; UPDATE t SET id = 8 WHERE id = 7; COMMIT",
+    )?;
+    nodes.heal_all()?;
+    nodes.holds("5=late 8=r7 11=r1 12=r1 20=r3 40=r4 50=r5 60=r6")?;
+    let lengths = nodes.node(3)?.text(
+        &nodes.0.database,
+        "SELECT count(*) FROM t WHERE length(big) = 4000",
+    )?;
+    ensure!(lengths == "7", "{lengths} of 7 rows have their large values");
+    Ok(())
+}
+
+fn unchanged_values(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'start', repeat('a', 5000))")?;
+    nodes.settled()?;
+    nodes.cut(1, 3)?;
+    nodes.on(1, "UPDATE t SET big = repeat('b', 6000)")?;
+    nodes.0.sync(1, 2)?;
+    nodes.on(2, "UPDATE t SET v = 'second'")?;
+    nodes.0.sync(2, 3)?;
+    let there = nodes
+        .node(3)?
+        .text(&nodes.0.database, "SELECT length(big) FROM t")?;
+    ensure!(
+        there == "6000",
+        "the third node took the value that it had: {there} characters"
+    );
+    nodes.heal(1, 3)?;
+    nodes.settled()?;
+    nodes.holds("1=second")?;
+    nodes.nobody_told()
+}
+
+fn truncate(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'start'), (2, 'start')")?;
+    nodes.settled()?;
+    nodes.cut_all()?;
+    nodes.on(
+        3,
+        "UPDATE t SET v = 'early' WHERE id = 1; INSERT INTO t VALUES (3, 'early')",
+    )?;
+    nodes.on(2, "TRUNCATE t")?;
+    nodes.on(1, "UPDATE t SET v = 'late' WHERE id = 2")?;
+    nodes.on(1, "INSERT INTO t VALUES (4, 'late')")?;
+    nodes.on(2, "INSERT INTO t VALUES (5, 'after')")?;
+    // On each node in another order.
+    nodes.heal(2, 3)?;
+    nodes.heal(3, 1)?;
+    nodes.0.sync(2, 3)?;
+    nodes.0.sync(3, 1)?;
+    nodes.heal_all()?;
+    nodes.holds("2=late 4=late 5=after")
+}
+
+fn partial_arrival(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t VALUES (1, 'start'), (2, 'start'), (3, 'start')")?;
+    nodes.settled()?;
+    nodes.cut(1, 3)?;
+    nodes.on(
+        1,
+        "UPDATE t SET v = 'one' WHERE id < 3; DELETE FROM t WHERE id = 3",
+    )?;
+    nodes.0.sync(1, 2)?;
+    nodes.node(1)?.kill_server()?;
+    nodes.on(2, "UPDATE t SET v = 'two' WHERE id = 1")?;
+    nodes.on(
+        3,
+        "UPDATE t SET v = 'three' WHERE id = 2; INSERT INTO t VALUES (4, 'three')",
+    )?;
+    nodes.0.sync(2, 3)?;
+    nodes.0.sync(3, 2)?;
+    nodes.node(1)?.start()?;
+    nodes.heal(1, 3)?;
+    nodes.settled()?;
+    nodes.holds("1=two 2=three 4=three")
+}
+
+fn in_turn(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    // A table of each node's own, that holds its changes up where somebody has locked it.
+    for number in 1..=3 {
+        nodes
+            .0
+            .everywhere(&format!("CREATE TABLE of_{number} (n int PRIMARY KEY)"))?;
+        nodes.on(
+            number,
+            &format!("SELECT ha.repset_add_table('default', 'of_{number}')"),
+        )?;
+    }
+    nodes.on(1, "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 10) g")?;
+    nodes.settled()?;
+    for round in 0..4 {
+        for number in 1..=3 {
+            // The third one hears of it late, by way of what the second one writes.
+            let others: Vec<usize> = (1..=3).filter(|other| *other != number).collect();
+            let last = *stage.pick(&others).unwrap_or(&1);
+            let second = 6 - number - last;
+            let mut held = nodes.node(last)?.session(&nodes.0.database)?;
+            held.exec(&format!("BEGIN; LOCK TABLE of_{number} IN ACCESS EXCLUSIVE MODE"))?;
+            nodes.on(
+                number,
+                &format!(
+                    "INSERT INTO of_{number} VALUES ({round});
+                     UPDATE t SET v = '{round} {number}' WHERE id <= 5;
+                     DELETE FROM t WHERE id BETWEEN 6 AND 8;
+                     UPDATE t SET id = id + 100 WHERE id = 9;"
+                ),
+            )?;
+            nodes.on(
+                number,
+                "INSERT INTO t SELECT g, 'again' FROM generate_series(6, 8) g; UPDATE t SET id = 9 WHERE id = 109",
+            )?;
+            nodes.0.sync(number, second)?;
+            nodes.on(
+                second,
+                &format!("UPDATE t SET v = '{round} {second} after' WHERE id < 8"),
+            )?;
+            nodes.0.sync(second, last)?;
+            held.exec("COMMIT")?;
+            nodes.settled()?;
+        }
+    }
+    compare::identical(&nodes.0, &["t"])?;
+    nodes.nobody_told()
+}
+
+fn joins(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(3).with("ha.settle_interval", "200ms"))?;
+    cluster.create_nodes()?;
+    cluster.everywhere(TABLE)?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    let nodes = Three(cluster);
+    let cluster = &nodes.0;
+    cluster.subscribe(1, 2)?;
+    cluster.subscribe(2, 1)?;
+    cluster.wait_replicating()?;
+    nodes.on(2, "INSERT INTO t VALUES (1, 'start'), (2, 'start')")?;
+    cluster.subscribe(2, 3)?;
+    cluster.wait_replicating()?;
+    nodes.cut(2, 3)?;
+    nodes.on(2, "UPDATE t SET v = 'old'; INSERT INTO t VALUES (3, 'old')")?;
+    cluster.sync(2, 1)?;
+    nodes.on(1, "DELETE FROM t WHERE id <> 2")?;
+    cluster.sync(1, 2)?;
+    // Of these two nobody needs the deletes any more, and what is new is not looked for.
+    wait::until("both have told that they have the deletes", PATIENCE, || {
+        let told =
+            "SELECT NOT EXISTS (SELECT FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND NOT ok)";
+        let found = nodes.node(1)?.text(&cluster.database, told)?;
+        Ok(Probe::when(found == "t", format!("they have: {found}")))
+    })?;
+    let dsn = nodes.node(1)?.dsn(&cluster.database);
+    nodes.node(3)?.rows(
+        &cluster.database,
+        &format!(
+            "SELECT ha.sub_create('sub_n3_n1', {}, synchronize_data => true)",
+            sql::literal(&dsn)
+        ),
+    )?;
+    wait::until("the copy is done", PATIENCE, || {
+        let state = nodes.node(3)?.text(
+            &cluster.database,
+            "SELECT string_agg(state, ' ') FROM ha.subscription_tables",
+        )?;
+        Ok(Probe::when(state == "ready", state))
+    })?;
+    nodes.heal(2, 3)?;
+    cluster.wait_replicating()?;
+    cluster.sync(1, 3)?;
+    cluster.sync(2, 3)?;
+    nodes.holds("2=old")
+}
+
+fn crash(stage: &Stage) -> Result<()> {
+    let nodes = Three::start(stage)?;
+    nodes.on(1, "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 6) g")?;
+    nodes.settled()?;
+    nodes.cut(2, 1)?;
+    nodes.cut(2, 3)?;
+    nodes.cut(1, 2)?;
+    nodes.on(2, "UPDATE t SET v = 'old'; INSERT INTO t VALUES (7, 'old')")?;
+    nodes.on(1, "DELETE FROM t WHERE id < 4")?;
+    nodes.on(
+        1,
+        "INSERT INTO t VALUES (7, 'new'); DELETE FROM t WHERE id = 7; UPDATE t SET id = 10 WHERE id = 4",
+    )?;
+    nodes.0.sync(1, 3)?;
+    for number in [1, 3] {
+        nodes.node(number)?.kill_server()?;
+        nodes.node(number)?.start()?;
+    }
+    nodes.heal_all()?;
+    nodes.holds("5=old 6=old 10=start")
+}
+
+fn forgets(stage: &Stage) -> Result<()> {
+    let nodes = Three::start_as(stage, Plan::nodes(3).with("ha.conflict_horizon", "0"))?;
+    nodes.on(
+        1,
+        "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 100) g",
+    )?;
+    nodes.settled()?;
+    let remembered = |number: usize, wanted: &str| -> Result<()> {
+        let node = nodes.node(number)?;
+        wait::until(
+            &format!("{} remembers {wanted} deletes", node.name),
+            PATIENCE,
+            || {
+                let found = node.text(&nodes.0.database, "SELECT count(*) FROM ha.dead_rows")?;
+                Ok(Probe::when(found == wanted, format!("it remembers {found}")))
+            },
+        )
+    };
+    // While a node is away nothing may be forgotten.
+    nodes.cut(3, 1)?;
+    nodes.on(1, "DELETE FROM t WHERE id <= 50; TRUNCATE t")?;
+    nodes.0.sync(1, 2)?;
+    remembered(1, "51")?;
+    let dead = nodes.node(1)?.text(
+        &nodes.0.database,
+        "SELECT concat_ws(' ', count(*) FILTER (WHERE key IS NULL), bool_and(relation = 't'::regclass AND deleted_at <= now()))
+           FROM ha.dead_rows",
+    )?;
+    ensure!(dead == "1 t", "one of them is the TRUNCATE: {dead}");
+    nodes.heal(3, 1)?;
+    nodes.settled()?;
+    (1..=3).try_for_each(|number| remembered(number, "0"))?;
+    let forgotten = nodes
+        .node(1)?
+        .text(&nodes.0.database, "SELECT count(*) FROM ha.forgotten_deletes")?;
+    ensure!(forgotten == "0", "nothing was forgotten too early");
+
+    // More than may be remembered: the node says up to when it has forgotten, and goes on.
+    let one = nodes.node(1)?;
+    one.exec("postgres", "ALTER SYSTEM SET ha.max_dead_rows = 1000")?;
+    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    nodes.on(
+        1,
+        "INSERT INTO t SELECT g, 'more' FROM generate_series(1, 1500) g",
+    )?;
+    nodes.settled()?;
+    nodes.cut(3, 1)?;
+    nodes.on(1, "DELETE FROM t WHERE id > 5")?;
+    let bound =
+        "SELECT (SELECT count(*) <= 1000 FROM ha.dead_rows) AND EXISTS (SELECT FROM ha.forgotten_deletes)
+                        AND EXISTS (SELECT FROM ha.events WHERE kind = 'deletes_forgotten')";
+    wait::until("n1 forgets the oldest", PATIENCE, || {
+        let seen = one.text(&nodes.0.database, bound)?;
+        Ok(Probe::when(seen == "t", "it remembers them all"))
+    })?;
+    nodes.heal(3, 1)?;
+    nodes.settled()?;
+    nodes.holds("1=more 2=more 3=more 4=more 5=more")
+}

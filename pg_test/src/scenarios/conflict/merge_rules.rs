@@ -1,0 +1,674 @@
+//! Failure story: several nodes count in one row at the same time, and what one of them has counted is lost, or counted
+//! twice, or the nodes disagree about the sum: by type, shape of table, and life of the row.
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::node::Node;
+use crate::harness::sql;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::forwarding::basic::subscribe;
+use crate::scenarios::support::{add_everywhere, disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "merge_sums",
+        story: "concurrent counts of some type, of NULLs, or of rows inserted twice do not add up to one sum everywhere",
+        run: sums,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
+        name: "merge_bounds",
+        story: "a greatest or least value goes back, or differs between nodes",
+        run: bounds,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
+        name: "merge_shapes",
+        story: "counts are lost in partitions, in large or prepared transactions, through other columns' order, or by a copy",
+        run: shapes,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
+        name: "merge_refused",
+        story: "two nodes sell the last piece at once, and the nodes disagree for ever, or nobody is told",
+        run: refused,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "merge_two_ways",
+        story: "a counter comes from its writer and forwarded by another node, and counts twice",
+        run: two_ways,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
+        name: "merge_switched_on",
+        story: "a column becomes a counter on one node after the other, and what the last one has written meanwhile is lost",
+        run: switched_on,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "merge_lives",
+        story: "a deleted counter comes back with what was counted before, or what is counted in a new row is lost",
+        run: lives,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+];
+
+/// Runs `work` while no change travels, then lets everything through, by the pairs in this order, and waits until it has
+/// arrived.
+pub(crate) fn apart(cluster: &Cluster, stage: &Stage, work: impl Fn() -> Result<()>) -> Result<()> {
+    cluster.sync_all()?;
+    for (from, to) in cluster.pairs() {
+        disable(cluster, from, to)?;
+    }
+    work()?;
+    let mut pairs = cluster.pairs();
+    while !pairs.is_empty() {
+        let at = usize::try_from(stage.random(0..u64::try_from(pairs.len())?))?;
+        let (from, to) = pairs.swap_remove(at);
+        let name = Cluster::subscription_name(from, to);
+        enable(cluster, from, to)?;
+        cluster.wait_status(to, &name, "replicating")?;
+        cluster.sync(from.number, to.number)?;
+    }
+    cluster.sync_all()
+}
+
+pub(crate) fn write(cluster: &Cluster, node: &Node, sql: &str) -> Result<()> {
+    node.exec(&cluster.database, sql)
+}
+
+pub(crate) fn shown(rows: &[sql::Row]) -> String {
+    sql::show(rows).replace(" | ", "|")
+}
+
+/// What a query says on every node.
+pub(crate) fn expect(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
+    for node in &cluster.nodes {
+        let found = shown(&node.rows(&cluster.database, query)?);
+        ensure!(
+            found == wanted,
+            "{query} on {}: {found:?} instead of {wanted:?}",
+            node.name
+        );
+    }
+    Ok(())
+}
+
+/// Each of two changes keeps a CHECK, and both together do not: each node has its own, and the other in sight.
+fn refused(stage: &Stage) -> Result<()> {
+    let table = "CREATE TABLE stock (id int PRIMARY KEY, n int CHECK (n >= 0))";
+    let cluster = stage.mesh(Plan::nodes(2), table)?;
+    cluster.everywhere("SELECT ha.column_set_merge('stock', 'n', 'delta')")?;
+    add_everywhere(&cluster, "default", &["stock"])?;
+    let nodes = [cluster.node(1)?, cluster.node(2)?];
+    write(&cluster, nodes[0], "INSERT INTO stock VALUES (1, 10), (2, 10)")?;
+    apart(&cluster, stage, || {
+        nodes
+            .iter()
+            .try_for_each(|node| write(&cluster, node, "UPDATE stock SET n = n - 7 WHERE id = 1"))
+    })?;
+    let pending = "SELECT relation, operation, sqlstate FROM ha.exceptions WHERE state = 'pending'";
+    expect(&cluster, "SELECT n FROM stock ORDER BY id", "3\n10")?;
+    expect(&cluster, pending, "public.stock|UPDATE|23514")?;
+    // What comes behind it for that row waits, others go on.
+    write(&cluster, nodes[0], "UPDATE stock SET n = n + 10")?;
+    cluster.sync_all()?;
+    let found = shown(&nodes[1].rows(&cluster.database, "SELECT n FROM stock ORDER BY id")?);
+    ensure!(found == "3\n20", "the second node has {found}");
+    write(&cluster, nodes[1], "UPDATE stock SET n = n + 10 WHERE id = 1")?;
+    cluster.sync_all()?;
+    for node in nodes {
+        let left = node.text(
+            &cluster.database,
+            "SELECT count(*) FROM ha.exception_retry() WHERE NOT ok",
+        )?;
+        ensure!(left == "0", "{} still refuses", node.name);
+    }
+    expect(&cluster, "SELECT n FROM stock ORDER BY id", "16\n20")
+}
+
+const NUMBERS: &str = "CREATE TABLE t (
+    id int PRIMARY KEY, i2 smallint, i4 int, i8 bigint, num numeric(12, 3), wide numeric, f4 real, f8 double precision,
+    m money, i interval, plain text)";
+
+fn sums(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(3), NUMBERS)?;
+    cluster.everywhere(
+        "SELECT ha.column_set_merge('t', c, 'delta') FROM unnest('{i2,i4,i8,num,wide,f4,f8,m,i}'::name[]) c",
+    )?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
+    write(
+        &cluster,
+        one,
+        "INSERT INTO t VALUES (1, 1, 1, 1, 1, 1, 1, 1, 1::money, '1 day', 'first'),
+                              (2, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, 'first')",
+    )?;
+    let add = |by: &str| {
+        format!(
+            "UPDATE t SET i2 = coalesce(i2, 0) + {by}, i4 = coalesce(i4, 0) + {by}, i8 = coalesce(i8, 0) + {by},
+                          num = coalesce(num, 0) + {by}.125, wide = coalesce(wide, 0) + {by}.00000000000000000001,
+                          f4 = coalesce(f4, 0) + {by}, f8 = coalesce(f8, 0) + {by}, m = coalesce(m, 0::money) + {by}::money,
+                          i = coalesce(i, '0') + '{by} months {by} days {by} seconds', plain = 'by {by}'"
+        )
+    };
+    let everything = "SELECT id, i2, i4, i8, num, wide, f4, f8, m::numeric, i, plain FROM t ORDER BY id";
+    apart(&cluster, stage, || {
+        for _ in 0..2 {
+            write(&cluster, one, &add("1"))?;
+            write(&cluster, two, &add("10"))?;
+            write(&cluster, three, &add("100"))?;
+        }
+        Ok(())
+    })?;
+    expect(
+        &cluster,
+        everything,
+        "1|223|223|223|223.750|223.00000000000000000006|223|223|223.00|18 years 6 mons 223 days 00:03:42|by 100\n\
+         2|222|222|222|222.750|222.00000000000000000006|222|222|222.00|18 years 6 mons 222 days 00:03:42|by 100",
+    )?;
+    compare::identical(&cluster, &["t"])?;
+
+    // Inserts of one key add up, and so does what is counted in them before they have met.
+    apart(&cluster, stage, || {
+        write(
+            &cluster,
+            one,
+            "INSERT INTO t (id, i4, num, plain) VALUES (3, 1, 0.5, 'one'), (4, NULL, 7, 'one')",
+        )?;
+        write(
+            &cluster,
+            two,
+            "INSERT INTO t (id, i4, num, plain) VALUES (3, 10, 0.25, 'two'), (4, 5, NULL, 'two')",
+        )?;
+        write(
+            &cluster,
+            one,
+            "UPDATE t SET i4 = coalesce(i4, 0) + 1 WHERE id IN (3, 4)",
+        )?;
+        write(
+            &cluster,
+            three,
+            "INSERT INTO t (id, i4, plain) VALUES (3, 100, 'three')",
+        )
+    })?;
+    expect(
+        &cluster,
+        "SELECT id, i4, num, i8, plain FROM t WHERE id > 2 ORDER BY id",
+        "3|112|0.750|NULL|three\n4|6|7.000|NULL|one",
+    )?;
+    compare::identical(&cluster, &["t"])?;
+
+    // NULL counts as 0, and is shown where the newest version has it and nothing is left to show.
+    write(&cluster, one, "UPDATE t SET i4 = 5, i8 = 5 WHERE id = 1")?;
+    apart(&cluster, stage, || {
+        write(&cluster, one, "UPDATE t SET i4 = i4 + 2, i8 = 0 WHERE id = 1")?;
+        write(&cluster, two, "UPDATE t SET i4 = NULL, i8 = NULL WHERE id = 1")
+    })?;
+    expect(&cluster, "SELECT i4, i8 FROM t WHERE id = 1", "2|-5")?;
+    // Both changes took the same 5 away. What is left is exact: it can be counted on.
+    write(&cluster, three, "UPDATE t SET i8 = i8 + 5 WHERE id = 1")?;
+    cluster.sync_all()?;
+    expect(&cluster, "SELECT i8 FROM t WHERE id = 1", "0")?;
+    compare::identical(&cluster, &["t"])?;
+
+    // Also where others have counted since, and it is their counts that are nothing in the end.
+    write(&cluster, one, "UPDATE t SET i4 = 5, num = 5 WHERE id = 1")?;
+    apart(&cluster, stage, || {
+        write(
+            &cluster,
+            one,
+            "UPDATE t SET i4 = i4 + 2, num = num + 1 WHERE id = 1",
+        )?;
+        write(&cluster, three, "UPDATE t SET i4 = i4 - 2 WHERE id = 1")?;
+        write(&cluster, two, "UPDATE t SET i4 = NULL, num = NULL WHERE id = 1")
+    })?;
+    expect(&cluster, "SELECT i4, num FROM t WHERE id = 1", "NULL|1.000")?;
+    compare::identical(&cluster, &["t"])?;
+    apart(&cluster, stage, || {
+        write(&cluster, two, "UPDATE t SET num = num - 1 WHERE id = 1")?;
+        write(&cluster, one, "UPDATE t SET plain = 'on' WHERE id = 1")
+    })?;
+    expect(&cluster, "SELECT num, plain FROM t WHERE id = 1", "0.000|on")?;
+
+    // What the rows were before they were merged is in the history of conflicts, as merged.
+    for node in &cluster.nodes {
+        let kinds = node.text(
+            &cluster.database,
+            "SELECT string_agg(DISTINCT resolution, ',') FROM ha.conflicts",
+        )?;
+        ensure!(
+            kinds == "merge",
+            "{} resolved its conflicts by {kinds:?}, all of them were merged",
+            node.name
+        );
+    }
+    Ok(())
+}
+
+fn bounds(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(
+        Plan::nodes(3),
+        "CREATE TABLE t (id int PRIMARY KEY, high int, low numeric, late timestamptz, plain int)",
+    )?;
+    cluster.everywhere(
+        "SELECT ha.column_set_merge('t', 'high', 'max'), ha.column_set_merge('t', 'low', 'min'),
+                ha.column_set_merge('t', 'late', 'max')",
+    )?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
+    write(
+        &cluster,
+        one,
+        "INSERT INTO t VALUES (1, 10, 10, '2020-01-01 00:00+00', 0), (2, NULL, NULL, NULL, 0)",
+    )?;
+    apart(&cluster, stage, || {
+        write(
+            &cluster,
+            one,
+            "UPDATE t SET high = 30, low = 3.0, late = '2022-01-01 00:00+00', plain = 1",
+        )?;
+        write(
+            &cluster,
+            two,
+            "UPDATE t SET high = 20, low = 5, late = '2023-01-01 00:00+00', plain = 2",
+        )?;
+        write(
+            &cluster,
+            three,
+            "UPDATE t SET high = 11, low = 3.00, late = NULL, plain = 3",
+        )
+    })?;
+    expect(
+        &cluster,
+        "SELECT id, high, low, late = '2023-01-01 00:00+00', plain FROM t ORDER BY id",
+        "1|30|3.00|t|3\n2|30|3.00|t|3",
+    )?;
+    // The node that writes keeps them too.
+    write(
+        &cluster,
+        two,
+        "UPDATE t SET high = 1, low = 99, late = '2000-01-01', plain = 4",
+    )?;
+    cluster.sync_all()?;
+    expect(
+        &cluster,
+        "SELECT id, high, low, late = '2023-01-01 00:00+00', plain FROM t ORDER BY id",
+        "1|30|3.00|t|4\n2|30|3.00|t|4",
+    )?;
+    compare::identical(&cluster, &["t"])
+}
+
+fn shapes(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(2)
+        .with("logical_decoding_work_mem", "64kB")
+        .with("max_prepared_transactions", "10");
+    let cluster = stage.cluster(plan)?;
+    cluster.create_nodes()?;
+    let [one, two] = [cluster.node(1)?, cluster.node(2)?];
+    // The same table, whose columns stand in another order here and there, one of them in front of a dropped one.
+    write(
+        &cluster,
+        one,
+        "CREATE TABLE p (gone int, region text, id int, n bigint, doc text, PRIMARY KEY (region, id)) PARTITION BY LIST (region);
+         ALTER TABLE p DROP COLUMN gone;
+         CREATE TABLE east PARTITION OF p FOR VALUES IN ('east');
+         CREATE TABLE west (n bigint, doc text, id int NOT NULL, region text NOT NULL, PRIMARY KEY (region, id));
+         ALTER TABLE p ATTACH PARTITION west FOR VALUES IN ('west')",
+    )?;
+    write(
+        &cluster,
+        two,
+        "CREATE TABLE p (n bigint, id int, doc text, region text, PRIMARY KEY (region, id)) PARTITION BY LIST (region);
+         CREATE TABLE everywhere PARTITION OF p DEFAULT",
+    )?;
+    cluster.everywhere(
+        "SELECT ha.column_set_merge('p', 'n', 'delta');
+         CREATE TABLE t (id int PRIMARY KEY, n int, plain int);
+         ALTER TABLE t ALTER n SET (LOG_OLD_VALUE = true)",
+    )?;
+    cluster.mesh()?;
+    add_everywhere(&cluster, "default", &["p", "t"])?;
+    for (from, to) in cluster.pairs() {
+        let name = Cluster::subscription_name(from, to);
+        let options = format!(
+            "SELECT ha.sub_alter_options({}, '{{\"streaming\": true, \"two_phase\": true}}')",
+            sql::literal(&name)
+        );
+        write(&cluster, to, &options)?;
+    }
+    cluster.wait_replicating()?;
+
+    write(
+        &cluster,
+        one,
+        "INSERT INTO p (region, id, n, doc) SELECT r, g, 100, repeat(md5(g::text), 300)
+           FROM generate_series(1, 5) g, unnest('{east,west}'::text[]) r;
+         INSERT INTO t SELECT g, 0, 0 FROM generate_series(1, 3000) g",
+    )?;
+    apart(&cluster, stage, || {
+        write(&cluster, one, "UPDATE p SET n = n + 1")?;
+        write(&cluster, two, "UPDATE p SET n = n + 10")?;
+        write(&cluster, one, "UPDATE p SET n = n + 2 WHERE region = 'west'")?;
+        // Large enough to be sent while it is in progress, with parts that are rolled back.
+        write(
+            &cluster,
+            one,
+            "BEGIN; UPDATE t SET n = n + 1; SAVEPOINT a; UPDATE t SET n = n + 1000; ROLLBACK TO a;
+             SAVEPOINT b; UPDATE t SET n = n + 2, plain = 1; RELEASE b; COMMIT",
+        )?;
+        write(&cluster, two, "UPDATE t SET n = n + 10, plain = 2")
+    })?;
+    expect(
+        &cluster,
+        "SELECT region, min(n), max(n), count(*) FROM p GROUP BY 1 ORDER BY 1",
+        "east|111|111|5\nwest|113|113|5",
+    )?;
+    expect(
+        &cluster,
+        "SELECT min(n), max(n), min(plain), count(*) FROM t",
+        "13|13|2|3000",
+    )?;
+
+    // Prepared here and there, concurrent with others.
+    write(
+        &cluster,
+        one,
+        "BEGIN; UPDATE t SET n = n + 100 WHERE id <= 10; PREPARE TRANSACTION 'counts'",
+    )?;
+    cluster.sync(1, 2)?;
+    write(&cluster, one, "COMMIT PREPARED 'counts'")?;
+    cluster.sync_all()?;
+    apart(&cluster, stage, || {
+        write(
+            &cluster,
+            one,
+            "BEGIN; UPDATE t SET n = n + 100 WHERE id <= 10; PREPARE TRANSACTION 'more'",
+        )?;
+        write(&cluster, two, "UPDATE t SET n = n + 1000 WHERE id <= 10")?;
+        write(&cluster, one, "COMMIT PREPARED 'more'")
+    })?;
+    expect(
+        &cluster,
+        "SELECT min(n), max(n) FROM t WHERE id <= 10",
+        "1213|1213",
+    )?;
+
+    // A row that goes to another partition, that is, to another key; and an upsert.
+    write(
+        &cluster,
+        two,
+        "UPDATE p SET region = 'west', id = id + 100 WHERE region = 'east'",
+    )?;
+    cluster.sync_all()?;
+    write(
+        &cluster,
+        one,
+        "INSERT INTO p VALUES ('west', 101, 5, 'x') ON CONFLICT (region, id) DO UPDATE SET n = p.n + excluded.n",
+    )?;
+    cluster.sync_all()?;
+    expect(
+        &cluster,
+        "SELECT id, n FROM p WHERE id > 100 ORDER BY 1",
+        "101|116\n102|111\n103|111\n104|111\n105|111",
+    )?;
+    compare::identical(&cluster, &["t"])?;
+
+    // A sum that the type cannot hold stops the change where it meets the other, and nothing is lost.
+    let doctor = "SELECT found FROM ha.doctor() WHERE check_name = 'merge columns: triggers'";
+    expect(&cluster, doctor, "all there")?;
+    write(
+        &cluster,
+        two,
+        "ALTER TABLE t DISABLE TRIGGER \"~ha_merge_columns\"",
+    )?;
+    let found = two.text(&cluster.database, doctor)?;
+    ensure!(
+        found == "missing, disabled or outdated: public.t",
+        "ha.doctor() says {found:?} of a disabled trigger"
+    );
+    write(
+        &cluster,
+        two,
+        "ALTER TABLE t ENABLE TRIGGER \"~ha_merge_columns\"",
+    )
+}
+
+fn lives(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(
+        Plan::nodes(3),
+        "CREATE TABLE t (id int PRIMARY KEY, n int, plain text); CREATE TABLE zones (id int PRIMARY KEY)",
+    )?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    add_everywhere(&cluster, "default", &["t", "zones"])?;
+    let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
+    let rows = "SELECT id, n, plain FROM t ORDER BY id";
+    write(
+        &cluster,
+        one,
+        "INSERT INTO t SELECT g, 100, 'old' FROM generate_series(1, 6) g",
+    )?;
+    cluster.sync_all()?;
+
+    // Each a new life of the row, begun on the node that deleted it, or on another that had seen the delete.
+    write(&cluster, one, "DELETE FROM t WHERE id <= 3")?;
+    cluster.sync_all()?;
+    write(&cluster, one, "INSERT INTO t VALUES (1, 1, 'new')")?;
+    write(&cluster, two, "INSERT INTO t VALUES (2, 2, 'new')")?;
+    cluster.sync_all()?;
+    write(&cluster, three, "UPDATE t SET n = n + 10 WHERE id <= 2")?;
+    write(
+        &cluster,
+        two,
+        "BEGIN; DELETE FROM t WHERE id = 4; INSERT INTO t VALUES (4, 4, 'new'); DELETE FROM t WHERE id = 4;
+                          INSERT INTO t VALUES (4, 5, 'newer'); UPDATE t SET n = n + 1 WHERE id = 4; COMMIT",
+    )?;
+    cluster.sync_all()?;
+    expect(
+        &cluster,
+        rows,
+        "1|11|new\n2|12|new\n4|6|newer\n5|100|old\n6|100|old",
+    )?;
+    write(&cluster, one, "UPDATE t SET n = n + 1")?;
+    cluster.sync_all()?;
+    expect(
+        &cluster,
+        rows,
+        "1|12|new\n2|13|new\n4|7|newer\n5|101|old\n6|101|old",
+    )?;
+    expect(&cluster, "SELECT count(*) FROM ha.conflicts", "0")?;
+
+    // What had not seen the delete ends with it, however new it is; what belongs to the next life counts in it alone,
+    // also where it comes before the delete.
+    apart(&cluster, stage, || {
+        write(&cluster, one, "DELETE FROM t WHERE id IN (1, 2, 5)")?;
+        write(
+            &cluster,
+            two,
+            "UPDATE t SET n = n + 1000, plain = 'late' WHERE id IN (1, 5)",
+        )?;
+        write(&cluster, one, "INSERT INTO t VALUES (1, 7, 'reborn')")?;
+        write(&cluster, three, "UPDATE t SET n = n + 1000 WHERE id = 2")?;
+        write(&cluster, three, "DELETE FROM t WHERE id = 2")?;
+        write(&cluster, three, "INSERT INTO t VALUES (2, 8, 'reborn')")
+    })?;
+    expect(&cluster, rows, "1|7|reborn\n2|8|reborn\n4|7|newer\n6|101|old")?;
+    compare::identical(&cluster, &["t"])?;
+    // A delete on the third node that only the second has seen, which writes on; the first learns of both the other way
+    // round.
+    cluster.sync_all()?;
+    disable(&cluster, three, one)?;
+    write(&cluster, three, "DELETE FROM t WHERE id = 6")?;
+    cluster.sync(3, 2)?;
+    write(&cluster, two, "INSERT INTO t VALUES (6, 1, 'after')")?;
+    write(&cluster, two, "UPDATE t SET n = n + 1 WHERE id = 6")?;
+    cluster.sync(2, 1)?;
+    write(&cluster, one, "UPDATE t SET n = n + 10 WHERE id = 6")?;
+    enable(&cluster, three, one)?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    expect(&cluster, "SELECT id, n, plain FROM t WHERE id = 6", "6|12|after")?;
+    compare::identical(&cluster, &["t"])?;
+    reborn_at_once(&cluster)?;
+
+    // TRUNCATE ends all lives.
+    apart(&cluster, stage, || {
+        write(&cluster, one, "UPDATE t SET n = n + 1")?;
+        write(&cluster, two, "TRUNCATE t")?;
+        write(&cluster, two, "INSERT INTO t VALUES (1, 3, 'third')")?;
+        write(&cluster, three, "UPDATE t SET n = n + 5")
+    })?;
+    expect(&cluster, rows, "1|3|third")?;
+    write(
+        &cluster,
+        three,
+        "UPDATE t SET n = n + 1; INSERT INTO t VALUES (2, 1, 'third')",
+    )?;
+    cluster.sync_all()?;
+    expect(&cluster, rows, "1|4|third\n2|1|third")?;
+    refused_truncate(&cluster, stage)
+}
+
+/// A transaction changes a row, deletes it and makes it anew. Its update loses to a newer one on the second node; what the
+/// new row is, is as old there as elsewhere, and what the third node changes in it is newer.
+fn reborn_at_once(cluster: &Cluster) -> Result<()> {
+    let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
+    cluster.sync_all()?;
+    disable(cluster, one, two)?;
+    disable(cluster, three, two)?;
+    write(
+        cluster,
+        one,
+        "BEGIN; UPDATE t SET n = n + 1, plain = 'lost' WHERE id = 4; DELETE FROM t WHERE id = 4;
+                INSERT INTO t VALUES (4, 1, 'anew'); COMMIT",
+    )?;
+    cluster.sync(1, 3)?;
+    write(cluster, three, "UPDATE t SET plain = 'newest' WHERE id = 4")?;
+    write(
+        cluster,
+        two,
+        "UPDATE t SET n = n + 1, plain = 'of the life before' WHERE id = 4",
+    )?;
+    enable(cluster, one, two)?;
+    cluster.wait_status(two, &Cluster::subscription_name(one, two), "replicating")?;
+    cluster.sync(1, 2)?;
+    enable(cluster, three, two)?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    expect(cluster, "SELECT id, n, plain FROM t WHERE id = 4", "4|1|newest")?;
+    compare::identical(cluster, &["t"])
+}
+
+/// A trigger refuses a TRUNCATE that has to spare the row of a later life. Nothing of how it was tried stays behind in the
+/// applier: not the time zone, which defaults and triggers count days by.
+fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
+    let [one, two] = [cluster.node(1)?, cluster.node(2)?];
+    write(
+        cluster,
+        one,
+        "ALTER TABLE zones ADD COLUMN zone text DEFAULT current_setting('TimeZone');
+         CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
+             $$ BEGIN RAISE 'not now' USING ERRCODE = 'check_violation'; END $$;
+         CREATE TRIGGER refuse BEFORE DELETE ON t FOR EACH ROW EXECUTE FUNCTION refuse();
+         ALTER TABLE t ENABLE REPLICA TRIGGER refuse",
+    )?;
+    apart(cluster, stage, || {
+        write(cluster, two, "TRUNCATE t")?;
+        write(cluster, one, "DELETE FROM t WHERE id = 1")?;
+        write(cluster, one, "INSERT INTO t VALUES (1, 1, 'fourth')")
+    })?;
+    let refused = "SELECT count(*) FROM ha.exceptions WHERE state = 'pending' AND operation = 'TRUNCATE'";
+    ensure!(
+        one.number(&cluster.database, refused)? == 1,
+        "the TRUNCATE is not set aside on n1"
+    );
+    write(cluster, two, "INSERT INTO zones VALUES (1)")?;
+    cluster.sync(2, 1)?;
+    let zone = "SELECT zone = current_setting('TimeZone'), zone FROM zones";
+    let found = shown(&one.rows(&cluster.database, zone)?);
+    ensure!(found.starts_with("t|"), "the applier's time zone: {found}");
+    write(cluster, one, "DROP TRIGGER refuse ON t")?;
+    write(cluster, one, "SELECT * FROM ha.exception_retry()")?;
+    expect(cluster, "SELECT id, n, plain FROM t", "1|1|fourth")
+}
+
+fn two_ways(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(3))?;
+    cluster.create_nodes()?;
+    cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY, n int)")?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    cluster.subscribe(1, 2)?;
+    cluster.subscribe(1, 3)?;
+    subscribe(&cluster, 2, 3, "{n1}")?;
+    cluster.wait_replicating()?;
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
+    let both_ways = || -> Result<()> {
+        cluster.sync(1, 2)?;
+        cluster.sync(2, 3)?;
+        cluster.sync(1, 3)
+    };
+    write(&cluster, one, "INSERT INTO t VALUES (1, 5)")?;
+    both_ways()?;
+    expect(&cluster, "SELECT n FROM t", "5")?;
+    // Each way has set it aside, and brings it after all.
+    write(
+        &cluster,
+        three,
+        "ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)",
+    )?;
+    write(&cluster, one, "INSERT INTO t VALUES (2, 50)")?;
+    both_ways()?;
+    write(&cluster, three, "ALTER TABLE t DROP CONSTRAINT small")?;
+    let retried = three.rows(&cluster.database, "SELECT * FROM ha.exception_retry()")?;
+    ensure!(!retried.is_empty(), "nothing was set aside");
+    both_ways()?;
+    expect(
+        &cluster,
+        "SELECT string_agg(n::text, ' ' ORDER BY id) FROM t",
+        "5 50",
+    )
+}
+
+fn switched_on(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(
+        Plan::nodes(2),
+        "CREATE TABLE t (id int PRIMARY KEY, n int, m int DEFAULT 0)",
+    )?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    write(&cluster, one, "INSERT INTO t VALUES (1, 5)")?;
+    cluster.sync_all()?;
+    write(&cluster, one, "SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    write(&cluster, two, "UPDATE t SET n = 6, m = 1")?;
+    cluster.sync_all()?;
+    expect(&cluster, "SELECT n, m FROM t", "6|1")?;
+    write(&cluster, two, "SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    // Another column follows, which the other node counts first.
+    write(&cluster, one, "SELECT ha.column_set_merge('t', 'm', 'delta')")?;
+    write(&cluster, two, "UPDATE t SET m = 3, n = n + 1")?;
+    cluster.sync_all()?;
+    write(&cluster, two, "SELECT ha.column_set_merge('t', 'm', 'delta')")?;
+    apart(&cluster, stage, || {
+        write(&cluster, one, "UPDATE t SET n = n + 10, m = m + 10")?;
+        write(&cluster, two, "UPDATE t SET n = n + 100, m = m + 100")
+    })?;
+    expect(&cluster, "SELECT n, m FROM t", "117|113")
+}

@@ -1,0 +1,40 @@
+//! Conflict resolution and convergence.
+
+pub(crate) mod clock_floor;
+pub(crate) mod convergence;
+pub(crate) mod false_missing;
+pub(crate) mod history;
+pub(crate) mod last_write_wins;
+pub(crate) mod merge_order;
+pub(crate) mod merge_rules;
+pub(crate) mod merge_settings;
+pub(crate) mod merge_tpcb;
+pub(crate) mod old_rows;
+pub(crate) mod preimage;
+pub(crate) mod random;
+pub(crate) mod special_cases;
+pub(crate) mod tombstones;
+pub(crate) mod unique;
+pub(crate) mod wrong_clock;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    random::SCENARIOS,
+    convergence::SCENARIOS,
+    special_cases::SCENARIOS,
+    tombstones::SCENARIOS,
+    preimage::SCENARIOS,
+    unique::SCENARIOS,
+    last_write_wins::SCENARIOS,
+    old_rows::SCENARIOS,
+    history::SCENARIOS,
+    merge_rules::SCENARIOS,
+    merge_order::SCENARIOS,
+    merge_settings::SCENARIOS,
+    merge_tpcb::SCENARIOS,
+    false_missing::SCENARIOS,
+    wrong_clock::SCENARIOS,
+    clock_floor::SCENARIOS,
+];

@@ -1,0 +1,44 @@
+//! Failure story: what the applier remembers of old transactions is taken for a row's version, so that a conflict is missed,
+//! made up, decided the wrong way or told of with another row's time.
+
+use anyhow::{Result, ensure};
+
+use super::merge_rules::{apart, expect};
+use crate::harness::cluster::Plan;
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::forwarding::basic::{read, write};
+use crate::scenarios::support::add_everywhere;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario(
+    "conflict_old_rows",
+    "rows that were written thousands of transactions ago are judged by the times of their neighbours",
+    run,
+)];
+
+const MUCH_LATER: &str = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$";
+
+fn run(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY, v text)")?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    write(&cluster, 2, "INSERT INTO t VALUES (5)")?;
+    cluster.sync(2, 1)?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1), (2), (3), (4)")?;
+    apart(&cluster, stage, || {
+        write(&cluster, 2, "UPDATE t SET v = 'older' WHERE id = 1")?;
+        write(&cluster, 1, "UPDATE t SET v = 'between'")?;
+        write(&cluster, 2, "UPDATE t SET v = 'newer' WHERE id = 2")?;
+        cluster.everywhere(MUCH_LATER)
+    })?;
+    expect(
+        &cluster,
+        "SELECT id, v FROM t WHERE v IS DISTINCT FROM 'between'",
+        "2|newer",
+    )?;
+    let told = read(
+        &cluster,
+        2,
+        "SELECT string_agg(concat(key ->> 'id', local_commit_ts < remote_commit_ts), ' ' ORDER BY key) FROM ha.conflicts",
+    )?;
+    ensure!(told == "1t 2f", "n2 tells of {told:?}");
+    Ok(())
+}

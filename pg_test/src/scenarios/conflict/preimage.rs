@@ -1,0 +1,166 @@
+//! Failure story: a node changes a counter whose row another one had deleted before, does not say that it knows, and the
+//! others take the change for one of the row that is gone.
+
+use anyhow::{Result, anyhow};
+
+use super::special_cases::{all_show, prepare};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::node::Node;
+use crate::harness::sql::literal;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::support::{counter, disable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "converges_told_after_crash",
+        "what is counted right after a crash is counted on this node only",
+        after_crash,
+    ),
+    scenario(
+        "converges_told_while_deleted",
+        "a row that is inserted while its delete is being applied stays on this node only",
+        while_deleted,
+    ),
+    scenario(
+        "converges_told_same_statement",
+        "a statement that frees a key and takes it again never ends, or fails",
+        same_statement,
+    ),
+    scenario(
+        "converges_told_comes_again",
+        "a stream that starts anew brings a row back that was deleted before it came",
+        comes_again,
+    ),
+];
+
+/// Rows that were deleted by who had seen them come afterwards, are passed over in silence, and must not come again when the
+/// stream starts anew: the second one told that its writer knew of the first one's delete.
+fn comes_again(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(3), TABLES, &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let db = cluster.database.as_str();
+    cluster.sync_all()?;
+    tell_nothing_else(two)?;
+    disable(&cluster, two, one)?;
+    let name = Cluster::subscription_name(two, one);
+    let skipped = counter(&cluster, one, &name, "rows_skipped")?;
+    for id in [1, 2] {
+        two.exec(db, &format!("INSERT INTO t VALUES ({id}, 5)"))?;
+        // To wait for a marker of n2's would ask n1, too, how far it is.
+        wait::until("the row is on n3", PATIENCE, || {
+            let rows = three.number(db, "SELECT count(*) FROM t")?;
+            Ok(Probe::when(rows == 1, "it is not"))
+        })?;
+        three.exec(db, &format!("DELETE FROM t WHERE id = {id}"))?;
+        cluster.sync(3, 2)?;
+    }
+    cluster.sync(3, 1)?;
+    one.exec(db, &format!("SELECT ha.sub_enable({})", literal(&name)))?;
+    wait::until("n1 has passed over both rows", PATIENCE, || {
+        let now = counter(&cluster, one, &name, "rows_skipped")?;
+        Ok(Probe::when(
+            now >= skipped + 2,
+            format!("{now}, not {skipped} + 2"),
+        ))
+    })?;
+    // Without a last question how far n1 is.
+    two.kill_server()?;
+    two.start()?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    all_show(&cluster, "SELECT count(*) FROM t", "0")
+}
+
+const TABLES: &str =
+    "CREATE TABLE t (id int PRIMARY KEY, n int); CREATE TABLE held (id int PRIMARY KEY, v int)";
+/// Rows as `id n`, in their order.
+const ROWS: &str = "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t";
+
+/// Nothing but what comes with the changes themselves tells what this node knows.
+fn tell_nothing_else(node: &Node) -> Result<()> {
+    node.configure(&[("ha.settle_interval", "1h")])?;
+    node.exec("postgres", "SELECT pg_reload_conf()")
+}
+
+fn after_crash(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(2).with("max_prepared_transactions", "5");
+    let cluster = prepare(stage, plan, TABLES, &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    one.exec(db, "INSERT INTO t VALUES (1, 5)")?;
+    cluster.sync_all()?;
+    tell_nothing_else(two)?;
+    one.exec(db, "DELETE FROM t WHERE id = 1")?;
+    one.exec(db, "INSERT INTO t VALUES (1, 27)")?;
+    cluster.sync_all()?;
+    // A lock that outlives the server keeps its workers from finding out who they are.
+    two.exec(
+        db,
+        "BEGIN; LOCK TABLE ha.node_catalog; PREPARE TRANSACTION 'held'",
+    )?;
+    two.kill_server()?;
+    two.start()?;
+    two.exec(db, "UPDATE t SET n = n + 6 WHERE id = 1")?;
+    two.exec(db, "ROLLBACK PREPARED 'held'")?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    all_show(&cluster, ROWS, "1 33")
+}
+
+/// The key of a row that a statement has just freed itself, and the same key several times in one statement.
+fn same_statement(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2), TABLES, &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    let (one, db) = (cluster.node(1)?, cluster.database.as_str());
+    for statement in [
+        "INSERT INTO t VALUES (2, 20), (3, 30), (4, 40)",
+        "UPDATE t SET id = id - 1",
+        "WITH gone AS (DELETE FROM t WHERE id = 1 RETURNING *) INSERT INTO t SELECT * FROM gone",
+        "INSERT INTO t VALUES (5, 1), (5, 2), (1, 0) ON CONFLICT DO NOTHING",
+        "INSERT INTO t VALUES (5, 4) ON CONFLICT (id) DO UPDATE SET n = t.n + excluded.n",
+        "BEGIN; DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, 7); UPDATE t SET n = n + 1 WHERE id = 2; COMMIT",
+    ] {
+        one.exec(db, statement)?;
+    }
+    cluster.sync_all()?;
+    all_show(&cluster, ROWS, "1 20, 2 8, 3 40, 5 5")
+}
+
+fn while_deleted(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2), TABLES, &["t", "held"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    one.exec(db, "INSERT INTO t VALUES (1, 5); INSERT INTO held VALUES (1, 0)")?;
+    cluster.sync_all()?;
+    tell_nothing_else(two)?;
+    let waiting = |wanted: i64| {
+        wait::until(&format!("{wanted} processes wait"), PATIENCE, || {
+            let count = two.number(
+                db,
+                "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
+            )?;
+            Ok(Probe::when(count >= wanted, format!("{count} do")))
+        })
+    };
+    let mut holder = two.session(db)?;
+    holder.exec("BEGIN; UPDATE held SET v = 5 WHERE id = 1")?;
+    one.exec(
+        db,
+        "BEGIN; DELETE FROM t WHERE id = 1; UPDATE held SET v = 1 WHERE id = 1; COMMIT",
+    )?;
+    waiting(1)?;
+    std::thread::scope(|scope| {
+        let inserting = scope.spawn(|| two.exec(db, "INSERT INTO t VALUES (1, 6)"));
+        let waited = waiting(2);
+        holder.exec("ROLLBACK")?;
+        inserting
+            .join()
+            .map_err(|_| anyhow!("the thread that inserts panicked"))??;
+        waited
+    })?;
+    two.exec(db, "UPDATE t SET n = n + 27 WHERE id = 1")?;
+    cluster.sync_all()?;
+    all_show(&cluster, ROWS, "1 33")
+}

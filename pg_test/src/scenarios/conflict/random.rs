@@ -1,0 +1,375 @@
+//! Failure story: each pair of operations ends alike on all nodes, and yet, after a day of writing everywhere while links
+//! break, servers die and a clock is off, some row differs.
+
+mod differences;
+mod round;
+mod sites;
+mod work;
+
+use anyhow::{Context, Result, anyhow};
+
+use crate::runner::scenario::{Need, Scenario, Stage, scenario};
+use sites::Sites;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    random(
+        "converges_random",
+        "random writes on three nodes through partitions, crashes, a wrong clock and VACUUM FREEZE end differently",
+        |stage| run(stage, Setup { counting: 0, ..PLAIN }),
+    ),
+    random(
+        "converges_random_counters",
+        "counters that all nodes count, delete and make anew through the same faults end differently",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    counting: 100,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_pair",
+        "both end differently on two nodes, which remember less than three",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    ways: Ways::Mesh(2),
+                    sessions: 2,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_line",
+        "both end differently on two nodes that hear of each other only through a third one",
+        |stage| run(stage, Setup { ways: LINE, ..PLAIN }),
+    ),
+    random(
+        "converges_random_ring",
+        "both end differently where each node hears only of the one before it",
+        |stage| run(stage, Setup { ways: RING, ..PLAIN }),
+    ),
+    random(
+        "converges_random_all_ways",
+        "both end differently where each change comes from its writer and from the third node",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    ways: ALL_WAYS,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_partitioned",
+        "both end differently where rows move between partitions, and single ones are emptied",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    partitioned: true,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_partitioned_line",
+        "the same, where changes are forwarded",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    partitioned: true,
+                    ways: LINE,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_unfinished",
+        "both end differently where transactions come in progress or prepared, with parts that are rolled back",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    unfinished: true,
+                    triggers: false,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_unfinished_line",
+        "the same, where changes are forwarded",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    unfinished: true,
+                    triggers: false,
+                    ways: LINE,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_whole_rows",
+        "both end differently where old rows are sent whole",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    whole_rows: true,
+                    triggers: false,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_copied",
+        "both end differently where a node copies a table anew while all go on writing",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    copies: true,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_copied_line",
+        "the same, from a node that forwards",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    copies: true,
+                    ways: LINE,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_copied_partitions",
+        "the same, of partitioned tables",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    copies: true,
+                    partitioned: true,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_refused",
+        "both end differently where a node sets changes aside and retries them later",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    refusals: true,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_refused_line",
+        "the same, with a node that forwards",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    refusals: true,
+                    ways: LINE,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_refused_all_ways",
+        "the same, where each change comes on two ways",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    refusals: true,
+                    ways: ALL_WAYS,
+                    counting: 80,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_joining",
+        "both end differently where the third node joins while two write",
+        |stage| {
+            (0..stage.repetitions(1, 20)).try_for_each(|_| play(stage, Setup { joins: true, ..PLAIN }, 1))
+        },
+    ),
+    random(
+        "converges_random_regions",
+        "both end differently where one of the three is a group that changes its primary",
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    standbys: true,
+                    ..PLAIN
+                },
+            )
+        },
+    ),
+    random(
+        "converges_random_mixed",
+        "each of these ends alike, and some of them together do not",
+        mixed,
+    ),
+];
+
+const fn random(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
+    Scenario {
+        needs: &[Need::Root, Need::Compiler],
+        weight: 2,
+        ..scenario(name, story, run)
+    }
+}
+
+/// What was met of a clock that was ahead has to be past before anything is written.
+const PATIENTLY: &str = "SET ha.max_clock_skew = '10s'";
+
+/// Who subscribes to whom.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ways {
+    /// Each of so many nodes to each other one.
+    Mesh(usize),
+    /// Three nodes with these subscriptions (provider, subscriber), which forward everything.
+    Forwarded(&'static [(usize, usize)]),
+}
+
+const LINE: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 2), (2, 1)]);
+const RING: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 1)]);
+const ALL_WAYS: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 1), (1, 3), (3, 2), (2, 1)]);
+
+/// What cluster, tables and transactions are like, and what happens to them besides faults.
+#[derive(Debug, Clone, Copy)]
+struct Setup {
+    ways: Ways,
+    /// That write on each node at once.
+    sessions: usize,
+    /// Percent of the statements that are about few counters.
+    counting: u64,
+    partitioned: bool,
+    /// REPLICA IDENTITY FULL.
+    whole_rows: bool,
+    /// Transactions are sent before they commit: in progress, or prepared.
+    unfinished: bool,
+    /// One tells what became of each counter. Where any run nothing is prepared, and no row is updated without a lock.
+    triggers: bool,
+    /// In each round one node copies a table anew.
+    copies: bool,
+    /// In each round one node refuses the changes of a key for a while.
+    refusals: bool,
+    /// Deletes and versions are forgotten as soon as everybody has had them.
+    forgetful: bool,
+    /// The last node joins in the first round, with a copy, while the others write.
+    joins: bool,
+    /// The first node has two standbys.
+    standbys: bool,
+}
+
+const PLAIN: Setup = Setup {
+    ways: Ways::Mesh(3),
+    sessions: 1,
+    counting: 35,
+    partitioned: false,
+    whole_rows: false,
+    unfinished: false,
+    triggers: true,
+    copies: false,
+    refusals: false,
+    forgetful: false,
+    joins: false,
+    standbys: false,
+};
+
+fn run(stage: &Stage, setup: Setup) -> Result<()> {
+    // A group that has changed its primary several times lets the next change wait.
+    let rounds = match setup.standbys {
+        true => stage.repetitions(2, 12),
+        false => stage.repetitions(3, 60),
+    };
+    play(stage, setup, rounds)
+}
+
+fn mixed(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 12) {
+        let one_in = |count| stage.random(0..count) == 0;
+        let all = [
+            Ways::Mesh(2),
+            Ways::Mesh(3),
+            Ways::Mesh(3),
+            Ways::Mesh(4),
+            LINE,
+            RING,
+            ALL_WAYS,
+        ];
+        let ways = *stage.pick(&all).ok_or_else(|| anyhow!("nothing to pick"))?;
+        // A copy is not forwarded, so that somebody has to be at an end.
+        let copies = one_in(3) && ![RING, ALL_WAYS].contains(&ways);
+        let joins = one_in(3) && matches!(ways, Ways::Mesh(_));
+        let setup = Setup {
+            ways,
+            sessions: if one_in(2) { 1 } else { 2 },
+            counting: stage.random(0..100),
+            partitioned: one_in(3),
+            whole_rows: one_in(5),
+            unfinished: one_in(3),
+            triggers: one_in(2),
+            copies,
+            refusals: one_in(3),
+            // Copied rows keep their versions for as long as the horizon says.
+            forgetful: one_in(2) && !copies && !joins,
+            joins,
+            standbys: one_in(6),
+        };
+        play(stage, setup, stage.repetitions(3, 6)).with_context(|| format!("{setup:?}"))?;
+    }
+    Ok(())
+}
+
+fn play(stage: &Stage, setup: Setup, rounds: usize) -> Result<()> {
+    let sites = Sites::start(stage, setup)?;
+    for number in 0..rounds {
+        let round = round::Round::draw(stage, setup, number)?;
+        let ended = round.play(&sites);
+        ended.with_context(|| {
+            format!(
+                "round {number}: {round}\n{}",
+                differences::differences(&sites.cluster)
+            )
+        })?;
+    }
+    stage.dismiss(&sites.cluster);
+    Ok(())
+}

@@ -1,0 +1,234 @@
+//! The places that write: single nodes, of which the first one may be a group.
+
+use std::sync::Arc;
+
+use anyhow::{Result, anyhow, ensure};
+
+use super::{PATIENTLY, Setup, Ways, work};
+use crate::faults::Clock;
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::region::Region;
+use crate::harness::sql::literal;
+use crate::harness::template;
+use crate::runner::scenario::Stage;
+
+/// They are numbered from 1, as the nodes that founded them; standbys have the numbers behind.
+pub(super) struct Sites {
+    pub(super) cluster: Arc<Cluster>,
+    /// That of the second one.
+    pub(super) clock: Clock,
+    regions: Vec<Region>,
+    setup: Setup,
+}
+
+impl Ways {
+    pub(super) fn sites(self) -> usize {
+        match self {
+            Ways::Mesh(count) => count,
+            Ways::Forwarded(_) => 3,
+        }
+    }
+
+    /// (provider, subscriber)
+    pub(super) fn links(self) -> Vec<(usize, usize)> {
+        match self {
+            Ways::Mesh(count) => (1..=count)
+                .flat_map(|from| (1..=count).map(move |to| (from, to)))
+                .filter(|(from, to)| from != to)
+                .collect(),
+            Ways::Forwarded(links) => links.to_vec(),
+        }
+    }
+}
+
+impl Sites {
+    pub(super) fn start(stage: &Stage, setup: Setup) -> Result<Sites> {
+        let count = setup.ways.sites();
+        let standbys = if setup.standbys {
+            vec![count + 1, count + 2]
+        } else {
+            Vec::new()
+        };
+        let clock = Clock::new(&stage.install)?;
+        let cluster = stage.cluster(plan(setup, &standbys, &clock))?;
+        let schema = schema(setup);
+        cluster.on_all(|node| {
+            if node.number > count {
+                return Ok(());
+            }
+            template::use_ready_database(node, &cluster.database)?;
+            cluster.create_node(node)?;
+            schema
+                .iter()
+                .try_for_each(|sql| node.exec(&cluster.database, sql))
+        })?;
+        for standby in &standbys {
+            group::join(&cluster, cluster.node(*standby)?)?;
+        }
+        let members = |site| match site {
+            1 => [&[1], standbys.as_slice()].concat(),
+            _ => vec![site],
+        };
+        let sites = Sites {
+            regions: (1..=count)
+                .map(|site| Region::of(&cluster, members(site)))
+                .collect(),
+            cluster,
+            clock,
+            setup,
+        };
+        sites.region(1)?.wait_whole()?;
+        let mut links = setup.ways.links();
+        links.retain(|(from, to)| !setup.joins || *from != count && *to != count);
+        for (from, to) in links {
+            sites.subscribe(from, to, "")?;
+        }
+        if !setup.joins {
+            sites.arrive()?;
+        }
+        Ok(sites)
+    }
+
+    /// `more`: further arguments, each behind a comma.
+    fn subscribe(&self, from: usize, to: usize, more: &str) -> Result<()> {
+        let (name, database) = (Cluster::subscription_between(from, to), &self.cluster.database);
+        let dsn = literal(&self.primary(from)?.dsn(database));
+        let forwarded = match self.setup.ways {
+            Ways::Mesh(_) => "{}",
+            Ways::Forwarded(_) => "{all}",
+        };
+        let mut session = self.primary(to)?.session(database)?;
+        session.exec(PATIENTLY)?;
+        session.exec(&format!(
+            "SELECT ha.sub_create('{name}', {dsn}, forward_origins => '{forwarded}'{more})"
+        ))?;
+        if self.setup.unfinished {
+            session.exec(&format!(
+                r#"SELECT ha.sub_alter_options('{name}', '{{"two_phase": true}}')"#
+            ))?;
+        }
+        Ok(())
+    }
+
+    /// The last site joins in the order that the README tells, with a copy from the first. `copy_is_due` is called before that
+    /// is waited for.
+    pub(super) fn join(&self, copy_is_due: impl FnOnce() -> Result<()>) -> Result<()> {
+        let new = self.setup.ways.sites();
+        (2..new).try_for_each(|from| self.subscribe(from, new, ", enabled => false"))?;
+        self.subscribe(1, new, ", synchronize_data => true")?;
+        copy_is_due()?;
+        let mut session = self.primary(new)?.session(&self.cluster.database)?;
+        session.exec(PATIENTLY)?;
+        let copied = format!(
+            "SELECT ha.sub_wait_for_sync('{}', '60 s')",
+            Cluster::subscription_between(1, new)
+        );
+        ensure!(
+            session.value(&copied)?.as_deref() == Some("t"),
+            "the copy does not end"
+        );
+        session.exec("SELECT ha.sub_enable(subscription_name) FROM ha.subscriptions WHERE NOT enabled")?;
+        // It takes writes once it has caught up.
+        (1..new).try_for_each(|from| self.region(new)?.sync(self.region(from)?))?;
+        (1..new).try_for_each(|to| self.subscribe(new, to, ""))
+    }
+
+    pub(super) fn region(&self, site: usize) -> Result<&Region> {
+        let region = site.checked_sub(1).and_then(|index| self.regions.get(index));
+        region.ok_or_else(|| anyhow!("there is no site {site}"))
+    }
+
+    /// Who accepts the writes of a site; waits for it.
+    pub(super) fn primary(&self, site: usize) -> Result<&Node> {
+        self.region(site)?.primary()
+    }
+
+    pub(super) fn primaries(&self) -> Result<Vec<&Node>> {
+        self.regions.iter().map(Region::primary).collect()
+    }
+
+    pub(super) fn everywhere(&self, sql: &str) -> Result<()> {
+        let primaries = self.primaries()?;
+        primaries
+            .iter()
+            .try_for_each(|node| node.exec(&self.cluster.database, sql))
+    }
+
+    /// Waits until all that was written is everywhere, and any standby could take over.
+    pub(super) fn arrive(&self) -> Result<()> {
+        for node in self.primaries()? {
+            self.cluster.wait_replicating_on(node)?;
+        }
+        // No way is longer than two links.
+        let passes = if matches!(self.setup.ways, Ways::Mesh(_)) {
+            1
+        } else {
+            2
+        };
+        for (from, to) in self.setup.ways.links().repeat(passes) {
+            self.region(to)?.sync(self.region(from)?)?;
+        }
+        let first = self.region(1)?;
+        if first.nodes()?.len() > 1 {
+            first.wait_whole()?;
+            first.wait_copied()?;
+        }
+        Ok(())
+    }
+}
+
+fn plan(setup: Setup, standbys: &[usize], clock: &Clock) -> Plan {
+    let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+    let mut plan = Plan::nodes(setup.ways.sites() + standbys.len())
+        .in_namespaces()
+        .with("wal_receiver_timeout", "3s")
+        .with("wal_sender_timeout", "3s")
+        .with("ha.settle_interval", "200ms")
+        .with("max_prepared_transactions", "20")
+        // Sessions meet each other, and appliers, all the time.
+        .with("deadlock_timeout", "100ms")
+        .node(setup.ways.sites(), |spec| {
+            spec.settings
+                .push(setting("ha.exception_behaviour", "quarantine_row"));
+        })
+        .node(2, |spec| spec.environment = clock.environment());
+    if setup.unfinished {
+        plan = plan.with("logical_decoding_work_mem", "64kB");
+    }
+    if setup.forgetful {
+        plan = plan.with("ha.conflict_horizon", "0");
+    }
+    if setup.standbys {
+        plan = plan
+            .with("wal_log_hints", "on")
+            .with("hot_standby_feedback", "on");
+        for &member in [1].iter().chain(standbys) {
+            plan = plan.node(member, |spec| {
+                spec.settings.push(setting("ha.node_name", &format!("n{member}")));
+                spec.later = member != 1;
+            });
+        }
+    }
+    plan
+}
+
+fn schema(setup: Setup) -> Vec<String> {
+    let tables = if setup.partitioned {
+        work::PARTITIONED
+    } else {
+        work::TABLES
+    };
+    let mut schema = vec![tables.to_owned(), work::PUBLISHED.to_owned()];
+    if setup.whole_rows {
+        schema.extend(work::KEYED.map(|table| format!("ALTER TABLE {table} REPLICA IDENTITY FULL")));
+    }
+    if setup.refusals {
+        schema.push(work::REFUSING.to_owned());
+    }
+    if setup.triggers {
+        schema.push(work::HISTORY.to_owned());
+    }
+    schema
+}

@@ -1,0 +1,485 @@
+//! Failure story: what is remembered of rows so that nodes end alike grows with each change of a busy one until the stream
+//! cannot follow, or is forgotten by a node before the others know that it knew.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::special_cases::{all_show, cut_all, heal_all, prepare};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::node::{Node, Stop};
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::support::{alike_in_the_end, disable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "converges_busy_rows",
+        "a counter that all nodes change, or a key that is deleted again and again, costs more with each change",
+        busy_rows,
+    ),
+    scenario(
+        "converges_absent_node",
+        "a node is away for so long that deletes are forgotten, and the others refuse one another's changes",
+        absent_node,
+    ),
+    scenario(
+        "converges_lost_node",
+        "a node is lost for good, its last changes had reached some of the others, and these differ for ever",
+        lost_node,
+    ),
+    scenario(
+        "converges_next_life",
+        "a node tells no more of a delete before it has said that it knows it, and the row that it inserts again is lost elsewhere",
+        next_life,
+    ),
+    scenario(
+        "converges_second_direction",
+        "a node that sent its changes begins to get others', and a row that it was deleting at that moment comes back",
+        second_direction,
+    ),
+    scenario(
+        "converges_emptied",
+        "a TRUNCATE empties tables that were never sent, or takes rows along that its writer had not seen, in silence",
+        emptied,
+    ),
+    scenario(
+        "converges_emptied_twice",
+        "two nodes empty a table of counters at once, and what one of them counts afterwards is gone there",
+        emptied_twice,
+    ),
+    scenario(
+        "converges_beside_quarantine",
+        "a change of one node waits in quarantine, and changes that others make in turn are reported as conflicts",
+        beside_quarantine,
+    ),
+    scenario(
+        "converges_old_life",
+        "a node that was restarted tells of a delete which another has long forgotten, and a counter begins anew there",
+        old_life,
+    ),
+];
+
+fn second_direction(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    cluster.everywhere(
+        "CREATE TABLE t (id int PRIMARY KEY, v text); SELECT ha.repset_add_table('default', 't')",
+    )?;
+    cluster.subscribe(1, 2)?;
+    cluster.wait_replicating()?;
+    one.exec(db, "INSERT INTO t VALUES (1, 'first'), (2, 'second')")?;
+    cluster.sync(1, 2)?;
+    let mut deleting = one.session(db)?;
+    deleting.exec("BEGIN; DELETE FROM t WHERE id = 1")?;
+    std::thread::scope(|scope| {
+        let subscribing = scope.spawn(|| cluster.subscribe(2, 1));
+        let held = wait::holds(
+            "n2 sends nothing before it knows what n1 deletes",
+            Duration::from_secs(1),
+            || {
+                let slots = two.number(db, "SELECT count(*) FROM pg_replication_slots")?;
+                ensure!(slots == 0, "n2 has a slot already");
+                Ok(())
+            },
+        );
+        two.exec(db, "UPDATE t SET v = 'late'")?;
+        deleting.exec("COMMIT")?;
+        held?;
+        subscribing
+            .join()
+            .map_err(|_| anyhow::anyhow!("the thread that subscribes panicked"))??;
+        anyhow::Ok(())
+    })?;
+    cluster.wait_replicating()?;
+    two.exec(db, "UPDATE t SET v = 'last'")?;
+    cluster.sync_all()?;
+    all_show(&cluster, "SELECT string_agg(concat(id, v), ' ') FROM t", "2last")
+}
+
+fn emptied(stage: &Stage) -> Result<()> {
+    let cluster = prepare(
+        stage,
+        Plan::nodes(2),
+        "CREATE TABLE parent (id int PRIMARY KEY)",
+        &["parent"],
+    )?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    one.exec(db, "INSERT INTO parent VALUES (1)")?;
+    cluster.sync_all()?;
+    two.exec(
+        db,
+        "CREATE TABLE own (id int PRIMARY KEY, parent int REFERENCES parent); INSERT INTO own VALUES (1, 1)",
+    )?;
+    // In turn: no conflict.
+    one.exec(db, "TRUNCATE parent CASCADE")?;
+    cluster.sync_all()?;
+    let kept = two.number(db, "SELECT count(*) FROM own")?;
+    ensure!(
+        kept == 1,
+        "a TRUNCATE elsewhere has emptied a table of this node's own"
+    );
+    all_show(&cluster, "SELECT count(*) FROM parent", "0")?;
+    all_show(&cluster, "SELECT count(*) FROM ha.conflicts", "0")?;
+    // Not seen by the writer.
+    cut_all(&cluster)?;
+    two.exec(db, "INSERT INTO parent VALUES (2), (3)")?;
+    one.exec(db, "TRUNCATE parent")?;
+    heal_all(&cluster)?;
+    all_show(&cluster, "SELECT count(*) FROM parent", "0")?;
+    let told = sql::show(&two.rows(
+        db,
+        "SELECT conflict_type, resolution, local_origin, local_commit_ts < remote_commit_ts, string_agg(local_row::text, ' ' ORDER BY key)
+           FROM ha.conflicts GROUP BY 1, 2, 3, 4",
+    )?);
+    ensure!(
+        told == r#"delete_origin_differs | apply_remote | n2 | t | {"id": 2} {"id": 3}"#,
+        "n2 tells {told:?} of the rows that it lost"
+    );
+    // Counters go although they are newer, but for those of a later life.
+    cluster.everywhere(
+        "CREATE TABLE counters (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+         CREATE TABLE below (n int, id int NOT NULL); ALTER TABLE counters ATTACH PARTITION below DEFAULT;
+         SELECT ha.repset_add_table('default', 'counters'), ha.column_set_merge('counters', 'n', 'delta')",
+    )?;
+    one.exec(db, "INSERT INTO counters VALUES (1, 0), (2, 0), (3, 0)")?;
+    cluster.sync_all()?;
+    cut_all(&cluster)?;
+    one.exec(db, "TRUNCATE counters")?;
+    two.exec(
+        db,
+        "UPDATE counters SET n = 7 WHERE id = 1; DELETE FROM counters WHERE id = 2; INSERT INTO counters VALUES (2, 8)",
+    )?;
+    heal_all(&cluster)?;
+    all_show(&cluster, "SELECT n FROM counters", "8")?;
+    let told = sql::show(&two.rows(
+        db,
+        "SELECT key, local_row FROM ha.conflicts WHERE relation = 'counters'::regclass",
+    )?);
+    ensure!(
+        told == r#"{"id": 1} | {"n": 7, "id": 1}"#,
+        "n2 tells {told:?} of the counters that it lost"
+    );
+    Ok(())
+}
+
+/// The second TRUNCATE ends all lives that the first one does, and what follows it belongs to later ones.
+fn emptied_twice(stage: &Stage) -> Result<()> {
+    const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, n int);
+        CREATE TABLE parts (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+        CREATE TABLE low PARTITION OF parts FOR VALUES FROM (0) TO (10);
+        CREATE TABLE high PARTITION OF parts FOR VALUES FROM (10) TO (20)";
+    let cluster = prepare(stage, Plan::nodes(2), TABLES, &["t", "parts"])?;
+    cluster.everywhere(
+        "SELECT ha.column_set_merge('t', 'n', 'delta'), ha.column_set_merge('parts', 'n', 'delta')",
+    )?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    one.exec(
+        db,
+        "INSERT INTO t VALUES (1, 1); INSERT INTO parts VALUES (1, 1), (11, 1)",
+    )?;
+    cluster.sync_all()?;
+    cut_all(&cluster)?;
+    one.exec(db, "TRUNCATE t, parts")?;
+    two.exec(db, "TRUNCATE t, low")?;
+    two.exec(
+        db,
+        "INSERT INTO t VALUES (1, 7), (2, 7); INSERT INTO parts VALUES (1, 7); UPDATE parts SET n = n + 1 WHERE id = 11",
+    )?;
+    heal_all(&cluster)?;
+    all_show(
+        &cluster,
+        "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
+        "1 7, 2 7",
+    )?;
+    // Of the other partition the first one ends all that its writer had not seen end.
+    all_show(
+        &cluster,
+        "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM parts",
+        "1 7",
+    )
+}
+
+const COUNTERS: &str = "CREATE TABLE t (id int PRIMARY KEY, n int)";
+
+fn counters(stage: &Stage, nodes: usize) -> Result<std::sync::Arc<Cluster>> {
+    let cluster = prepare(stage, Plan::nodes(nodes), COUNTERS, &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    Ok(cluster)
+}
+
+/// Runs a statement so often, each time in a transaction of its own.
+fn repeat(node: &Node, database: &str, times: usize, statement: &str) -> Result<()> {
+    let body = format!("BEGIN FOR i IN 1..{times} LOOP {statement}; COMMIT; END LOOP; END");
+    node.exec(database, &format!("DO $$ {body} $$"))
+}
+
+fn busy_rows(stage: &Stage) -> Result<()> {
+    let cluster = counters(stage, 2)?;
+    let database = cluster.database.as_str();
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0)")?;
+    cluster.sync_all()?;
+    cut_all(&cluster)?;
+    let times = 2000;
+    for node in [one, two] {
+        repeat(node, database, times, "UPDATE t SET n = n + 1 WHERE id = 1")?;
+    }
+    repeat(
+        one,
+        database,
+        times,
+        "DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, i)",
+    )?;
+    heal_all(&cluster)?;
+    compare::identical(&cluster, &["t"])?;
+    all_show(
+        &cluster,
+        "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
+        "1 4000, 2 2000",
+    )?;
+    for node in &cluster.nodes {
+        for what in ["row_versions", "dead_rows"] {
+            let kept = node.number(database, &format!("SELECT count(*) FROM ha.{what}"))?;
+            // Those that somebody may still look at stay, as dead rows do.
+            ensure!(
+                kept < 500,
+                "{}: {kept} entries of ha.{what} for two rows that were changed {times} times",
+                node.name
+            );
+        }
+    }
+    Ok(())
+}
+
+/// What waits in quarantine; empty if nothing does.
+fn pending(node: &Node, database: &str) -> Result<String> {
+    node.text(
+        database,
+        "SELECT coalesce(string_agg(concat_ws(' ', operation, \"row\", message), ', '), '') FROM ha.exceptions
+          WHERE state = 'pending'",
+    )
+}
+
+fn absent_node(stage: &Stage) -> Result<()> {
+    let cluster = counters(stage, 3)?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
+    cluster.sync_all()?;
+    three.kill_server()?;
+    let forget_soon = |node: &Node| {
+        node.configure(&[("ha.dead_row_retention", "1s")])?;
+        node.exec("postgres", "SELECT pg_reload_conf()")
+    };
+    // One has forgotten a delete that the other still remembers, and tells of: the row is the same one.
+    one.exec(
+        database,
+        "DELETE FROM t WHERE id = 3; INSERT INTO t VALUES (3, 0); UPDATE t SET n = n + 9 WHERE id = 3",
+    )?;
+    cluster.sync(1, 2)?;
+    forget_soon(one)?;
+    let remembered = "SELECT count(*) FROM ha.dead_rows";
+    wait::until("n1 has forgotten that delete", PATIENCE, || {
+        let left = one.number(database, remembered)?;
+        Ok(Probe::when(left == 0, format!("it remembers {left}")))
+    })?;
+    ensure!(two.number(database, remembered)? > 0, "n2 has forgotten it too");
+    two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")?;
+    cluster.sync(2, 1)?;
+    let counted = one.number(database, "SELECT n FROM t WHERE id = 3")?;
+    ensure!(counted == 10, "n1 counts {counted}, not 10");
+    forget_soon(two)?;
+    two.exec(database, "DELETE FROM t WHERE id = 1")?;
+    cluster.sync(2, 1)?;
+    for node in [one, two] {
+        wait::until(&format!("{} has forgotten a delete", node.name), PATIENCE, || {
+            let found = node.number(database, "SELECT count(*) FROM ha.forgotten_deletes")?;
+            Ok(Probe::when(found > 0, "it has not"))
+        })?;
+    }
+    for (from, to, node) in [(1, 2, one), (2, 1, two)] {
+        node.exec(
+            database,
+            &format!("UPDATE t SET n = n + 1 WHERE id = 2; INSERT INTO t VALUES (1{from}, 0)"),
+        )?;
+        cluster.sync(from, to)?;
+        let refused = pending(cluster.node(to)?, database)?;
+        ensure!(refused.is_empty(), "n{to} refuses what n{from} does: {refused}");
+    }
+    three.start()?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    alike_in_the_end(&cluster, &["t"])?;
+    all_show(
+        &cluster,
+        "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
+        "2 2, 3 10, 11 0, 12 0",
+    )
+}
+
+/// What the README says of it.
+fn lost_node(stage: &Stage) -> Result<()> {
+    let cluster = counters(stage, 3)?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
+    cluster.sync_all()?;
+    disable(&cluster, three, two)?;
+    three.exec(
+        database,
+        "UPDATE t SET n = n + 5 WHERE id = 1; DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (4, 7)",
+    )?;
+    cluster.sync(3, 1)?;
+    three.kill_server()?;
+    two.exec(database, "SELECT ha.sub_enable('sub_n2_n3')")?;
+    for (node, id) in [(one, 1), (two, 1), (two, 3)] {
+        node.exec(database, &format!("UPDATE t SET n = n + 1 WHERE id = {id}"))?;
+    }
+    cluster.sync(1, 2)?;
+    cluster.sync(2, 1)?;
+    let reached = |node: &Node| {
+        let applied = "SELECT coalesce(applied_lsn, '0/0') - '0/0' FROM ha.status_subscriptions WHERE provider_node = 'n3'";
+        node.number(database, applied)
+    };
+    ensure!(
+        reached(one)? > reached(two)?,
+        "n1 has {} of n3, n2 has {}",
+        reached(one)?,
+        reached(two)?
+    );
+    two.exec(database, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    ensure!(
+        two.text(database, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")? == "t",
+        "the table is not copied"
+    );
+    two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 4")?;
+    cluster.sync(1, 2)?;
+    cluster.sync(2, 1)?;
+    for node in [one, two] {
+        let found = node.text(
+            database,
+            "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
+        )?;
+        ensure!(found == "1 7, 3 1, 4 8", "{} has {found}", node.name);
+        // It is not there to be asked, and nothing of it is left.
+        node.exec(database, &format!("SELECT ha.sub_drop('sub_{}_n3')", node.name))?;
+        node.exec(
+            database,
+            "SELECT pg_drop_replication_slot(slot_name) FROM ha.status_slots WHERE subscriber = 'n3'",
+        )?;
+        node.exec(database, "SELECT ha.node_drop('n3')")?;
+        let left = node.number(database, "SELECT count(*) FROM pg_replication_slots")?;
+        ensure!(left == 1, "{} has {left} slots", node.name);
+    }
+    Ok(())
+}
+
+/// How often the supervisor looks what is known everywhere; twice, and a little.
+const LOOKS: Duration = Duration::from_millis(11_000);
+
+fn next_life(stage: &Stage) -> Result<()> {
+    let cluster = counters(stage, 2)?;
+    let database = cluster.database.as_str();
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(database, "INSERT INTO t VALUES (1, 5), (2, 0), (3, 0)")?;
+    cluster.sync_all()?;
+    one.configure(&[("ha.settle_interval", "1h")])?;
+    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    two.exec(database, "DELETE FROM t WHERE id = 1")?;
+    cluster.sync(2, 1)?;
+    one.exec(database, "UPDATE t SET n = 1 WHERE id = 2")?;
+    cluster.sync(1, 2)?;
+    // n2 tells that it has all this, again and again; n1 does not yet.
+    wait::holds("n2 writes", LOOKS, || {
+        two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")
+    })?;
+    let written = two.number(database, "SELECT n FROM t WHERE id = 3")?;
+    one.exec(database, "INSERT INTO t VALUES (1, 7)")?;
+    cluster.sync_all()?;
+    all_show(
+        &cluster,
+        "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
+        &format!("1 7, 2 1, 3 {written}"),
+    )
+}
+
+fn beside_quarantine(stage: &Stage) -> Result<()> {
+    let cluster = prepare(
+        stage,
+        Plan::nodes(3),
+        "CREATE TABLE t (id int PRIMARY KEY, v text)",
+        &["t"],
+    )?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    two.exec(database, "ALTER TABLE t ADD CONSTRAINT good CHECK (v <> 'bad')")?;
+    one.exec(database, "INSERT INTO t VALUES (1, 'bad')")?;
+    cluster.sync_all()?;
+    ensure!(
+        !pending(two, database)?.is_empty(),
+        "n2 has taken what it must refuse"
+    );
+    three.exec(database, "INSERT INTO t VALUES (2, 'by n3')")?;
+    for turn in 0..3 {
+        for (from, to, node) in [(3, 2, three), (2, 3, two)] {
+            node.exec(
+                database,
+                &format!("UPDATE t SET v = 'by n{from}, {turn}' WHERE id = 2"),
+            )?;
+            cluster.sync(from, to)?;
+        }
+    }
+    let reported = three.rows(
+        database,
+        "SELECT conflict_type, local_row, remote_row FROM ha.conflicts",
+    )?;
+    ensure!(
+        reported.is_empty(),
+        "nothing was concurrent, but n3 reports:\n{}",
+        sql::show(&reported)
+    );
+    two.exec(database, "ALTER TABLE t DROP CONSTRAINT good")?;
+    two.rows(database, "SELECT * FROM ha.exception_retry()")?;
+    alike_in_the_end(&cluster, &["t"])
+}
+
+fn old_life(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(3)
+        .with("ha.settle_interval", "200ms")
+        .node(2, |spec| {
+            spec.settings
+                .push(("ha.conflict_horizon".to_owned(), "0".to_owned()));
+        });
+    let cluster = prepare(stage, plan, "CREATE TABLE t (id int PRIMARY KEY, n int)", &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    let (one, two, three, db) = (
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        &cluster.database,
+    );
+    for (id, node) in [(2, two), (3, three)] {
+        let insert = format!("INSERT INTO t VALUES ({id}, 5)");
+        node.exec(db, &format!("{insert}; DELETE FROM t WHERE id = {id}; {insert}"))?;
+    }
+    wait::until("n2 has forgotten the delete", PATIENCE, || {
+        cluster.sync_all()?;
+        let remembered = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
+        Ok(Probe::when(remembered == 0, "it has not"))
+    })?;
+    // Without n3 neither learns again what everybody has.
+    for node in [three, one, two] {
+        node.stop(Stop::Fast)?;
+    }
+    one.start()?;
+    two.start()?;
+    one.exec(db, "UPDATE t SET n = n + 1")?;
+    cluster.sync(1, 2)?;
+    let counted = two.number(db, "SELECT min(n) FROM t")?;
+    ensure!(counted == 6, "n2 has counted {counted}");
+    Ok(())
+}

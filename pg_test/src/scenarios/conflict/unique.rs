@@ -1,0 +1,514 @@
+//! Failure story: rows that are written at once on different nodes want the same value of a second unique column. Each node
+//! keeps what came first, replication stops or goes on without the rest, and nobody knows which row is the right one.
+
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::support::{add_everywhere, alike_in_the_end, disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "converges_unique_renamed",
+        "a column is renamed while a row waits, and the row returns without its value, or never",
+        renamed,
+    ),
+    scenario(
+        "converges_unique_altered",
+        "a table is altered while the row that waits is deleted, and the row comes back on that node",
+        altered,
+    ),
+    scenario(
+        "converges_c8_two_constraints",
+        "one row wants values of two others, and each node keeps another one of the three",
+        two_constraints,
+    ),
+    scenario(
+        "converges_unique_swaps",
+        "values that rows pass on to each other end elsewhere on each node",
+        swaps,
+    ),
+    scenario(
+        "converges_unique_kinds",
+        "exclusion constraints, partial and computed indexes, partitions and prepared transactions are forgotten",
+        kinds,
+    ),
+    scenario(
+        "converges_unique_truncated",
+        "a row that has waited and returned outlives a TRUNCATE that comes late, on one node",
+        truncated,
+    ),
+    scenario(
+        "converges_unique_bound",
+        "more rows wait than ha.max_waiting_rows allows, or the one for which there is no room is lost",
+        bound,
+    ),
+    scenario(
+        "converges_unique_crash",
+        "rows that wait are lost with a crash, or missing in a copy",
+        crash,
+    ),
+];
+
+fn prepare(stage: &Stage, plan: Plan, schema: &str, tables: &[&str]) -> Result<Arc<Cluster>> {
+    let cluster = stage.mesh(plan.with("ha.settle_interval", "200ms"), schema)?;
+    add_everywhere(&cluster, "default", tables)?;
+    cluster.sync_all()?;
+    Ok(cluster)
+}
+
+/// Statements on the nodes with these numbers, one after the other, of which no node sees another's before all are done.
+fn at_once(cluster: &Cluster, work: &[(usize, &str)]) -> Result<()> {
+    for (from, to) in cluster.pairs() {
+        disable(cluster, from, to)?;
+    }
+    for (number, statement) in work {
+        cluster.node(*number)?.exec(&cluster.database, statement)?;
+    }
+    for (from, to) in cluster.pairs() {
+        enable(cluster, from, to)?;
+    }
+    cluster.wait_replicating()?;
+    cluster.sync_all()
+}
+
+/// What decides who stands, for a failure.
+const KNOWN: &str = "SELECT 'waits', relation::regclass::text, \"row\"::text, committed_at, origin, NULL::text FROM ha.waiting_rows
+    UNION ALL SELECT 'version', relation::regclass::text, left(key::text, 10), committed_at, origin,
+                     holds_for::text || ' ' || coalesce(pg_xact_commit_timestamp(holds_for)::text, '') FROM ha.row_versions
+    UNION ALL SELECT 'stands', 't', t::text, pg_xact_commit_timestamp(xmin), NULL, xmin::text FROM t";
+
+/// All nodes show this in the end.
+fn ends(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
+    for node in &cluster.nodes {
+        wait::until(
+            &format!("{query} gives {wanted} on {}", node.name),
+            PATIENCE,
+            || {
+                let found = sql::show(&node.rows(&cluster.database, query)?);
+                if found == wanted {
+                    return Ok(Probe::Ready(()));
+                }
+                Ok(Probe::NotYet(format!(
+                    "{found}\n{}",
+                    sql::show(&node.rows(&cluster.database, KNOWN)?)
+                )))
+            },
+        )?;
+    }
+    Ok(())
+}
+
+const ROWS: &str = "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t";
+const WAITING: &str =
+    "SELECT string_agg(\"row\" ->> 'id', ' ' ORDER BY \"row\" ->> 'id') FROM ha.waiting_rows";
+
+fn bound(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE)";
+    let cluster = prepare(
+        stage,
+        Plan::nodes(2).with("ha.max_waiting_rows", "1"),
+        schema,
+        &["t"],
+    )?;
+    at_once(
+        &cluster,
+        &[
+            (1, "INSERT INTO t VALUES (1, 'x')"),
+            (1, "INSERT INTO t VALUES (2, 'y')"),
+            (2, "INSERT INTO t VALUES (3, 'x')"),
+            (2, "INSERT INTO t VALUES (4, 'y')"),
+        ],
+    )?;
+    ends(&cluster, WAITING, "1")?;
+    ends(
+        &cluster,
+        "SELECT sqlstate, state FROM ha.exceptions",
+        "54000 | pending",
+    )?;
+    cluster.everywhere("ALTER SYSTEM SET ha.max_waiting_rows = 2")?;
+    cluster.everywhere("SELECT pg_reload_conf()")?;
+    ends(&cluster, "SHOW ha.max_waiting_rows", "2")?;
+    cluster.everywhere("SELECT ha.exception_retry()")?;
+    ends(&cluster, ROWS, "(3,x) (4,y)")?;
+    ends(&cluster, WAITING, "1 2")
+}
+
+fn two_constraints(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE, b text UNIQUE, v int)";
+    let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    // The newest wants a value of each of the others, which n1 and n2 both have when it comes.
+    let three = cluster.node(3)?;
+    for (from, to) in cluster.pairs() {
+        if from.number == 3 || to.number == 3 {
+            disable(&cluster, from, to)?;
+        }
+    }
+    one.exec(db, "INSERT INTO t VALUES (1, 'x', 'p', 1)")?;
+    two.exec(db, "INSERT INTO t VALUES (2, 'y', 'q', 2)")?;
+    cluster.sync(1, 2)?;
+    cluster.sync(2, 1)?;
+    three.exec(db, "INSERT INTO t VALUES (3, 'x', 'q', 3)")?;
+    for (from, to) in cluster.pairs() {
+        if from.number == 3 || to.number == 3 {
+            enable(&cluster, from, to)?;
+        }
+    }
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    ends(&cluster, ROWS, "(3,x,q,3)")?;
+    ends(&cluster, WAITING, "1 2")?;
+    alike_in_the_end(&cluster, &["t"])?;
+    let reported = |kind: &str| -> Result<i64> {
+        let query = format!("SELECT count(*) FROM ha.conflicts WHERE conflict_type = '{kind}'");
+        cluster.nodes.iter().map(|node| node.number(db, &query)).sum()
+    };
+    ensure!(
+        reported("multiple_unique_conflicts")? > 0,
+        "nobody told of the two"
+    );
+    ensure!(reported("insert_exists")? > 0, "nobody told of the one");
+    let counted = two.number(
+        db,
+        "SELECT rows_waiting FROM ha.status_tables WHERE relation = 't'::regclass",
+    )?;
+    ensure!(counted == 2, "ha.status_tables counts {counted} rows");
+    // A value is free again, by a change here and by one from there.
+    one.exec(db, "UPDATE t SET a = 'z' WHERE id = 3")?;
+    ends(&cluster, ROWS, "(1,x,p,1) (3,z,q,3)")?;
+    two.exec(db, "DELETE FROM t WHERE id = 3")?;
+    ends(&cluster, ROWS, "(1,x,p,1) (2,y,q,2)")?;
+    ends(&cluster, WAITING, "NULL")?;
+    cluster.sync_all()?;
+    alike_in_the_end(&cluster, &["t"])?;
+    // An older row against two newer ones; then it is deleted and changed by who does not know that it waits.
+    at_once(
+        &cluster,
+        &[
+            (
+                1,
+                "INSERT INTO t VALUES (4, 'm', 'n', 4); UPDATE t SET v = 40 WHERE id = 4",
+            ),
+            (2, "INSERT INTO t VALUES (5, 'm', 'r', 5)"),
+            (3, "INSERT INTO t VALUES (6, 's', 'n', 6)"),
+            (1, "UPDATE t SET v = 41, b = 'nn' WHERE id = 4"),
+            (2, "UPDATE t SET a = 'mm' WHERE id = 5"),
+        ],
+    )?;
+    ends(
+        &cluster,
+        ROWS,
+        "(1,x,p,1) (2,y,q,2) (4,m,nn,41) (5,mm,r,5) (6,s,n,6)",
+    )?;
+    // Keys that change onto each other, with their values.
+    at_once(
+        &cluster,
+        &[
+            (1, "UPDATE t SET id = 7 WHERE id = 1"),
+            (2, "UPDATE t SET id = 8, a = 'new' WHERE id = 1"),
+            (
+                3,
+                "DELETE FROM t WHERE id = 1; UPDATE t SET b = 'p', v = 9 WHERE id = 2",
+            ),
+        ],
+    )?;
+    alike_in_the_end(&cluster, &["t"])?;
+    ends(&cluster, WAITING, "7 8")
+}
+
+fn swaps(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, place int, v text, UNIQUE (place) DEFERRABLE);
+         CREATE TABLE u (id int PRIMARY KEY, place int, UNIQUE (place) DEFERRABLE INITIALLY DEFERRED);
+         CREATE TABLE w (id int PRIMARY KEY, place int UNIQUE)";
+    let cluster = prepare(stage, Plan::nodes(3), schema, &["t", "u", "w"])?;
+    let (one, db) = (cluster.node(1)?, &cluster.database);
+    one.exec(
+        db,
+        "INSERT INTO t SELECT g, g, 'first' FROM generate_series(1, 5) g;
+         INSERT INTO u SELECT g, g FROM generate_series(1, 5) g; INSERT INTO w SELECT g, g FROM generate_series(1, 5) g",
+    )?;
+    cluster.sync_all()?;
+    // Nobody else writes: all of it is as it was there, without a report.
+    one.exec(
+        db,
+        "UPDATE t SET place = place % 5 + 1; UPDATE u SET place = place % 5 + 1;
+         BEGIN; UPDATE w SET place = NULL WHERE id = 1; UPDATE w SET place = place - 1 WHERE id = 2;
+         UPDATE w SET place = place - 1 WHERE id = 3; UPDATE w SET place = 3 WHERE id = 1; COMMIT",
+    )?;
+    cluster.sync_all()?;
+    alike_in_the_end(&cluster, &["t", "u", "w"])?;
+    ends(
+        &cluster,
+        "SELECT string_agg(place::text, ' ' ORDER BY id) FROM t",
+        "2 3 4 5 1",
+    )?;
+    ends(
+        &cluster,
+        "SELECT string_agg(place::text, ' ' ORDER BY id) FROM w",
+        "3 1 2 4 5",
+    )?;
+    for node in &cluster.nodes {
+        let told = node.number(db, "SELECT count(*) FROM ha.conflicts")?;
+        ensure!(told == 0, "{told} conflicts on {}, and only n1 wrote", node.name);
+    }
+    // Everybody passes them on at once, and removes what is in the way.
+    let take = |id: i32, place: i32| {
+        format!(
+            "UPDATE w SET place = {place} WHERE id = {id} AND NOT EXISTS (SELECT FROM w o WHERE o.place = {place})"
+        )
+    };
+    for round in 0..3 {
+        let one = format!(
+            "UPDATE t SET place = place % 5 + 1; UPDATE u SET place = 6 - place; {}",
+            take(1, 9)
+        );
+        let two = format!(
+            "UPDATE t SET place = 6 - place; {}; {}",
+            take(3, 9),
+            take(4, 8 + round)
+        );
+        let three = format!(
+            "DELETE FROM w WHERE id = 2; {}; UPDATE u SET place = place % 5 + 1",
+            take(5, 9)
+        );
+        let last = format!(
+            "{}; INSERT INTO w VALUES (2, 8) ON CONFLICT DO NOTHING",
+            take(4, 7)
+        );
+        at_once(&cluster, &[(1, &one), (2, &two), (3, &three), (1, &last)])?;
+        alike_in_the_end(&cluster, &["t", "u", "w"])?;
+    }
+    Ok(())
+}
+
+fn kinds(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, during int4range, EXCLUDE USING gist (during WITH &&));
+         CREATE TABLE names (id int PRIMARY KEY, name text, gone boolean NOT NULL DEFAULT false,
+             low text GENERATED ALWAYS AS (lower(name)) STORED UNIQUE);
+         CREATE UNIQUE INDEX names_live ON names (upper(name), length(name)) WHERE NOT gone;
+         CREATE TABLE parts (id int, part int, code text, PRIMARY KEY (id, part)) PARTITION BY LIST (part);
+         CREATE TABLE parts_1 PARTITION OF parts (UNIQUE (code)) FOR VALUES IN (1);
+         CREATE TABLE parts_2 PARTITION OF parts (UNIQUE (code)) FOR VALUES IN (2)";
+    let plan = Plan::nodes(3).with("max_prepared_transactions", "5");
+    let tables = ["t", "names", "parts"];
+    let cluster = prepare(stage, plan, schema, &tables)?;
+    let db = &cluster.database;
+    for (from, to) in cluster.pairs() {
+        let name = Cluster::subscription_name(from, to);
+        let option =
+            format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true, \"streaming\": true}}')");
+        to.exec(db, &option)?;
+    }
+    cluster.wait_replicating()?;
+    at_once(
+        &cluster,
+        &[
+            (
+                1,
+                "INSERT INTO t VALUES (1, '[0,10)'); INSERT INTO t VALUES (2, '[10,20)')",
+            ),
+            (
+                1,
+                "INSERT INTO names VALUES (1, 'Anna'); INSERT INTO parts VALUES (1, 1, 'a'), (1, 2, 'a')",
+            ),
+            (
+                2,
+                "INSERT INTO t VALUES (3, '[5,15)'); INSERT INTO names VALUES (2, 'ANNA')",
+            ),
+            (2, "INSERT INTO parts VALUES (2, 1, 'a'), (3, 2, 'b')"),
+            (
+                3,
+                "BEGIN; INSERT INTO t VALUES (4, '[15,30)'); INSERT INTO names VALUES (3, 'anna')",
+            ),
+            (
+                3,
+                "BEGIN; INSERT INTO t VALUES (4, '[14,30)'); INSERT INTO names VALUES (3, 'anna');
+                 INSERT INTO parts VALUES (4, 2, 'b'); PREPARE TRANSACTION 'three'",
+            ),
+            (3, "COMMIT PREPARED 'three'"),
+        ],
+    )?;
+    alike_in_the_end(&cluster, &tables)?;
+    // The newest is 4, so that 3 and 2 wait, and 1 has nobody in its way.
+    ends(
+        &cluster,
+        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM t",
+        "1 4",
+    )?;
+    ends(
+        &cluster,
+        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM names",
+        "3",
+    )?;
+    ends(
+        &cluster,
+        "SELECT string_agg(concat(id, part, code), ' ' ORDER BY part, id) FROM parts",
+        "21a 12a 42b",
+    )?;
+    // 3 returns when 4 goes, and 1 has to make way for it.
+    cluster.node(2)?.exec(
+        db,
+        "DELETE FROM t WHERE id = 4; UPDATE names SET name = 'Berta' WHERE id = 3",
+    )?;
+    ends(
+        &cluster,
+        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM t",
+        "3",
+    )?;
+    ends(
+        &cluster,
+        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM names",
+        "2 3",
+    )?;
+    // What a TRUNCATE knew of ends with it, also what waits.
+    cluster.sync_all()?;
+    cluster.node(1)?.exec(db, "TRUNCATE t")?;
+    cluster.sync_all()?;
+    ends(&cluster, "SELECT count(*) FROM t", "0")?;
+    ends(
+        &cluster,
+        "SELECT count(*) FROM ha.waiting_rows WHERE relation = 't'::regclass",
+        "0",
+    )?;
+    alike_in_the_end(&cluster, &tables)
+}
+
+fn crash(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, code text UNIQUE, big text, doc json);
+                  ALTER TABLE t ALTER big SET STORAGE EXTERNAL";
+    let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
+    let (one, two, three, db) = (
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        &cluster.database,
+    );
+    at_once(
+        &cluster,
+        &[
+            (
+                1,
+                "INSERT INTO t SELECT g, g, repeat('1', 3000), '{\"a\" : null}' FROM generate_series(1, 200) g",
+            ),
+            (
+                2,
+                "INSERT INTO t SELECT g + 1000, g, repeat('2', 3000), 'null' FROM generate_series(1, 200) g",
+            ),
+        ],
+    )?;
+    ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1001")?;
+    three.kill_server()?;
+    three.start()?;
+    cluster.wait_replicating()?;
+    alike_in_the_end(&cluster, &["t"])?;
+    // A copy brings what waits as well, and large values of it are there to be asked for.
+    three.exec(db, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    cluster.wait_replicating()?;
+    ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1001")?;
+    ends(&cluster, "SELECT count(*) FROM ha.waiting_rows", "200")?;
+    // Somebody dies while they return.
+    two.exec(db, "DELETE FROM t WHERE id <= 1100")?;
+    one.kill_server()?;
+    one.start()?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1")?;
+    // A new row with the key of one that waits takes its place; the value that nobody has any more is free.
+    one.exec(
+        db,
+        "INSERT INTO t VALUES (150, 'other'); DELETE FROM t WHERE id = 150; DELETE FROM t WHERE id > 1000",
+    )?;
+    cluster.sync_all()?;
+    ends(
+        &cluster,
+        "SELECT count(*), count(*) FILTER (WHERE id = 150) FROM t",
+        "199 | 0",
+    )?;
+    alike_in_the_end(&cluster, &["t"])
+}
+
+/// The row that waited is older than the TRUNCATE, and was written anew by this node when it returned.
+fn truncated(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE)";
+    let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;
+    let (one, two, three, db) = (
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        &cluster.database,
+    );
+    one.exec(db, "INSERT INTO t VALUES (1, 1)")?;
+    cluster.sync_all()?;
+    disable(&cluster, three, two)?;
+    three.exec(db, "TRUNCATE t")?;
+    cluster.sync(3, 1)?;
+    one.exec(db, "INSERT INTO t VALUES (2, 1)")?;
+    cluster.sync(1, 2)?;
+    let shows = |query: &str, wanted: &str| {
+        wait::until(&format!("{query} gives {wanted} on n2"), PATIENCE, || {
+            let found = sql::show(&two.rows(db, query)?);
+            Ok(Probe::when(found == wanted, found))
+        })
+    };
+    shows(WAITING, "1")?;
+    one.exec(db, "UPDATE t SET code = 2")?;
+    shows(ROWS, "(1,1) (2,2)")?;
+    enable(&cluster, three, two)?;
+    cluster.wait_replicating()?;
+    cluster.sync_all()?;
+    ends(&cluster, ROWS, "(2,2)")
+}
+
+fn renamed(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE, b text, v int)";
+    let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
+    at_once(
+        &cluster,
+        &[
+            (1, "INSERT INTO t VALUES (1, 'x', 'first', 1)"),
+            (2, "INSERT INTO t VALUES (2, 'x', 'second', 2)"),
+        ],
+    )?;
+    ends(&cluster, WAITING, "1")?;
+    // On one node it has come with a copy.
+    let (two, db) = (cluster.node(2)?, &cluster.database);
+    two.exec(db, "SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    let copied = two.text(db, "SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')")?;
+    ensure!(copied == "t", "the table is not copied");
+    ends(&cluster, WAITING, "1")?;
+    cluster.everywhere("ALTER TABLE t RENAME COLUMN id TO number; ALTER TABLE t RENAME COLUMN b TO c")?;
+    cluster.node(2)?.exec(&cluster.database, "DELETE FROM t")?;
+    cluster.sync_all()?;
+    ends(&cluster, "SELECT number, a, c, v FROM t", "1 | x | first | 1")
+}
+
+fn altered(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE, v int)";
+    let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    at_once(
+        &cluster,
+        &[
+            (1, "INSERT INTO t VALUES (1, 'x', 1)"),
+            (2, "INSERT INTO t VALUES (2, 'x', 2)"),
+        ],
+    )?;
+    ends(&cluster, WAITING, "1")?;
+    // Others may write to the table meanwhile.
+    let mut altering = two.session(db)?;
+    altering.exec("BEGIN; ALTER TABLE t ALTER v SET STATISTICS 10")?;
+    one.exec(db, "INSERT INTO t VALUES (1, 'other', 3)")?;
+    one.exec(db, "DELETE FROM t WHERE id = 1")?;
+    cluster.sync(1, 2)?;
+    altering.exec("COMMIT")?;
+    ends(&cluster, WAITING, "NULL")?;
+    one.exec(db, "DELETE FROM t WHERE id = 2")?;
+    cluster.sync(1, 2)?;
+    alike_in_the_end(&cluster, &["t"])?;
+    ends(&cluster, ROWS, "NULL")
+}

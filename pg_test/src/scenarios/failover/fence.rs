@@ -1,0 +1,255 @@
+//! Failure story: a primary that reaches nobody goes on telling clients that their transactions are committed, and the
+//! next primary has none of them; or a client's cancel request turns a commit that no standby has into a success.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, Refusal, Session};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_fence",
+        story: "a primary that reaches no quorum goes on acknowledging what nobody else has",
+        run: fence,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_fence_reads",
+        story: "where nobody may read old rows, a primary that reaches no quorum shows them, or hides what it tells of itself",
+        run: reads,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
+        name: "group_fence_cancel",
+        story: "a cancel request, or synchronous_commit of the session, makes a success of a commit that no standby has",
+        run: cancel,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_fence_early_cancel",
+        story: "a cancel request that comes as a commit begins makes a success of one that no standby has",
+        run: early_cancel,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+];
+
+const COMMITTED: &str = "SELECT count(*) FROM acknowledged WHERE id < 0";
+
+fn fence(stage: &Stage) -> Result<()> {
+    let plan = group::plan(3).with("max_prepared_transactions", "5");
+    let cluster = group::start(stage, plan)?;
+    let primary = group::primary(&cluster)?;
+    let mut idle = primary.session(&cluster.database)?;
+    let mut open = primary.session(&cluster.database)?;
+    let mut preparing = primary.session(&cluster.database)?;
+    idle.exec("BEGIN; INSERT INTO acknowledged VALUES (-1); PREPARE TRANSACTION 'before'")?;
+    open.exec("BEGIN; INSERT INTO acknowledged VALUES (-2)")?;
+    preparing.exec("BEGIN; INSERT INTO acknowledged VALUES (-3)")?;
+
+    on_standbys(&cluster, primary, Node::freeze)?;
+    wait::until("the primary is fenced", PATIENCE, || {
+        let shown = idle.text("SHOW transaction_read_only")?;
+        Ok(Probe::when(
+            shown == "on",
+            format!("transaction_read_only is {shown}"),
+        ))
+    })?;
+    refused(&mut idle, "INSERT INTO acknowledged VALUES (-4)")?;
+    refused(&mut open, "COMMIT")?;
+    refused(&mut preparing, "PREPARE TRANSACTION 'during'")?;
+    refused(&mut idle, "COMMIT PREPARED 'before'")?;
+    refused(&mut idle, "ROLLBACK PREPARED 'before'")?;
+    refused(&mut idle, "CREATE TABLE another (id int)")?;
+    // Reads go on, and new sessions are told at once.
+    ensure!(
+        idle.number(COMMITTED)? == 0,
+        "something was committed on a fenced server"
+    );
+    let mut late = primary.session(&cluster.database)?;
+    for setting in ["transaction_read_only", "default_transaction_read_only"] {
+        let shown = late.text(&format!("SHOW {setting}"))?;
+        ensure!(shown == "on", "a new session is told that {setting} is {shown}");
+    }
+    let state = late.text("SELECT state FROM ha.status WHERE is_local")?;
+    ensure!(state == "fenced", "ha.status says {state}");
+    // The fence falls by the clock; the controller tells of it at its next turn.
+    wait::until("ha.events tells of the fence", PATIENCE, || {
+        let last = late.text(
+            "SELECT concat(kind, ': ', message) FROM ha.events
+              WHERE kind IN ('fenced', 'unfenced') ORDER BY at DESC LIMIT 1",
+        )?;
+        Ok(Probe::when(
+            last.starts_with("fenced: ") && last.contains("lease has lapsed"),
+            last,
+        ))
+    })?;
+
+    on_standbys(&cluster, primary, Node::thaw)?;
+    group::wait_whole(&cluster)?;
+    // Perhaps a standby took over when it woke up; the prepared transaction is wherever the primary is.
+    // It may take over while we ask.
+    let database = cluster.database.as_str();
+    wait::until("the prepared transaction is committed", PATIENCE, || {
+        let primary = group::primary(&cluster)?;
+        if primary.number(database, "SELECT count(*) FROM pg_prepared_xacts")? > 0 {
+            primary.exec(database, "COMMIT PREPARED 'before'")?;
+        }
+        let there = primary.text(
+            database,
+            "SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged WHERE id < 0",
+        )?;
+        Ok(Probe::when(
+            there == "-1",
+            format!("rows {there} are there, and -1 alone was committed"),
+        ))
+    })
+}
+
+/// 25006, with what is the matter and what to do.
+fn refused(session: &mut Session, statement: &str) -> Result<()> {
+    let error = session
+        .exec(statement)
+        .err()
+        .ok_or_else(|| anyhow!("a fenced server accepted {statement}"))?;
+    let refusal: Refusal = sql::refusal(&error).context(error.to_string())?;
+    ensure!(
+        refusal.sqlstate == "25006" && !refusal.detail.is_empty() && !refusal.hint.is_empty(),
+        "{statement} was refused by {refusal}"
+    );
+    ensure!(
+        refusal.detail.contains("lease has lapsed"),
+        "{statement} was refused for another reason: {refusal}"
+    );
+    Ok(())
+}
+
+fn cancel(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let primary = group::primary(&cluster)?;
+    // Time to look while the lease runs on.
+    primary.exec(&cluster.database, "SELECT ha.config_set('lease_duration', '20s')")?;
+    wait::until("the primary has the longer lease", PATIENCE, || {
+        let left = primary.text(
+            &cluster.database,
+            "SELECT extract(epoch FROM lease_remaining)::int FROM ha.status WHERE is_local",
+        )?;
+        Ok(Probe::when(left.parse::<u32>()? > 15, left))
+    })?;
+    let mut session = primary.session(&cluster.database)?;
+    session.exec("SET synchronous_commit = local")?;
+    let backend = session.text("SELECT pg_backend_pid()")?;
+    on_standbys(&cluster, primary, Node::freeze)?;
+    let writing = thread::spawn(move || session.exec("INSERT INTO acknowledged VALUES (-1)"));
+    let waiting = format!("SELECT coalesce(wait_event, '') FROM pg_stat_activity WHERE pid = {backend}");
+    wait::until("the commit waits for a standby", PATIENCE, || {
+        let event = primary.text(&cluster.database, &waiting)?;
+        Ok(Probe::when(event == "SyncRep", event))
+    })?;
+    primary.exec(&cluster.database, &format!("SELECT pg_cancel_backend({backend})"))?;
+    wait::holds(
+        "the cancelled commit is not answered",
+        Duration::from_secs(2),
+        || {
+            ensure!(!writing.is_finished(), "it was answered");
+            let event = primary.text(&cluster.database, &waiting)?;
+            ensure!(event == "SyncRep", "it waits for {event:?} now");
+            Ok(())
+        },
+    )?;
+    on_standbys(&cluster, primary, Node::thaw)?;
+    writing
+        .join()
+        .map_err(|_| anyhow!("the session panicked"))?
+        .context("the commit, once a standby has it")?;
+    for node in &cluster.nodes {
+        wait::until(&format!("{} has the row", node.name), PATIENCE, || {
+            let rows = node.number(&cluster.database, COMMITTED)?;
+            Ok(Probe::when(rows == 1, rows.to_string()))
+        })?;
+    }
+    Ok(())
+}
+
+/// Between a deferred trigger's last act and the commit the server looks for no requests.
+fn early_cancel(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let primary = group::primary(&cluster)?;
+    let mut session = primary.session(&cluster.database)?;
+    session.exec(
+        "CREATE FUNCTION cancel_itself() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+           RETURN CASE WHEN pg_cancel_backend(pg_backend_pid()) THEN NEW END; \
+         END $$; \
+         CREATE CONSTRAINT TRIGGER late AFTER INSERT ON acknowledged DEFERRABLE INITIALLY DEFERRED \
+           FOR EACH ROW WHEN (NEW.id < 0) EXECUTE FUNCTION cancel_itself()",
+    )?;
+    let error = session
+        .exec("INSERT INTO acknowledged VALUES (-1)")
+        .err()
+        .ok_or_else(|| anyhow!("the cancelled commit was acknowledged without a standby"))?;
+    let refusal = sql::refusal(&error).context(error.to_string())?;
+    ensure!(refusal.sqlstate == "57014", "it was refused by {refusal}");
+    ensure!(session.number(COMMITTED)? == 0, "the cancelled row is there");
+    // The session is as good as before.
+    session.exec("DROP TRIGGER late ON acknowledged; INSERT INTO acknowledged VALUES (-1)")?;
+    ensure!(session.number(COMMITTED)? == 1, "the row is missing");
+    Ok(())
+}
+
+fn on_standbys(cluster: &Cluster, primary: &Node, work: impl Fn(&Node) -> Result<()>) -> Result<()> {
+    cluster
+        .nodes
+        .iter()
+        .filter(|node| node.number != primary.number)
+        .try_for_each(work)
+}
+
+fn reads(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3).with("ha.fence_reads", "on"))?;
+    let primary = group::primary(&cluster)?;
+    let mut session = primary.session(&cluster.database)?;
+    session.exec("PREPARE question AS SELECT count(*) FROM acknowledged")?;
+    session.exec("EXECUTE question")?;
+    on_standbys(&cluster, primary, Node::freeze)?;
+    wait::until("the primary is fenced", PATIENCE, || {
+        let shown = session.text("SHOW transaction_read_only")?;
+        Ok(Probe::when(shown == "on", shown))
+    })?;
+    for question in [
+        "SELECT count(*) FROM acknowledged",
+        "EXECUTE question",
+        "COPY acknowledged TO '/dev/null'",
+    ] {
+        refused(&mut session, question)?;
+    }
+    ensure!(session.number("SELECT count(*) FROM pg_class")? > 0);
+    let state = session.text("SELECT state FROM ha.status WHERE is_local")?;
+    ensure!(state == "fenced", "ha.status says {state}");
+    // Whoever knows what he does may look.
+    session.exec("SET ha.fence_reads = off")?;
+    session.exec("EXECUTE question")?;
+    on_standbys(&cluster, primary, Node::thaw)?;
+    group::wait_whole(&cluster)?;
+    // A standby may take over as it wakes up, and the old primary restarts then.
+    for node in &cluster.nodes {
+        wait::until(&format!("{} can be read", node.name), PATIENCE, || {
+            node.exec(&cluster.database, "SELECT count(*) FROM acknowledged")?;
+            Ok(Probe::Ready(()))
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,265 @@
+//! Failure story: whoever a deposed primary is rewound from fails in the middle of it, or the server itself does. Its data
+//! are neither the old nor the new ones, pg_rewind cannot be repeated on them, and the member never starts again.
+
+use std::fs;
+use std::io::Write;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+
+use super::interrupted::diverge;
+use crate::faults::Ballast;
+use crate::faults::fault_run::Trial;
+use crate::harness::group;
+use crate::harness::node::{Node, Stop};
+use crate::harness::process;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage, scenario};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_half_rewound",
+        story: "a rewind ends after it has begun to replace files, and the member never starts again",
+        run: half_rewound,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_half_rewound_full",
+        story: "the disk of a server that is half rewound has no room for a copy beside the data, and it never starts again",
+        run: without_room,
+        needs: &[Need::Root],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_copy_stopped",
+        story: "a server that is being copied anew, which takes hours, cannot be stopped",
+        run: copy_stopped,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    scenario(
+        "group_old_timeline",
+        "a member that streams the end of an earlier timeline, and will be rewound, is taken for one that commits can wait for",
+        old_timeline,
+    ),
+];
+
+fn old_timeline(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let (old, database) = (cluster.node(1)?, cluster.database.as_str());
+    old.kill_server()?;
+    let new = group::other_primary(&cluster, old)?;
+    let from = new.text(database, "SELECT max(start_lsn) - 8 FROM ha.history")?;
+    let log = new.log_position();
+    // What n1 would ask for, by one who never answers the end of it.
+    let mut stream = TcpStream::connect(("127.0.0.1", new.port))?;
+    let start = format!("START_REPLICATION SLOT ha_standby_1 {from} TIMELINE 1\0");
+    for (tag, body) in [
+        ("", "\0\x03\0\0user\0postgres\0replication\0true\0\0"),
+        ("Q", &start),
+    ] {
+        let length = u32::try_from(body.len() + 4)?.to_be_bytes();
+        stream.write_all(&[tag.as_bytes(), &length, body.as_bytes()].concat())?;
+    }
+    wait::until("the server says that it streams", PATIENCE, || {
+        let count = new.number(
+            database,
+            "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'",
+        )?;
+        Ok(Probe::when(count == 2, format!("{count} do")))
+    })?;
+    wait::holds("commits do not wait for n1", Duration::from_secs(2), || {
+        ensure!(!new.log_since(log)?.contains("(pg_ha_1_"), "they did");
+        Ok(())
+    })
+}
+
+fn half_rewound(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 10) {
+        let trial = Trial::start(stage, group::plan(3))?;
+        trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+            let own = configuration(old)?;
+            let copying = stopped_while_it_copies(&trial, old)?;
+            wait_restored(old, &own)?;
+            ensure!(process::is_alive(copying), "pg_rewind was not stopped");
+            old.kill_server()?;
+            old.start()
+        })?;
+        let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 'this server is made anew%'";
+        let first = trial.cluster.node(1)?;
+        ensure!(
+            first.number(&trial.cluster.database, copied)? == 1,
+            "n1 was not copied anew"
+        );
+        kept_wal_is_readable(first, &trial.cluster.database)?;
+        source_dies(&trial)?;
+        trial.end()?;
+    }
+    Ok(())
+}
+
+fn without_room(stage: &Stage) -> Result<()> {
+    let plan = group::plan(3)
+        .with("max_wal_size", "64MB")
+        .with("min_wal_size", "32MB")
+        .node(1, |spec| spec.disk_megabytes = Some(340));
+    let trial = Trial::start(stage, plan)?;
+    // What only the old data have: beside them there is no room, and without them there is.
+    trial.primary()?.exec(
+        &trial.cluster.database,
+        "CREATE TABLE gone (filler text); ALTER TABLE gone ALTER filler SET STORAGE PLAIN;
+         INSERT INTO gone SELECT repeat('x', 7000) FROM generate_series(1, 10000)",
+    )?;
+    trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+        trial
+            .primary()?
+            .exec(&trial.cluster.database, "DROP TABLE gone; CHECKPOINT")?;
+        let (log, own) = (old.log_position(), configuration(old)?);
+        stopped_while_it_copies(&trial, old)?;
+        wait_restored(old, &own)?;
+        old.kill_server()?;
+        // However much WAL there is. It goes with the old data.
+        let _ballast = Ballast::leave(&old.data().join("base"), 30)?;
+        old.start()?;
+        let said = old.log_since(log)?;
+        ensure!(
+            said.contains("there is no room for a copy"),
+            "there was room:\n{said}"
+        );
+        Ok(())
+    })?;
+    trial.end()
+}
+
+/// Whom it is rewound from dies meanwhile: it has to come back from the third member, and only then do the two have a
+/// majority.
+fn source_dies(trial: &Trial<'_>) -> Result<()> {
+    trial.writer.wait_for_more(50)?;
+    let first = trial.primary()?;
+    diverge(first)?;
+    let second = group::other_primary(&trial.cluster, first)?;
+    let copying = stopped_while_it_copies(trial, first)?;
+    second.kill_server()?;
+    process::signal(copying, Signal::SIGCONT);
+    first.wait_accepting()?;
+    group::other_primary(&trial.cluster, second)?;
+    trial.writer.wait_for_more(50)?;
+    second.start()?;
+    trial.wait_whole()
+}
+
+fn copy_stopped(stage: &Stage) -> Result<()> {
+    // A server that cannot be rewound is copied anew.
+    let plan = group::plan(3).node(1, |spec| {
+        spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
+    });
+    let trial = Trial::start(stage, plan)?;
+    trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+        old.launch()?;
+        let postmaster = old.pid()?;
+        let copying = wait::soon(&format!("{} is being copied anew", old.name), PATIENCE, || {
+            Ok(match process::child_titled(postmaster, "pg_basebackup") {
+                Some(copying) => Probe::Ready(copying),
+                None => Probe::NotYet(old.log_tail(1)),
+            })
+        })?;
+        // So it takes for ever.
+        process::signal(copying, Signal::SIGSTOP);
+        old.stop(Stop::Fast)?;
+        old.start()
+    })?;
+    trial.end()
+}
+
+/// Starts a deposed primary, and stops its pg_rewind once that has emptied files of WAL, which a second run would need.
+fn stopped_while_it_copies(trial: &Trial<'_>, old: &Node) -> Result<u32> {
+    // Much to copy, so that it takes a while.
+    let new = trial.primary()?;
+    let name = format!("much_{}", new.number);
+    new.exec(
+        &trial.cluster.database,
+        &format!(
+            "CREATE TABLE {name} (filler text); ALTER TABLE {name} ALTER filler SET STORAGE PLAIN;
+             INSERT INTO {name} SELECT repeat('x', 7000) FROM generate_series(1, 20000)"
+        ),
+    )?;
+    old.launch()?;
+    let postmaster = old.pid()?;
+    wait::soon(&format!("{} is being rewound", old.name), PATIENCE, || {
+        let Some(copying) = process::child_titled(postmaster, "pg_rewind")
+            .filter(|pid| !process::title(*pid).contains("--dry-run"))
+        else {
+            return Ok(Probe::NotYet(old.log_tail(1)));
+        };
+        if !has_empty_wal(old)? {
+            return Ok(Probe::NotYet("it has not begun to copy".to_owned()));
+        }
+        process::signal(copying, Signal::SIGSTOP);
+        Ok(Probe::Ready(copying))
+    })
+}
+
+/// The files that a start needs.
+fn configuration(node: &Node) -> Result<Vec<String>> {
+    [
+        "postgresql.conf",
+        "pg_ha_test.conf",
+        "pg_hba.conf",
+        "pg_ident.conf",
+    ]
+    .into_iter()
+    .map(|name| Ok(fs::read_to_string(node.data().join(name))?))
+    .collect()
+}
+
+/// What pg_rewind has replaced of that is put back meanwhile: or the next start would not know of pg_ha.
+fn wait_restored(node: &Node, own: &[String]) -> Result<()> {
+    wait::until("the configuration is this member's own", PATIENCE, || {
+        let found = configuration(node)?;
+        Ok(Probe::when(found == own, format!("{found:?}")))
+    })
+}
+
+fn has_empty_wal(node: &Node) -> Result<bool> {
+    for entry in fs::read_dir(node.data().join("pg_wal"))? {
+        let entry = entry?;
+        let is_segment = entry.file_name().len() == 24;
+        if is_segment && entry.metadata().context("it was removed")?.len() == 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// What this member had written and nobody else got is in its state directory.
+pub(crate) fn kept_wal_is_readable(node: &Node, database: &str) -> Result<()> {
+    let detail = |name: &str| {
+        node.text(
+            database,
+            &format!(
+                "SELECT details->>'{name}' FROM ha.events WHERE message LIKE 'WAL that this server gives up is kept%' \
+                 ORDER BY at DESC LIMIT 1"
+            ),
+        )
+    };
+    let (directory, position, timeline) = (detail("directory")?, detail("position")?, detail("timeline")?);
+    // It ends with an error where the WAL does.
+    let output = node
+        .install
+        .command("pg_waldump", None)
+        .args(["-p", &directory, "-s", &position, "-t", &timeline])
+        .output()?;
+    let records = String::from_utf8_lossy(&output.stdout);
+    ensure!(
+        records.contains("desc: "),
+        "no record after {position} in {directory}: {records}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}

@@ -1,0 +1,327 @@
+//! Failure story: somebody dies in the middle of a change of primary (while it is promoted, before it is confirmed, while
+//! it is rewound or copied anew, while it hands over), and two histories bear the same number, a half-made server
+//! cannot start, or nobody is primary any more.
+//!
+//! Each moment is met by looking for it, and proven: by what the server had and had not done when it was killed.
+
+use std::thread;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
+
+use crate::faults::fault_run::Trial;
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::process;
+use crate::harness::sql::literal;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_interrupted_promotion",
+        story: "the next primary dies as it takes over, and the one after it begins a history with the same number, or none does",
+        run: promotion,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_interrupted_rejoin",
+        story: "a deposed primary is killed while it is rewound or copied anew, and cannot start any more",
+        run: rejoin,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_switchover",
+        story: "a planned change of primary loses rows, takes long or leaves the old primary to be repaired; or one of the two dies in the middle of it, and nobody is primary",
+        run: switchover,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+];
+
+/// Repetitions that did not meet the moment are tried again, so often at most.
+const TRIES: usize = 10;
+
+fn promotion(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        // In memory it is confirmed almost at once.
+        let trial = Trial::start(stage, group::plan(3).on_disk())?;
+        for strike in [during_promotion, before_confirmation] {
+            let mut tries = 0;
+            while !strike(&trial)? {
+                tries += 1;
+                ensure!(tries < TRIES, "{TRIES} times the moment was over too soon");
+            }
+        }
+        trial.end()?;
+    }
+    Ok(())
+}
+
+/// The chosen member is asked to promote itself, and has not: the server removes the file before it leaves recovery.
+fn is_promoting(node: &Node) -> bool {
+    node.data().join("promote").exists()
+}
+
+/// Readers on the standbys hold up what is replayed, and so the promotion, for as long as it takes to see and to kill
+/// the one that was chosen. False: it was through before that.
+fn during_promotion(trial: &Trial<'_>) -> Result<bool> {
+    let first = trial.primary()?;
+    let readers = trial.readers_in_the_way(first)?;
+    let second = next_after(trial, first, is_promoting)?;
+    let in_time = is_promoting(second);
+    if in_time {
+        second.kill_server()?;
+    }
+    drop(readers);
+    goes_on(trial, first, second)?;
+    Ok(in_time)
+}
+
+/// The third member is stopped as the second is promoted: nobody can confirm it, and then it is killed. False: it was
+/// confirmed before that.
+fn before_confirmation(trial: &Trial<'_>) -> Result<bool> {
+    trial.writer.wait_for_more(50)?;
+    let first = trial.primary()?;
+    let reigns = trial.reigns(first)?;
+    let others = trial.others(first);
+    // Found beforehand: that takes longer than a promotion may.
+    let controllers = others
+        .iter()
+        .map(|node| Ok(process::child_titled(node.pid()?, "pg_ha controller")))
+        .collect::<Result<Vec<_>>>()?;
+    let second = next_after(trial, first, |_| false)?;
+    let Some((third, Some(controller))) = others
+        .iter()
+        .zip(controllers)
+        .find(|(node, _)| node.number != second.number)
+    else {
+        anyhow::bail!("the group has no third member");
+    };
+    process::signal(controller, Signal::SIGSTOP);
+    third.freeze()?;
+    wait::until(&format!("{} has left recovery", second.name), PATIENCE, || {
+        let answer = second.text("postgres", "SELECT pg_is_in_recovery()")?;
+        Ok(Probe::when(answer == "f", "it is in recovery"))
+    })?;
+    let unconfirmed = trial.reigns(second)? == reigns;
+    // Once confirmed it may have commits alone, and then nobody may take its place.
+    if unconfirmed {
+        second.kill_server()?;
+    }
+    third.thaw()?;
+    goes_on(trial, first, second)?;
+    Ok(unconfirmed)
+}
+
+/// Kills the primary, and waits for a member of which it `shows` that it is next, or that has heard that it is promoted.
+fn next_after<'a>(trial: &'a Trial<'_>, first: &Node, shows: fn(&Node) -> bool) -> Result<&'a Node> {
+    let others = trial.others(first);
+    let positions: Vec<u64> = others.iter().map(|node| node.log_position()).collect();
+    first.kill_server()?;
+    wait::soon("somebody is promoted", 2 * PATIENCE, || {
+        // The file that asks for it may be gone before it is seen; the line in the log stays.
+        for (node, position) in others.iter().zip(&positions) {
+            if shows(node) || node.log_since(*position)?.contains("received promote request") {
+                return Ok(Probe::Ready(*node));
+            }
+        }
+        Ok(Probe::NotYet("nobody".to_owned()))
+    })
+}
+
+/// The first comes back: where the second is dead too, with the third it is a majority. No two reigns share a timeline.
+fn goes_on(trial: &Trial<'_>, first: &Node, second: &Node) -> Result<()> {
+    first.start()?;
+    if !second.is_running() {
+        group::other_primary(&trial.cluster, second)?;
+        trial.writer.wait_for_more(50)?;
+        second.start()?;
+    }
+    trial.wait_whole()?;
+    let primary = trial.primary()?;
+    trial.told(primary, trial.reigns(primary)?)
+}
+
+fn rejoin(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        // A server that cannot be rewound is copied anew.
+        let plan = group::plan(3).node(1, |spec| {
+            spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
+        });
+        let trial = Trial::start(stage, plan)?;
+        let clones = |title: &str| title.contains("pg_basebackup");
+        trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+            killed_at(old, "pg_basebackup", clones, "Planned")?;
+            // From the next time on it can be rewound.
+            old.configure(&[("wal_log_hints", "on")])?;
+            old.restart()
+        })?;
+        let rewinds = |title: &str| title.contains("pg_rewind") && !title.contains("--dry-run");
+        trial.takeover("another such death", diverge, |old| {
+            killed_at(old, "pg_rewind", rewinds, "Rewinding")
+        })?;
+        source_dies(&trial)?;
+        trial.end()?;
+    }
+    Ok(())
+}
+
+/// Whom a deposed primary is about to be rewound from dies. With the third member it is a majority, which must not wait
+/// for the dead one; but nobody can write until it has been rewound from the third.
+fn source_dies(trial: &Trial<'_>) -> Result<()> {
+    trial.writer.wait_for_more(50)?;
+    let first = trial.primary()?;
+    let copies = "SELECT count(*) FROM ha.events WHERE message LIKE 'this server is made anew%'";
+    let before = first.number(&trial.cluster.database, copies)?;
+    diverge(first)?;
+    let second = group::other_primary(&trial.cluster, first)?;
+    trial.outage("a third such death")?;
+    first.launch()?;
+    wait::soon(
+        &format!("{} is about to be rewound", first.name),
+        PATIENCE,
+        || Ok(Probe::when(journal(first).is_ok(), first.log_tail(1))),
+    )?;
+    second.kill_server()?;
+    trial.writer.take_longest_gap();
+    first.wait_accepting()?;
+    let third = group::other_primary(&trial.cluster, second)?;
+    trial.writer.wait_for_more(50)?;
+    trial.outage("the death of whom a rewind reads from")?;
+    ensure!(
+        third.number != first.number,
+        "{} is primary with WAL that was given up",
+        first.name
+    );
+    second.start()?;
+    trial.wait_whole()?;
+    trial.told(third, trial.reigns(third)?)?;
+    ensure!(
+        first.number(&trial.cluster.database, copies)? == before,
+        "{} was copied anew, though it could be rewound",
+        first.name
+    );
+    Ok(())
+}
+
+/// What a server has noted of its way back.
+fn journal(node: &Node) -> Result<String> {
+    let bytes = std::fs::read(node.directory.join("data.ha/rejoin"))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The primary writes what it cannot send any more, and dies.
+pub(crate) fn diverge(node: &Node) -> Result<()> {
+    let postmaster = node.pid()?;
+    for sender in process::children(postmaster) {
+        if process::title(sender).contains("walsender") {
+            process::signal(sender, Signal::SIGSTOP);
+        }
+    }
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    wait::until("a commit waits for standbys", PATIENCE, || {
+        let count = node.number("postgres", waiting)?;
+        Ok(Probe::when(count > 0, "none does"))
+    })?;
+    node.kill_server()
+}
+
+/// Starts the server, kills it with everything below it while this program works on its data, and starts it again.
+fn killed_at(node: &Node, program: &str, is_it: impl Fn(&str) -> bool, step: &str) -> Result<()> {
+    node.launch()?;
+    let postmaster = node.pid()?;
+    wait::soon(&format!("{program} works on {}", node.name), PATIENCE, || {
+        let found = process::children(postmaster)
+            .into_iter()
+            .find(|pid| is_it(&process::title(*pid)));
+        if let Some(found) = found {
+            // It might be through before everything is killed.
+            process::signal(found, Signal::SIGSTOP);
+        }
+        Ok(Probe::when(found.is_some(), node.log_tail(1)))
+    })?;
+    node.kill_server()?;
+    let journal = journal(node).with_context(|| format!("{} was killed too late", node.name))?;
+    ensure!(journal.contains(step), "{} was killed at {journal}", node.name);
+    node.start()
+}
+
+fn switchover(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let trial = Trial::start(stage, group::plan(3))?;
+        // Asked for on a standby and on the old primary.
+        planned(&trial, false)?;
+        planned(&trial, true)?;
+        for target_dies in [true, false] {
+            let mut tries = 0;
+            while !while_handing_over(&trial, target_dies)? {
+                tries += 1;
+                ensure!(tries < TRIES, "{TRIES} times the old primary was too quick");
+            }
+        }
+        trial.end()?;
+    }
+    Ok(())
+}
+
+/// One of the two dies while the old primary ends. False: it had become a standby already.
+fn while_handing_over(trial: &Trial<'_>, target_dies: bool) -> Result<bool> {
+    trial.writer.wait_for_more(50)?;
+    let old = trial.primary()?;
+    let target = trial.others(old)[0];
+    let position = old.log_position();
+    let mut session = old.session(&trial.cluster.database)?;
+    let asking = format!("SELECT ha.switchover({})", literal(&target.name));
+    let asked = thread::spawn(move || session.exec(&asking));
+    wait::soon("the old primary ends", PATIENCE, || {
+        let log = old.log_since(position)?;
+        Ok(Probe::when(
+            log.contains("received fast shutdown request"),
+            old.log_tail(1),
+        ))
+    })?;
+    let dies = if target_dies { target } else { old };
+    let met = !old.log_since(position)?.contains("starting PostgreSQL");
+    dies.kill_server()?;
+    // Whatever it was told: it was told something.
+    let _answer = asked.join().map_err(|_| anyhow!("the session panicked"))?;
+    group::other_primary(&trial.cluster, dies)?;
+    trial.writer.wait_for_more(50)?;
+    dies.start()?;
+    trial.wait_whole()?;
+    let primary = trial.primary()?;
+    trial.told(primary, trial.reigns(primary)?)?;
+    Ok(met)
+}
+
+/// Nobody dies. Asked for on the target, or on the old primary.
+fn planned(trial: &Trial<'_>, on_the_old: bool) -> Result<()> {
+    let old = trial.primary()?;
+    let target = trial.others(old)[0];
+    let position = old.log_position();
+    let asking = format!("SELECT ha.switchover({})", literal(&target.name));
+    trial.takeover(
+        "a planned change",
+        |_| match on_the_old {
+            true => group::switch_over(&trial.cluster.database, old, target),
+            false => target.exec(&trial.cluster.database, &asking),
+        },
+        |_| Ok(()),
+    )?;
+    let new = trial.primary()?;
+    ensure!(
+        new.number == target.number,
+        "{} is primary, not {}",
+        new.name,
+        target.name
+    );
+    let log = old.log_since(position)?;
+    ensure!(!log.contains("pg_rewind"), "{} had to be rewound", old.name);
+    Ok(())
+}

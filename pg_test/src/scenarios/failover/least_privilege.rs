@@ -1,0 +1,93 @@
+//! Failure story: a group works as superuser with trust only. With passwords and a role that has no more than it needs,
+//! members do not find each other, the old primary stays out, or the password stands in a log.
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::sql::literal;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{SECRET, no_secret_in_logs};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "group_least_privilege",
+    story: "members that reach each other by a password and a role that only has ha_replication do not replace a primary, do not take it back, or write the password to a log",
+    run: scenario,
+    needs: &[],
+    stock: false,
+    weight: 2,
+}];
+
+/// The harness itself comes by the socket.
+const HBA: &str = "local all all trust\nlocal replication all trust\nhost demo link 127.0.0.1/32 scram-sha-256\n\
+                   host replication link 127.0.0.1/32 scram-sha-256\nhost all all 0.0.0.0/0 reject\n";
+
+fn scenario(stage: &Stage) -> Result<()> {
+    let mut plan = group::plan(3).with("password_encryption", "scram-sha-256");
+    for number in 1..=3 {
+        plan = plan.node(number, |spec| spec.hba = Some(HBA.to_owned()));
+    }
+    let cluster = stage.cluster(plan)?;
+    let database = cluster.database.as_str();
+    let one = cluster.node(1)?;
+    one.exec("postgres", &format!("CREATE DATABASE {database}"))?;
+    one.exec(database, "CREATE EXTENSION pg_ha")?;
+    one.exec(
+        database,
+        &format!(
+            "CREATE ROLE link LOGIN REPLICATION PASSWORD '{SECRET}' IN ROLE ha_replication;
+             CREATE TABLE t (id int PRIMARY KEY)"
+        ),
+    )?;
+    call(&cluster, one, "node_create")?;
+    for node in cluster.nodes.iter().skip(1) {
+        call(&cluster, node, "standby_create")?;
+        node.copy_with(one, &[])?;
+        node.start()?;
+    }
+    group::wait_whole(&cluster)?;
+    // From now on each message of a member to another one, which may have the password in it.
+    for node in &cluster.nodes {
+        node.configure(&[("log_min_duration_statement", "0")])?;
+        node.exec("postgres", "SELECT pg_reload_conf()")?;
+    }
+
+    // What dies in the middle of writing has to be rewound when it comes back.
+    let mut old = one;
+    for round in 1..=2 {
+        old.exec(database, &format!("INSERT INTO t VALUES ({round})"))?;
+        old.kill_server()?;
+        let new = group::other_primary(&cluster, old)?;
+        new.exec(database, &format!("INSERT INTO t VALUES (-{round})"))?;
+        old.start()?;
+        group::wait_whole(&cluster)?;
+        old = new;
+    }
+    for node in &cluster.nodes {
+        let log = node.log_since(0)?;
+        ensure!(
+            log.contains("SELECT ha.control("),
+            "the log of {} has no message of another member",
+            node.name
+        );
+        ensure!(
+            !log.contains("$1 = '\\x"),
+            "the log of {} shows what members tell each other",
+            node.name
+        );
+    }
+    no_secret_in_logs(&cluster)
+}
+
+/// Registers a member on node 1, with a DSN that has a password.
+fn call(cluster: &Cluster, node: &Node, function: &str) -> Result<()> {
+    let dsn = format!(
+        "host={} port={} dbname={} user=link password={SECRET}",
+        node.address, node.port, cluster.database
+    );
+    cluster.node(1)?.exec(
+        &cluster.database,
+        &format!("SELECT ha.{function}({}, {})", literal(&node.name), literal(&dsn)),
+    )
+}

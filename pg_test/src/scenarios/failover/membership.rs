@@ -1,0 +1,476 @@
+//! Failure story: a group of two waits for its administrator although a third server could tell who is there; or a
+//! member that has lost what it knew votes twice, or stays out for good.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
+use crate::harness::node::{Node, Stop};
+use crate::harness::process;
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::workload::client::Writer;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_witness",
+        story: "two members with data and a witness do not fail over by themselves, or stop when the witness is lost",
+        run: witness,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_forced",
+        story: "all but one member are lost and nobody can go on, or those that return take part as if nothing had happened",
+        run: forced,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_forced_primary",
+        story: "a primary that has lost its only standby for good accepts no writes until a new one is there",
+        run: forced_primary,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_state_lost",
+        story: "a member without its state directory votes a second time, goes on as a primary of its own, or stays out",
+        run: state_lost,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_state_damaged",
+        story: "a primary of which only the group's records are damaged or gone founds a group of its own, and there are two",
+        run: state_damaged,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_state_lost_crash",
+        story: "a primary that has lost its membership and whose processes are started anew takes itself for a server of its own",
+        run: state_lost_crash,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_forced_restart",
+        story: "the last member is restarted before its forced promotion is through, and never gets past its start again",
+        run: forced_restart,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+];
+
+/// Waits until a member has heard of something.
+fn wait_event(node: &Node, database: &str, message: &str) -> Result<()> {
+    let count = format!(
+        "SELECT count(*) FROM ha.events WHERE message = {}",
+        literal(message)
+    );
+    wait::until(&format!("{} tells that {message}", node.name), PATIENCE, || {
+        let found = node.number(database, &count)?;
+        Ok(Probe::when(found > 0, "no such event"))
+    })
+}
+
+/// What a refusal says, in one line.
+fn refusal(node: &Node, database: &str, statement: &str) -> Result<String> {
+    let error = node
+        .exec(database, statement)
+        .err()
+        .ok_or_else(|| anyhow!("{} accepted {statement}", node.name))?;
+    let refusal = sql::refusal(&error).context(error.to_string())?;
+    ensure!(
+        !refusal.detail.is_empty() && !refusal.hint.is_empty(),
+        "{statement} was refused without a way out: {refusal}"
+    );
+    Ok(refusal.to_string())
+}
+
+/// The witness as a member sees it.
+fn wait_witness(cluster: &Cluster, wanted: &str) -> Result<()> {
+    for node in &cluster.nodes {
+        wait::until(
+            &format!("{} sees the witness {wanted}", node.name),
+            PATIENCE,
+            || {
+                let seen = sql::show(&node.rows(
+                    &cluster.database,
+                    "SELECT role, state, coalesce(sync_state, 'no copy') FROM ha.status WHERE node_name = 'w'",
+                )?);
+                Ok(Probe::when(seen == format!("witness | {wanted} | no copy"), seen))
+            },
+        )?;
+    }
+    Ok(())
+}
+
+fn witness(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let database = cluster.database.as_str();
+    let apart = stage.cluster(Plan::nodes(1))?;
+    let third = apart.node(1)?;
+    let create = format!(
+        "SELECT ha.witness_create('w', {}, 'elsewhere')",
+        literal(&third.dsn("postgres"))
+    );
+    let primary = group::primary(&cluster)?;
+    let standby = cluster.node(2)?;
+    ensure!(refusal(primary, database, &create)?.contains("CREATE EXTENSION"));
+    let copy = format!(
+        "SELECT ha.witness_create('w', {})",
+        literal(&standby.dsn(database))
+    );
+    ensure!(refusal(primary, database, &copy)?.contains("the data of this group"));
+
+    third.exec("postgres", "CREATE EXTENSION pg_ha")?;
+    primary.exec(database, &create)?;
+    wait_witness(&cluster, "running")?;
+    wait_event(primary, database, "node 3 votes from now on")?;
+
+    // It is there, and the primary goes.
+    let writer = Writer::start(&cluster);
+    for _ in 0..stage.repetitions(2, 20) {
+        writer.wait_for_more(100)?;
+        let old = group::primary(&cluster)?;
+        writer.take_longest_gap();
+        old.kill_server()?;
+        group::other_primary(&cluster, old)?;
+        writer.wait_for_more(50)?;
+        let gap = writer.take_longest_gap();
+        stage.measured(format!("write gap with a witness: {} ms", gap.as_millis()));
+        old.start()?;
+        group::wait_whole(&cluster)?;
+    }
+
+    // It is lost, and writes go on; it comes back as what it was.
+    third.kill_server()?;
+    wait_witness(&cluster, "unreachable")?;
+    writer.wait_for_more(100)?;
+    third.start()?;
+    wait_witness(&cluster, "running")?;
+    third.exec("postgres", "CREATE TABLE own (id int); DROP TABLE own")?;
+    let seen = sql::show(&third.rows("postgres", "SELECT node_name, role FROM ha.status WHERE is_local")?);
+    ensure!(seen == "w | witness", "the witness takes itself for {seen}");
+
+    // It is dropped, which it learns even if it was away, and can be had again.
+    third.stop(Stop::Fast)?;
+    let primary = group::primary(&cluster)?;
+    primary.exec(database, "SELECT ha.node_drop('w')")?;
+    third.start()?;
+    wait::until("the witness knows that it is none any more", PATIENCE, || {
+        let rows = third.number("postgres", "SELECT count(*) FROM ha.status")?;
+        Ok(Probe::when(rows == 0, format!("it knows {rows} members")))
+    })?;
+    primary.exec(database, &create)?;
+    wait_witness(&cluster, "running")?;
+    let rows = writer.check(&cluster, 0)?;
+    stage.measured(format!("{rows} rows acknowledged"));
+    Ok(())
+}
+
+const SUM: &str = "SELECT coalesce(string_agg(id::text, ',' ORDER BY id), '') FROM acknowledged WHERE id < 0";
+
+/// Forces the promotion of a member as soon as its group has no quorum any more; the answer.
+fn force(cluster: &Cluster, node: &Node) -> Result<String> {
+    let statement = format!("SELECT ha.promote({}, force => true)", literal(&node.name));
+    wait::until(
+        &format!("{} can be promoted by force", node.name),
+        PATIENCE,
+        || node.text(&cluster.database, &statement).map(Probe::Ready),
+    )
+}
+
+/// Waits until a member knows that its group has gone on without it, and is a read-only standby.
+fn wait_left_behind(cluster: &Cluster, node: &Node) -> Result<()> {
+    wait::until(
+        &format!("{} knows that it was left behind", node.name),
+        PATIENCE,
+        || {
+            let seen = sql::show(&node.rows(
+                &cluster.database,
+                "SELECT pg_is_in_recovery(), count(*) > 0 FROM ha.events \
+              WHERE kind = 'left_behind' AND message LIKE '%ha.rejoin%'",
+            )?);
+            Ok(Probe::when(seen == "t | t", seen))
+        },
+    )
+}
+
+fn forced(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let promote = "SELECT ha.promote('n2', force => true)";
+    ensure!(refusal(two, database, promote)?.contains("has its quorum"));
+    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    wait::until("n2 has the row", PATIENCE, || {
+        let seen = two.text(database, SUM)?;
+        Ok(Probe::when(seen == "-1", seen))
+    })?;
+
+    one.kill_server()?;
+    three.kill_server()?;
+    ensure!(refusal(two, database, "SELECT ha.promote('n3', force => true)")?.contains("Connect to node"));
+    let answer = force(&cluster, two)?;
+    ensure!(
+        answer.contains("generation 2") && answer.contains("may be lost"),
+        "the answer was {answer}"
+    );
+    two.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    let wanted = "n1 | standby | detached\nn2 | primary | running\nn3 | standby | detached";
+    wait::until("n2 says who is left", PATIENCE, || {
+        let seen = sql::show(&two.rows(
+            database,
+            "SELECT node_name, role, state FROM ha.status ORDER BY 1",
+        )?);
+        Ok(Probe::when(seen == wanted, seen))
+    })?;
+
+    // Together the others would be a majority of what the group was.
+    cluster.on_all(|node| if node.number == 2 { Ok(()) } else { node.start() })?;
+    wait_left_behind(&cluster, one)?;
+    wait_left_behind(&cluster, three)?;
+    wait::holds(
+        "nobody follows unasked",
+        std::time::Duration::from_secs(2),
+        || {
+            let known = two.number(
+                database,
+                "SELECT count(*) FROM ha.status WHERE role = 'standby' AND state = 'streaming'",
+            )?;
+            ensure!(known == 0, "{known} members stream");
+            Ok(())
+        },
+    )?;
+    two.exec(database, "INSERT INTO acknowledged VALUES (-3)")?;
+
+    ensure!(refusal(two, database, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
+    let answer = two.text(database, "SELECT ha.rejoin('n1')")?;
+    ensure!(answer.contains("generation 2"), "the answer was {answer}");
+    let answer = three.text(database, "SELECT ha.rejoin()")?;
+    ensure!(answer.contains("generation 2"), "the answer was {answer}");
+    group::wait_whole(&cluster)?;
+    for node in &cluster.nodes {
+        wait::until(&format!("{} has the same rows", node.name), PATIENCE, || {
+            let seen = node.text(database, SUM)?;
+            Ok(Probe::when(seen == "-3,-2,-1", seen))
+        })?;
+    }
+    let history = two.text(
+        database,
+        "SELECT string_agg(generation || ':' || node_name, ' ' ORDER BY generation, epoch) FROM ha.history",
+    )?;
+    ensure!(history == "1:n1 2:n2", "the history is {history}");
+
+    // It is a group like before.
+    two.kill_server()?;
+    let next = group::other_primary(&cluster, two)?;
+    ensure!(
+        next.text(database, SUM)? == "-3,-2,-1",
+        "rows are missing on {}",
+        next.name
+    );
+    two.start()?;
+    group::wait_whole(&cluster)
+}
+
+fn forced_primary(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let database = cluster.database.as_str();
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    two.kill_server()?;
+    let answer = force(&cluster, one)?;
+    ensure!(
+        answer.contains("generation 2") && answer.contains("Every commit that was acknowledged is here"),
+        "the answer was {answer}"
+    );
+    wait::until("n1 accepts writes alone", PATIENCE, || {
+        one.exec(
+            database,
+            "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",
+        )
+        .map(Probe::Ready)
+    })?;
+    two.start()?;
+    wait_left_behind(&cluster, two)?;
+    one.text(database, "SELECT ha.rejoin('n2')")?;
+    group::wait_whole(&cluster)?;
+    wait::until("n2 has the same rows", PATIENCE, || {
+        let seen = two.text(database, SUM)?;
+        Ok(Probe::when(seen == "-2,-1", seen))
+    })
+}
+
+fn remove_state(node: &Node) -> Result<()> {
+    std::fs::remove_dir_all(node.directory.join("data.ha"))
+        .with_context(|| format!("the state directory of {}", node.name))
+}
+
+/// Waits until the group has taken a member in anew.
+fn wait_renewed(cluster: &Cluster, node: &Node, incarnation: u32) -> Result<()> {
+    wait::until(&format!("{} is a member anew", node.name), PATIENCE, || {
+        let seen = sql::show(&node.rows(
+            &cluster.database,
+            "SELECT max((details ->> 'incarnation')::int) FROM ha.events WHERE kind = 'joined'",
+        )?);
+        Ok(Probe::when(seen == incarnation.to_string(), seen))
+    })
+}
+
+/// Has the group decide something. The member that is about to restart cannot be asked: it ends its sessions.
+fn change_something(cluster: &Cluster, restarting: &Node) -> Result<()> {
+    cluster.node(restarting.number % 3 + 1)?.exec(
+        &cluster.database,
+        "SELECT ha.config_set('maximum_lag_on_failover', '2MB')",
+    )
+}
+
+fn state_lost(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let writer = Writer::start(&cluster);
+    writer.wait_for_more(100)?;
+
+    // A standby, while it is stopped.
+    let three = cluster.node(3)?;
+    three.kill_server()?;
+    remove_state(three)?;
+    three.start()?;
+    wait_renewed(&cluster, three, 2)?;
+    group::wait_whole(&cluster)?;
+
+    // The primary, while it is stopped: it must not go on by itself.
+    let old = group::primary(&cluster)?;
+    writer.wait_for_more(100)?;
+    old.kill_server()?;
+    remove_state(old)?;
+    old.start()?;
+    group::other_primary(&cluster, old)?;
+    wait_renewed(&cluster, old, 2)?;
+    group::wait_whole(&cluster)?;
+
+    // The primary, while it runs: it notices when it has something to write down.
+    let old = group::primary(&cluster)?;
+    writer.wait_for_more(100)?;
+    remove_state(old)?;
+    change_something(&cluster, old)?;
+    group::other_primary(&cluster, old)?;
+    group::wait_whole(&cluster)?;
+    writer.wait_for_more(100)?;
+    let rows = writer.check(&cluster, 0)?;
+    stage.measured(format!("{rows} rows acknowledged"));
+    Ok(())
+}
+
+/// As which incarnation a server joined its group last.
+fn incarnation(cluster: &Cluster, node: &Node) -> Result<i64> {
+    node.number(
+        &cluster.database,
+        "SELECT coalesce(max((details ->> 'incarnation')::int), 1) FROM ha.events WHERE kind = 'joined'",
+    )
+}
+
+/// Its identity is whole each time: the server knows well which node it is, and must not take itself for a new group.
+fn state_damaged(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let writer = Writer::start(&cluster);
+    let gone = |path: &Path| Ok(std::fs::remove_file(path)?);
+    let damaged = |path: &Path| {
+        let mut bytes = std::fs::read(path)?;
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 0xFF;
+        // In place: the file stays the server's.
+        Ok(std::fs::write(path, bytes)?)
+    };
+    type Harm<'a> = &'a dyn Fn(&Path) -> Result<()>;
+    let harms: [(&str, Harm<'_>, bool); 4] = [
+        ("consensus", &gone, false),
+        ("consensus", &gone, true),
+        ("consensus", &damaged, false),
+        ("member", &damaged, false),
+    ];
+    for (file, harm, running) in harms {
+        writer.wait_for_more(100)?;
+        let old = group::primary(&cluster)?;
+        let before = incarnation(&cluster, old)?;
+        let path = old.directory.join("data.ha").join(file);
+        if running {
+            harm(&path).with_context(|| format!("{file} of {}", old.name))?;
+            // It notices when it has something to write down.
+            change_something(&cluster, old)?;
+        } else {
+            old.kill_server()?;
+            harm(&path).with_context(|| format!("{file} of {}", old.name))?;
+            old.start()?;
+        }
+        group::other_primary(&cluster, old)?;
+        wait::until(&format!("{} is a member anew", old.name), PATIENCE, || {
+            let now = incarnation(&cluster, old)?;
+            Ok(Probe::when(now == before + 1, format!("incarnation {now}")))
+        })?;
+        group::wait_whole(&cluster)?;
+    }
+    writer.wait_for_more(100)?;
+    let rows = writer.check(&cluster, 0)?;
+    stage.measured(format!("{rows} rows acknowledged"));
+    Ok(())
+}
+
+/// The postmaster, which looks for lost members when it starts, goes on.
+fn state_lost_crash(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let writer = Writer::start(&cluster);
+    writer.wait_for_more(100)?;
+    let old = group::primary(&cluster)?;
+    std::fs::remove_file(old.directory.join("data.ha/member"))?;
+    old.kill_backend("checkpointer")?;
+    group::other_primary(&cluster, old)?;
+    wait_renewed(&cluster, old, 2)?;
+    group::wait_whole(&cluster)?;
+    writer.wait_for_more(100)?;
+    let rows = writer.check(&cluster, 0)?;
+    stage.measured(format!("{rows} rows acknowledged"));
+    Ok(())
+}
+
+fn forced_restart(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let database = cluster.database.as_str();
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.kill_server()?;
+    // Without this process no promotion comes to its end.
+    let startup = process::child_titled(two.pid()?, "startup").context("n2 has no startup process")?;
+    process::signal(startup, Signal::SIGSTOP);
+    // The timelines that are passed over.
+    let reserved = two.data().join("pg_wal/00000002.history");
+    wait::until("the promotion has begun", PATIENCE, || {
+        let mut session = two.session(database)?;
+        session.exec("SET statement_timeout = '1s'")?;
+        let answer = session.exec("SELECT ha.promote('n2', force => true)");
+        let begun = reserved.exists() && two.data().join("promote").exists();
+        Ok(Probe::when(begun, format!("{answer:?}")))
+    })?;
+    two.kill_server()?;
+    two.start()?;
+    wait::until("n2 accepts writes", PATIENCE, || {
+        two.exec(
+            database,
+            "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",
+        )
+        .map(Probe::Ready)
+    })
+}

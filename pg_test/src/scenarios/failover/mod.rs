@@ -1,0 +1,44 @@
+//! Failover: groups of a primary and its physical standbys.
+
+pub(crate) mod fence;
+pub(crate) mod incomplete_rewind;
+pub(crate) mod interrupted;
+pub(crate) mod least_privilege;
+pub(crate) mod membership;
+pub(crate) mod no_false_failover;
+pub(crate) mod operator_actions;
+pub(crate) mod pair;
+pub(crate) mod policy;
+pub(crate) mod primary_loss;
+pub(crate) mod region_preference;
+pub(crate) mod regions;
+pub(crate) mod requests;
+pub(crate) mod restart;
+pub(crate) mod silent_member;
+pub(crate) mod single_member;
+pub(crate) mod slot_sync;
+pub(crate) mod stale_data;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    primary_loss::SCENARIOS,
+    interrupted::SCENARIOS,
+    least_privilege::SCENARIOS,
+    no_false_failover::SCENARIOS,
+    single_member::SCENARIOS,
+    slot_sync::SCENARIOS,
+    regions::SCENARIOS,
+    fence::SCENARIOS,
+    membership::SCENARIOS,
+    stale_data::SCENARIOS,
+    region_preference::SCENARIOS,
+    restart::SCENARIOS,
+    requests::SCENARIOS,
+    incomplete_rewind::SCENARIOS,
+    policy::SCENARIOS,
+    pair::SCENARIOS,
+    silent_member::SCENARIOS,
+    operator_actions::SCENARIOS,
+];

@@ -1,0 +1,396 @@
+//! Failure story: nothing is wrong with the primary (it is busy, a standby is gone, a clock was set), and it loses its
+//! place, or clients cannot write; or members are restarted one after the other, and the group falls apart.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::primary_loss::LONGER_THAN_A_LEASE;
+use crate::faults::fault_run::Trial;
+use crate::faults::{Ballast, Clock, Hang};
+use crate::harness::group;
+use crate::harness::node::{Node, Stop};
+use crate::harness::sql::literal;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_calm_standbys",
+        story: "standbys are lost, damaged or restarted, and clients of the primary notice, or it is replaced",
+        run: standbys,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_calm_clock",
+        story: "somebody sets the clock of a member, and leases, time-outs or another primary come of it",
+        run: clock,
+        needs: &[Need::Compiler],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_calm_idle_clock",
+        story: "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old time, and the group takes the disk for dead",
+        run: idle_clock,
+        needs: &[Need::Compiler],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_calm_load",
+        story: "the primary's machine is busy with everything it has, and the group takes that for death",
+        run: load,
+        needs: &[],
+        stock: false,
+        weight: 2,
+    },
+    Scenario {
+        name: "group_disk_full",
+        story: "the primary's disk is full: nobody takes over, or it stays out when there is room again",
+        run: disk_full,
+        needs: &[Need::Root],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_disk_hangs",
+        story: "the primary's disk hangs, or all of its processes but the controller, which goes on renewing the lease: nobody can write, and nobody takes over",
+        run: disk_hangs,
+        needs: &[Need::LoopDevice],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_isolated",
+        story: "a standby that is cut off from everybody says that it streams, and whoever looks there believes it",
+        run: isolated,
+        needs: &[Need::Root],
+        stock: false,
+        weight: 1,
+    },
+];
+
+fn standbys(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let trial = Trial::start(stage, group::plan(3))?;
+        trial.endures("the loss of a standby", |primary| {
+            let lost = trial.others(primary)[0];
+            lost.kill_server()?;
+            trial.writes_for(LONGER_THAN_A_LEASE)?;
+            lost.start()
+        })?;
+        trial.endures("damage to the WAL of a standby", |primary| {
+            damage(&trial, trial.others(primary)[1])
+        })?;
+        trial.endures("the loss of both standbys", |primary| {
+            let lost = trial.others(primary);
+            lost.iter().try_for_each(|node| node.kill_server())?;
+            wait_state(&trial, primary, "fenced")?;
+            lost.iter().try_for_each(|node| node.start())
+        })?;
+        both_asleep(&trial)?;
+        rolling_restart(&trial)?;
+        trial.end()?;
+    }
+    Ok(())
+}
+
+/// As when their machines are suspended. They listen for the primary when they wake up, but a slow machine may let it be
+/// heard too late.
+fn both_asleep(trial: &Trial<'_>) -> Result<()> {
+    let primary = trial.primary()?;
+    let frozen = trial.others(primary);
+    frozen.iter().try_for_each(|node| node.freeze())?;
+    wait_state(trial, primary, "fenced")?;
+    frozen.iter().try_for_each(|node| node.thaw())?;
+    trial.writer.wait_for_more(50)?;
+    trial.wait_whole()?;
+    let now = trial.primary()?;
+    trial.told(now, trial.reigns(now)?)
+}
+
+fn isolated(stage: &Stage) -> Result<()> {
+    let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
+    let network = trial.cluster.network()?;
+    trial.endures("a standby that is cut off", |primary| {
+        let standby = trial.others(primary)[0];
+        network.isolate(standby.number)?;
+        wait_state(&trial, standby, "isolated")?;
+        for node in [primary, standby] {
+            let question = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha controller'";
+            let shown = node.number(&trial.cluster.database, question)?;
+            ensure!(
+                shown == 1,
+                "pg_stat_activity of {} shows {shown} controllers",
+                node.name
+            );
+        }
+        network.heal()?;
+        wait_state(&trial, standby, "streaming")
+    })?;
+    trial.end()
+}
+
+fn wait_state(trial: &Trial<'_>, node: &Node, wanted: &str) -> Result<()> {
+    let question = "SELECT state FROM ha.status WHERE is_local";
+    wait::until(&format!("{} is {wanted}", node.name), PATIENCE, || {
+        let state = node.text(&trial.cluster.database, question)?;
+        Ok(Probe::when(state == wanted, state))
+    })
+}
+
+/// Overwrites a part of what a standby has received and would read again after a crash.
+fn damage(trial: &Trial<'_>, standby: &Node) -> Result<()> {
+    use std::os::unix::fs::FileExt;
+    const SEGMENT: u64 = 16 << 20;
+    let database = &trial.cluster.database;
+    // From here on it would recover.
+    standby.exec(database, "CHECKPOINT")?;
+    trial.writer.wait_for_more(200)?;
+    let received = standby.number(database, "SELECT (pg_last_wal_receive_lsn() - '0/0')::bigint")?;
+    let timeline = standby.number(database, "SELECT received_tli FROM pg_stat_wal_receiver")?;
+    standby.kill_server()?;
+    let at = u64::try_from(received)? - 8192;
+    let name = format!(
+        "{timeline:08X}{:08X}{:08X}",
+        at >> 32,
+        (at & 0xFFFF_FFFF) / SEGMENT
+    );
+    let path = standby.data().join("pg_wal").join(name);
+    let file = std::fs::OpenOptions::new()
+        .write(true)
+        .open(&path)
+        .with_context(|| format!("opening {}", path.display()))?;
+    file.write_all_at(&[0xA5; 512], at % SEGMENT)?;
+    standby.start()
+}
+
+/// What an administrator does after an update: all of them, one after the other, the primary last.
+fn rolling_restart(trial: &Trial<'_>) -> Result<()> {
+    let primary = trial.primary()?;
+    let before = trial.reigns(primary)?;
+    for standby in trial.others(primary) {
+        trial.endures("the restart of a standby", |_| standby.restart())?;
+    }
+    let target = trial.others(primary)[0];
+    group::switch_over(&trial.cluster.database, primary, target)?;
+    group::other_primary(&trial.cluster, primary)?;
+    trial.wait_whole()?;
+    trial.endures("the restart of the last", |_| primary.restart())?;
+    // The impatient way.
+    trial.told(target, before + 1)?;
+    trial.takeover(
+        "a restart of the primary",
+        |old| old.stop(Stop::Fast),
+        Node::start,
+    )
+}
+
+fn clock(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let clock = Clock::new(&stage.install)?;
+        let environment = clock.environment();
+        let plan = group::plan(3).node(1, |spec| spec.environment = environment);
+        let trial = Trial::start(stage, plan)?;
+        let number = trial.primary()?.number;
+        ensure!(number == 1, "n{number} is primary, and n1 has the clock");
+        for (what, offset) in [
+            ("a clock that jumps an hour ahead", 3600.0),
+            ("a clock that jumps two hours back", -3600.0),
+        ] {
+            trial.endures(what, |primary| {
+                clock.set(offset)?;
+                trial.writes_for(LONGER_THAN_A_LEASE)?;
+                // Who was ahead counts for a minute after it was set back.
+                trial
+                    .others(primary)
+                    .into_iter()
+                    .try_for_each(|other| is_ahead(&trial, other, primary))
+            })?;
+        }
+        trial.end()?;
+    }
+    Ok(())
+}
+
+fn idle_clock(stage: &Stage) -> Result<()> {
+    let clock = Clock::new(&stage.install)?;
+    let environment = clock.environment();
+    let cluster = group::start(
+        stage,
+        group::plan(3).node(1, |spec| spec.environment = environment),
+    )?;
+    let (primary, database) = (cluster.node(1)?, &cluster.database);
+    let reign = || {
+        primary.text(
+            database,
+            "SELECT (role, state, epoch)::text FROM ha.status WHERE is_local",
+        )
+    };
+    let before = reign()?;
+    // Several times: a commit of a worker may take one along.
+    for offset in [[0.0; 8], [-3600.0; 8]].concat() {
+        clock.set(offset)?;
+        let end = primary.text(
+            database,
+            "SELECT pg_logical_emit_message(false, 'nobody', 'waits for it')",
+        )?;
+        wait::until("the WAL is on disk", PATIENCE, || {
+            let now = reign()?;
+            ensure!(now == before, "the primary was {before}, and is {now}");
+            let left = primary.number(database, &format!("SELECT '{end}' - pg_current_wal_flush_lsn()"))?;
+            Ok(Probe::when(left <= 0, format!("{left} bytes are not")))
+        })?;
+    }
+    Ok(())
+}
+
+/// `ha.status` of another member tells whose clock it is.
+fn is_ahead(trial: &Trial<'_>, other: &Node, primary: &Node) -> Result<()> {
+    let question = format!(
+        "SELECT clock_skew FROM ha.status WHERE node_name = {} AND clock_skew > '3500 s'",
+        literal(&primary.name)
+    );
+    wait::until(
+        &format!("{} sees the clock of {}", other.name, primary.name),
+        PATIENCE,
+        || {
+            let rows = other.rows(&trial.cluster.database, &question)?;
+            Ok(Probe::when(!rows.is_empty(), "it is not ahead"))
+        },
+    )
+}
+
+/// How long each load lasts; with `--long` the first one lasts for minutes.
+const BUSY: Duration = Duration::from_secs(15);
+const BUSY_FOR_LONG: Duration = Duration::from_secs(180);
+
+/// More busy threads than there are processors, and sessions that write as much as the disk takes.
+fn load(stage: &Stage) -> Result<()> {
+    let trial = Trial::start(stage, group::plan(3).on_disk())?;
+    trial.primary()?.exec(
+        &trial.cluster.database,
+        "CREATE TABLE filled (part int, v text); ALTER TABLE filled SET (autovacuum_enabled = off)",
+    )?;
+    for round in 0..stage.repetitions(1, 20) {
+        let time = if stage.long && round == 0 {
+            BUSY_FOR_LONG
+        } else {
+            BUSY
+        };
+        trial.endures("load", |primary| busy(&trial, primary, time))?;
+    }
+    trial.end()
+}
+
+fn busy(trial: &Trial<'_>, primary: &Node, time: Duration) -> Result<()> {
+    let over = AtomicBool::new(false);
+    let processors = thread::available_parallelism()?.get();
+    let database = trial.cluster.database.as_str();
+    let fill = |part: usize| -> Result<()> {
+        let mut session = primary.session(database)?;
+        while !over.load(Ordering::Relaxed) {
+            let filled = session
+                .exec(&format!(
+                    "INSERT INTO filled SELECT {part}, repeat('x', 1000) FROM generate_series(1, 2000);
+                     DELETE FROM filled WHERE part = {part}"
+                ))
+                .and_then(|()| match part {
+                    0 => session
+                        .exec("VACUUM filled")
+                        .and_then(|()| session.exec("CHECKPOINT")),
+                    _ => Ok(()),
+                });
+            if filled.is_err() {
+                // Its lease may lapse for a moment, which is no outage yet.
+                session = primary.session(database)?;
+            }
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        for _ in 0..2 * processors {
+            scope.spawn(|| {
+                while !over.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            });
+        }
+        let fill = &fill;
+        let writers: Vec<_> = (0..4).map(|part| scope.spawn(move || fill(part))).collect();
+        let written = trial.writes_for(time);
+        over.store(true, Ordering::Relaxed);
+        for writer in writers {
+            writer.join().map_err(|_| anyhow!("a writer panicked"))??;
+        }
+        written
+    })
+}
+
+/// Everything of the primary is on a disk of its own: its data, and what the group agreed on.
+fn disk_full(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let plan = group::plan(3)
+            .with("min_wal_size", "32MB")
+            .with("max_wal_size", "64MB")
+            .node(1, |spec| spec.whole_disk_megabytes = Some(400));
+        let trial = Trial::start(stage, plan)?;
+        let ballast = RefCell::new(None);
+        trial.takeover(
+            "a full disk",
+            |old| {
+                ballast.replace(Some(Ballast::fill(&old.directory)?));
+                // Until there is no room for WAL either.
+                wait::until("the server notices", PATIENCE, || {
+                    let switched = old.exec("postgres", "SELECT pg_switch_wal(), txid_current()");
+                    Ok(Probe::when(switched.is_err(), "it does not"))
+                })
+            },
+            |old| {
+                drop(ballast.take());
+                // PostgreSQL may have given up while there was no room to recover; what starts it again is outside.
+                wait::until("it works again now that it has room", PATIENCE, || {
+                    if old.exit_status()?.is_some() {
+                        old.launch()?;
+                    }
+                    old.value("postgres", "SELECT 1")?;
+                    Ok(Probe::Ready(()))
+                })
+            },
+        )?;
+        trial.end()?;
+    }
+    Ok(())
+}
+
+fn disk_hangs(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let plan = group::plan(3).node(1, |spec| spec.can_hang = true);
+        let trial = Trial::start(stage, plan)?;
+        let hang = RefCell::new(None);
+        trial.takeover(
+            "a disk that hangs",
+            |old| {
+                hang.replace(Some(Hang::begin(&old.data())?));
+                Ok(())
+            },
+            |_| {
+                drop(hang.take());
+                Ok(())
+            },
+        )?;
+        trial.takeover(
+            "a freeze of all but the controller",
+            |old| old.freeze_all_but("pg_ha controller"),
+            Node::thaw,
+        )?;
+        trial.end()?;
+    }
+    Ok(())
+}

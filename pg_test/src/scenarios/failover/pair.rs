@@ -1,0 +1,198 @@
+//! Failure story: somebody sets two servers up and believes that they fail over by themselves; or a member differs from the
+//! others in what matters once it is primary, and that shows on the day on which it is.
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "group_pair",
+    story: "two members do not fail over and nobody says so, or ha.doctor() finds nothing wrong with members that are",
+    run,
+    needs: &[Need::Root],
+    stock: false,
+    weight: 1,
+}];
+
+/// What a standby must not be like.
+const UNFIT: &[(&str, &str)] = &[
+    ("wal_log_hints", "off"),
+    ("hot_standby_feedback", "off"),
+    ("max_wal_senders", "25"),
+    ("ha.restart_method", "command"),
+];
+
+fn run(stage: &Stage) -> Result<()> {
+    // Few places for clients, so that they are soon taken.
+    let plan = group::plan(2).node(1, |spec| {
+        spec.settings
+            .push(("superuser_reserved_connections".to_owned(), "45".to_owned()));
+    });
+    let cluster = group::found(stage, plan)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let passing = two.directory.join("passing");
+    two.mount_small_disk(&passing, 64)?;
+    two.configure(UNFIT)?;
+    let passing = two.install.inside(&passing).join("state").display().to_string();
+    two.configure(&[("ha.state_directory", passing.as_str())])?;
+    group::join(&cluster, two)?;
+    group::wait_whole(&cluster)?;
+    unfit(&cluster, &passing)?;
+    limits(&cluster)?;
+    alone(&cluster, one, two)
+}
+
+/// What `ha.doctor()` complains about. A complaint without a hint is marked.
+fn complaints(node: &Node, database: &str) -> Result<String> {
+    let rows = node.rows(
+        database,
+        "SELECT check_name, found, wanted || CASE WHEN hint IS NULL THEN ' (no hint)' ELSE '' END FROM ha.doctor()
+          WHERE NOT ok ORDER BY check_name COLLATE \"C\"",
+    )?;
+    Ok(sql::show(&rows))
+}
+
+fn wait_complaints(node: &Node, database: &str, wanted: &[String]) -> Result<()> {
+    let wanted = wanted.join("\n");
+    wait::until(
+        &format!("ha.doctor() of {} finds:\n{wanted}\n", node.name),
+        PATIENCE / 4,
+        || {
+            let seen = complaints(node, database)?;
+            Ok(Probe::when(seen == wanted, seen))
+        },
+    )
+}
+
+const ROOM: &str = "the same room for replication as here";
+
+fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    wait_complaints(
+        one,
+        database,
+        &[format!(
+            "member \"n2\": settings | max_wal_senders is 25 there, 20 here | {ROOM}"
+        )],
+    )?;
+    let mut wanted = vec![
+        "ha.restart_command | empty | a command, since ha.restart_method is command".to_owned(),
+        "hot_standby_feedback | off | on".to_owned(),
+        format!("member \"n1\": settings | max_wal_senders is 20 there, 25 here | {ROOM}"),
+        format!(
+            "state directory: survives | \"{state_directory}\" is on another file system (tmpfs) than the data | \
+             what the data directory survives, it survives too"
+        ),
+    ];
+    if two.text(database, "SHOW data_checksums")? == "off" {
+        wanted.push("wal_log_hints | off | on, or data checksums".to_owned());
+    }
+    wait_complaints(two, database, &wanted)
+}
+
+/// The role that members connect as is limited, or finds no place.
+fn limits(cluster: &Cluster) -> Result<()> {
+    let (one, database) = (cluster.node(1)?, cluster.database.as_str());
+    let dsn = one.dsn(database);
+    let complaint = |name: &str| -> Result<String> {
+        let sql = format!(
+            "SELECT ok, found, wanted, hint IS NOT NULL FROM ha.doctor() WHERE check_name = {}",
+            literal(&format!("members: {name}"))
+        );
+        Ok(sql::show(&one.rows(database, &sql)?))
+    };
+    let says = |name: &str, wanted: &str| {
+        let seen = complaint(name)?;
+        ensure!(seen == wanted, "ha.doctor() says of {name}: {seen}");
+        Ok(())
+    };
+    // Limits do not hold for superusers.
+    one.exec(database, "ALTER ROLE postgres CONNECTION LIMIT 2")?;
+    says(
+        "connection limits",
+        "t | role \"postgres\": 2, database: none | none, or at least 3 | f",
+    )?;
+    one.exec(
+        database,
+        "ALTER ROLE postgres CONNECTION LIMIT -1; CREATE ROLE link LOGIN REPLICATION IN ROLE ha_replication",
+    )?;
+    let set_dsn = |dsn: &str| {
+        let statement = format!("SELECT ha.node_set('n1', 'dsn', {})", literal(dsn));
+        one.exec(database, &statement)
+    };
+    set_dsn(&dsn.replace("user=postgres", "user=link"))?;
+    one.exec(database, "ALTER ROLE link CONNECTION LIMIT 2")?;
+    says(
+        "connection limits",
+        "f | role \"link\": 2, database: none | none, or at least 3 | t",
+    )?;
+    one.exec(database, "ALTER ROLE link CONNECTION LIMIT -1")?;
+    if one.install.knows("transaction_timeout") {
+        one.exec(database, "ALTER ROLE link SET transaction_timeout = '1s'")?;
+        says("transaction_timeout", "f | 1s | 0, or at least 5s | t")?;
+        one.exec(database, "ALTER ROLE link RESET transaction_timeout")?;
+    }
+    let clients = (0..15)
+        .map(|_| one.session(database))
+        .collect::<Result<Vec<_>>>()?;
+    says(
+        "free connections",
+        "f | 0 for others than superusers | at least 3 | t",
+    )?;
+    drop(clients);
+    set_dsn(&dsn)
+}
+
+const HELPLESS: &str = "a group of two voters has no majority without its primary: add a witness or a third member, \
+     or, if the primary does not come back, call ha.promote(force => true) on the standby";
+
+/// Neither can know whether the other is dead.
+fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
+    let database = cluster.database.as_str();
+    group::wait_whole(cluster)?;
+    let explained = format!("n1 | f | it is the primary\nn2 | f | {HELPLESS}");
+    let explain = "SELECT node_name, eligible, reason FROM ha.explain_failover() ORDER BY node_name";
+    for node in [one, two] {
+        let seen = sql::show(&node.rows(database, explain)?);
+        ensure!(seen == explained, "{} explains:\n{seen}", node.name);
+    }
+    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    let log = two.log_position();
+    one.kill_server()?;
+    wait::until("the log of n2 says that nobody takes over", PATIENCE, || {
+        let said = two
+            .log_since(log)?
+            .contains(&format!("no automatic failover: {HELPLESS}"));
+        Ok(Probe::when(said, "it does not"))
+    })?;
+    let seen = sql::show(&two.rows(database, explain)?);
+    ensure!(seen == explained, "n2 explains:\n{seen}");
+    wait::holds("nobody takes over", std::time::Duration::from_secs(3), || {
+        let shown = two.text(database, "SHOW transaction_read_only")?;
+        ensure!(shown == "on", "n2 is primary");
+        Ok(())
+    })?;
+    let answer = two.text(database, "SELECT ha.promote(force => true)")?;
+    ensure!(
+        answer.contains("Every commit that was acknowledged is here"),
+        "the answer was {answer}"
+    );
+    wait::until("n2 accepts writes", PATIENCE, || {
+        two.exec(
+            database,
+            "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",
+        )
+        .map(Probe::Ready)
+    })?;
+    let there = two.text(
+        database,
+        "SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged",
+    )?;
+    ensure!(there == "-2,-1", "n2 has {there}");
+    Ok(())
+}

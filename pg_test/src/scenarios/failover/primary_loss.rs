@@ -1,0 +1,249 @@
+//! Failure story: the primary's server dies, stops or loses the others under a client, and rows that were acknowledged to
+//! it are gone, two nodes acknowledge at once, nobody takes over, or the old primary stays out until somebody repairs it
+//! by hand.
+
+use std::cell::RefCell;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use nix::sys::signal::Signal;
+
+use crate::faults::Direction;
+use crate::faults::fault_run::Trial;
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::process;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_failover_processes",
+        story: "processes of the primary are killed or stopped, and acknowledged rows are gone, nobody takes over, or the old primary goes on when it wakes up",
+        run: processes,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_failover_network",
+        story: "the primary is cut off from its standbys but not from its clients, and goes on acknowledging for itself",
+        run: network,
+        needs: &[Need::Root],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_failover_async",
+        story: "under async a primary that was frozen acknowledges what the next one does not have, or more is lost than the setting allows",
+        run: asynchronous,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_failover_async_cut",
+        story: "under async a primary that is cut off from the others goes on for the clients that still reach it, beside the next one",
+        run: cut_off,
+        needs: &[Need::Root],
+        stock: false,
+        weight: 1,
+    },
+];
+
+fn processes(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let trial = Trial::start(stage, group::plan(3))?;
+        trial.takeover("kill -9 of everything", Node::kill_server, Node::start)?;
+        trial.takeover(
+            "a freeze while standbys are read from",
+            |old| freeze_under_readers(&trial, old),
+            Node::thaw,
+        )?;
+        trial.takeover("kill -9 of the postmaster", kill_postmaster, start_again)?;
+        trial.takeover("a freeze", Node::freeze, |old| {
+            if stage.long {
+                wait::let_run(LONG_FREEZE)?;
+            }
+            old.thaw()
+        })?;
+        trial.takeover(
+            "a freeze of the controller",
+            |old| signal_controller(old, Signal::SIGSTOP),
+            |old| signal_controller(old, Signal::SIGCONT),
+        )?;
+        trial.end()?;
+    }
+    Ok(())
+}
+
+/// After another has taken over.
+const LONG_FREEZE: Duration = Duration::from_secs(10);
+
+/// The postmaster alone: its children notice, or not.
+fn kill_postmaster(node: &Node) -> Result<()> {
+    process::signal(node.pid()?, Signal::SIGKILL);
+    wait::until(&format!("{}'s postmaster is gone", node.name), PATIENCE, || {
+        Ok(Probe::when(node.exit_status()?.is_some(), "it runs"))
+    })
+}
+
+/// Shared memory is free only once the last child of a killed postmaster has ended.
+fn start_again(node: &Node) -> Result<()> {
+    wait::until(&format!("{} starts again", node.name), PATIENCE, || {
+        node.start().map(Probe::Ready)
+    })
+}
+
+/// Queries on the standbys keep them from replaying what the primary did last, and would for half a minute.
+fn freeze_under_readers(trial: &Trial<'_>, old: &Node) -> Result<()> {
+    let database = trial.cluster.database.as_str();
+    let readers = trial.readers_in_the_way(old)?;
+    old.freeze()?;
+    let new = group::other_primary(&trial.cluster, old)?;
+    // Else what it acknowledges is on it alone.
+    let waited_for = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    wait::until(
+        "commits wait for the other standby",
+        Duration::from_secs(15),
+        || Ok(Probe::when(new.number(database, waited_for)? == 1, "they do not")),
+    )?;
+    for (node, mut reader) in readers {
+        ensure!(
+            reader.exec("SELECT 1").is_err(),
+            "the query on n{node} was not in the way"
+        );
+    }
+    new.exec(database, "SELECT count(*) FROM held")
+}
+
+fn signal_controller(node: &Node, signal: Signal) -> Result<()> {
+    let controller = process::child_titled(node.pid()?, "pg_ha controller")
+        .ok_or_else(|| anyhow!("{} has no controller", node.name))?;
+    process::signal(controller, signal);
+    Ok(())
+}
+
+/// The harness, and so the client, reaches every member by its socket whatever the network does.
+fn network(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
+        let network = trial.cluster.network()?;
+        let towards = |from: &Node, to: &Node| network.cut(from.number, to.number, Direction::OneWay);
+        let heal = |_: &Node| network.heal();
+        trial.endures("a cut between the primary and one standby", |primary| {
+            let standby = trial.others(primary)[0];
+            network.cut(primary.number, standby.number, Direction::BothWays)?;
+            trial.writes_for(LONGER_THAN_A_LEASE)?;
+            network.heal()
+        })?;
+        trial.takeover("a partition", |old| network.isolate(old.number), heal)?;
+        trial.takeover(
+            "a cut from the primary to the others",
+            |old| {
+                trial
+                    .others(old)
+                    .into_iter()
+                    .try_for_each(|other| towards(old, other))
+            },
+            heal,
+        )?;
+        trial.takeover(
+            "a cut from the others to the primary",
+            |old| {
+                trial
+                    .others(old)
+                    .into_iter()
+                    .try_for_each(|other| towards(other, old))
+            },
+            heal,
+        )?;
+        trial.end()?;
+    }
+    Ok(())
+}
+
+/// With the default of `lease_duration`.
+pub(crate) const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(4);
+
+/// What may be lost under `async`, as the default of `maximum_lag_on_failover` has it.
+const MAXIMUM_LAG: i64 = 1 << 20;
+
+/// Who acknowledges without a standby does so within its lease alone, also when it wakes up in the middle of a commit.
+fn asynchronous(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let trial = Trial::start(stage, group::plan(3))?;
+        let database = trial.cluster.database.clone();
+        trial.wait_for_nobody()?;
+        let frozen = RefCell::new(None);
+        trial.takeover(
+            "a freeze under async",
+            |old| {
+                frozen.replace(Some(freeze_in_commit(old, &database)?));
+                Ok(())
+            },
+            |old| {
+                old.thaw()?;
+                let commit = frozen.take().ok_or_else(|| anyhow!("there was no commit"))?;
+                let answer = commit.join().map_err(|_| anyhow!("the session panicked"))?;
+                ensure!(
+                    answer.is_err(),
+                    "{} woke up after its lease and acknowledged a commit",
+                    old.name
+                );
+                Ok(())
+            },
+        )?;
+        trial.takeover("kill -9 under async", Node::kill_server, Node::start)?;
+        trial.end_but_for(MAXIMUM_LAG)?;
+    }
+    Ok(())
+}
+
+/// Nothing but its lease stops a primary that waits for nobody. Its own client reaches it all the time.
+fn cut_off(stage: &Stage) -> Result<()> {
+    for _ in 0..stage.repetitions(1, 20) {
+        let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
+        let network = trial.cluster.network()?;
+        trial.wait_for_nobody()?;
+        trial.takeover(
+            "a partition under async",
+            |old| network.isolate(old.number),
+            |_| network.heal(),
+        )?;
+        trial.end_but_for(MAXIMUM_LAG)?;
+    }
+    Ok(())
+}
+
+/// Freezes a primary in the middle of a commit, between the look at the fence before its record is written and the one
+/// before it is answered. What the client is told comes later.
+fn freeze_in_commit(primary: &Node, database: &str) -> Result<JoinHandle<Result<()>>> {
+    let mut watching = primary.session(database)?;
+    let begun =
+        "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'frozen' AND backend_xid IS NOT NULL";
+    for id in 1..=20 {
+        let mut session = primary.session(database)?;
+        // So long does it sleep there.
+        session
+            .exec("SET application_name = 'frozen'; SET commit_siblings = 0; SET commit_delay = 100000")?;
+        let backend = u32::try_from(session.number("SELECT pg_backend_pid()")?)?;
+        let insert = format!("INSERT INTO acknowledged VALUES (-{id})");
+        let commit = thread::spawn(move || session.exec(&insert));
+        wait::soon("a commit is under way, or through", PATIENCE, || {
+            let under_way = watching.number(begun)? == 1;
+            Ok(Probe::when(under_way || commit.is_finished(), "neither"))
+        })?;
+        // First: to find all the others may take longer than it sleeps.
+        process::signal(backend, Signal::SIGSTOP);
+        primary.freeze()?;
+        // Not by the client: it may not have read yet what was answered in time.
+        if process::title(backend).contains("INSERT") {
+            return Ok(commit);
+        }
+        primary.thaw()?;
+        commit.join().map_err(|_| anyhow!("the session panicked"))??;
+    }
+    bail!("20 commits were through before the freeze")
+}

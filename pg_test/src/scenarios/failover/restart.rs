@@ -1,0 +1,363 @@
+//! Failure story: a primary has to become a standby, and whoever started its server (pg_ctl, a supervisor, a container)
+//! loses sight of it, starts a second one, or lets it end for good.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::harness::cleanup::{self, Registration, Resource};
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::install;
+use crate::harness::node::{Node, Stop};
+use crate::harness::process;
+use crate::harness::sql::literal;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_restart_pg_ctl",
+        story: "a server that pg_ctl started, with its configuration elsewhere as Debian has it, does not come back as a standby",
+        run: by_pg_ctl,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_restart_debian",
+        story: "Debian's pg_ctlcluster loses sight of the server it started when that becomes a standby",
+        run: by_pg_ctlcluster,
+        needs: &[Need::Debian],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_restart_supervisor",
+        story: "a supervisor that restarts what ends starts a second server, or none",
+        run: by_supervisor,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_restart_container",
+        story: "the server is the first process of its container, which ends with it",
+        run: by_container,
+        needs: &[Need::Root],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_restart_logger",
+        story: "each change of primary leaves a process behind that collects the log of a server that is no more",
+        run: with_logger,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_restart_systemd",
+        story: "systemd is told that the server stops, and kills the new one an hour later",
+        run: by_service_manager,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_restart_hung",
+        story: "an archive_command hangs, and a server that should become a standby stops for ever",
+        run: with_hung_archive,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+];
+
+/// A server that belongs to nobody, until this is dropped.
+struct Daemon {
+    node_data: PathBuf,
+    _registration: Registration,
+}
+
+impl Daemon {
+    fn of(stage: &Stage, node: &Node) -> Result<Self> {
+        Ok(Self {
+            node_data: node.data(),
+            _registration: cleanup::register(stage.name, Resource::Process(process_of(node)?)),
+        })
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        if let Some(pid) = read_pid(&self.node_data) {
+            process::kill_tree(pid);
+        }
+    }
+}
+
+fn read_pid(data: &Path) -> Option<u32> {
+    let text = std::fs::read_to_string(data.join("postmaster.pid")).ok()?;
+    text.lines().next()?.trim().parse().ok()
+}
+
+fn process_of(node: &Node) -> Result<u32> {
+    read_pid(&node.data()).context("there is no postmaster.pid")
+}
+
+fn wait_primary(database: &str, node: &Node) -> Result<()> {
+    wait::until(&format!("{} is primary", node.name), PATIENCE, || {
+        let shown = node.text(database, "SHOW transaction_read_only")?;
+        Ok(Probe::when(shown == "off", "it is read-only"))
+    })
+}
+
+/// To the other member and back: each time the one that was primary has to restart by itself.
+fn there_and_back(cluster: &Cluster) -> Result<()> {
+    let database = cluster.database.as_str();
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    group::wait_whole(cluster)?;
+    for (from, to) in [(one, two), (two, one), (one, two)] {
+        to.exec(database, &format!("SELECT ha.switchover('{}')", to.name))?;
+        wait_primary(database, to)?;
+        wait::until(&format!("{} is a standby", from.name), PATIENCE, || {
+            let recovers = from.text(database, "SELECT pg_is_in_recovery()")?;
+            Ok(Probe::when(recovers == "t", "it is not"))
+        })?;
+        group::wait_whole(cluster)?;
+    }
+    Ok(())
+}
+
+/// Stops the server and takes files of its configuration to a directory of their own.
+fn move_configuration(node: &Node, names: &[&str], to: &Path) -> Result<()> {
+    node.stop(Stop::Fast)?;
+    node.install.private_directory(to)?;
+    for name in names {
+        install::run(Command::new("mv").arg(node.data().join(name)).arg(to))?;
+    }
+    Ok(())
+}
+
+fn by_pg_ctl(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    let elsewhere = one.directory.join("etc");
+    move_configuration(one, &["postgresql.conf", "pg_ha_test.conf"], &elsewhere)?;
+    let inside = |path: &Path| one.install.inside(path).display().to_string();
+    let options = format!(
+        "-c config_file={}/postgresql.conf -c hba_file={data}/pg_hba.conf -c ident_file={data}/pg_ident.conf",
+        inside(&elsewhere),
+        data = inside(&one.data()),
+    );
+    // Its own: the harness opened the other one.
+    let log = inside(&one.directory.join("pg_ctl.log"));
+    install::run(one.install.command("pg_ctl", None).args([
+        "-D",
+        &inside(&one.data()),
+        "-l",
+        &log,
+        "-w",
+        "-o",
+        &options,
+        "start",
+    ]))?;
+    let _daemon = Daemon::of(stage, one)?;
+    let before = process_of(one)?;
+    there_and_back(&cluster)?;
+    ensure!(
+        process_of(one)? == before,
+        "the server has another process id than pg_ctl started"
+    );
+
+    // The same by a command.
+    let command = format!(
+        "{} -D {} -l {log} -w -m fast restart",
+        one.install.bin.join("pg_ctl").display(),
+        inside(&one.data()),
+    );
+    let two = cluster.node(2)?;
+    one.exec("postgres", "ALTER SYSTEM SET ha.restart_method = 'command'")?;
+    one.exec(
+        "postgres",
+        &format!("ALTER SYSTEM SET ha.restart_command = {}", literal(&command)),
+    )?;
+    one.exec("postgres", "SELECT pg_reload_conf()")?;
+    wait::until("n1 knows the command", PATIENCE, || {
+        let shown = one.text("postgres", "SHOW ha.restart_method")?;
+        Ok(Probe::when(shown == "command", shown))
+    })?;
+    group::switch_over(&cluster.database, two, one)?;
+    wait_primary(&cluster.database, one)?;
+    group::wait_whole(&cluster)?;
+    there_and_back_by_command(&cluster, one, before)
+}
+
+fn there_and_back_by_command(cluster: &Cluster, one: &Node, before: u32) -> Result<()> {
+    cluster
+        .node(2)?
+        .exec(&cluster.database, "SELECT ha.switchover('n2')")?;
+    wait::until("the command has restarted n1", PATIENCE, || {
+        let now = process_of(one)?;
+        Ok(Probe::when(now != before, format!("it is still process {now}")))
+    })?;
+    group::wait_whole(cluster)
+}
+
+fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    let (etc, major) = (one.directory.join("etc"), one.install.major.to_string());
+    one.install.private_directory(&etc)?;
+    one.install.private_directory(&etc.join(&major))?;
+    let elsewhere = etc.join(&major).join("main");
+    let names = [
+        "postgresql.conf",
+        "pg_ha_test.conf",
+        "pg_hba.conf",
+        "pg_ident.conf",
+    ];
+    move_configuration(one, &names, &elsewhere)?;
+    let log = one.directory.join("pg_ctlcluster.log");
+    std::os::unix::fs::symlink(&log, elsewhere.join("log"))?;
+    let main = elsewhere.join("postgresql.conf");
+    let own = format!(
+        "data_directory = '{}'\nexternal_pid_file = '{}'\n",
+        one.data().display(),
+        one.directory.join("main.pid").display()
+    );
+    std::fs::write(&main, std::fs::read_to_string(&main)? + &own)?;
+    let control = |action: &str| {
+        install::run(
+            one.install
+                .command(install::PG_CTLCLUSTER, None)
+                .env("PG_CLUSTER_CONF_ROOT", &etc)
+                .arg("--bindir")
+                .arg(&one.install.bin)
+                .args([&major, "main", action]),
+        )
+    };
+    control("start")?;
+    let _daemon = Daemon::of(stage, one)?;
+    let before = process_of(one)?;
+    there_and_back(&cluster)?;
+    ensure!(
+        process_of(one)? == before,
+        "the server has another process id than pg_ctlcluster started"
+    );
+    control("status")?;
+    control("restart")?;
+    ensure!(process_of(one)? != before, "pg_ctlcluster has restarted nothing");
+    group::wait_whole(&cluster)
+}
+
+fn by_supervisor(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    one.stop(Stop::Fast)?;
+    one.launch_under(&["sh", "-c", "while :; do \"$0\" \"$@\"; done"])?;
+    wait::until("n1 accepts sessions", PATIENCE, || {
+        one.exec("postgres", "SELECT 1").map(Probe::Ready)
+    })?;
+    there_and_back(&cluster)?;
+    // What ends without a wish to be restarted is the supervisor's.
+    let server = process_of(one)?;
+    process::kill_tree(server);
+    wait::until("the supervisor has started another server", PATIENCE, || {
+        let now = process_of(one)?;
+        one.exec("postgres", "SELECT 1")?;
+        Ok(Probe::when(now != server, "the old one is still noted"))
+    })?;
+    group::wait_whole(&cluster)
+}
+
+fn by_container(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    one.stop(Stop::Fast)?;
+    one.launch_under(&["unshare", "--pid", "--fork", "--kill-child"])?;
+    wait::until("n1 accepts sessions", PATIENCE, || {
+        one.exec("postgres", "SELECT 1").map(Probe::Ready)
+    })?;
+    ensure!(process_of(one)? == 1, "the server is not the first process");
+    there_and_back(&cluster)?;
+    ensure!(
+        process_of(one)? == 1,
+        "the server is not the first process any more"
+    );
+    Ok(())
+}
+
+/// What a server of `Type=notify` tells whoever started it.
+fn by_service_manager(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    one.stop(Stop::Fast)?;
+    let path = one.directory.join("notify");
+    let manager = UnixDatagram::bind(&path)?;
+    manager.set_nonblocking(true)?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o666))?;
+    let variable = format!("NOTIFY_SOCKET={}", one.install.inside(&path).display());
+    one.launch_under(&["env", &variable])?;
+    let mut told = String::new();
+    let mut hear = || {
+        let mut text = [0; 1000];
+        while let Ok(length) = manager.recv(&mut text) {
+            told += &String::from_utf8_lossy(&text[..length]);
+            told += "; ";
+        }
+        told.clone()
+    };
+    wait::until("n1 has told that it is ready", PATIENCE, || {
+        let told = hear();
+        Ok(Probe::when(told.contains("READY=1"), told))
+    })?;
+    there_and_back(&cluster)?;
+    let told = hear();
+    ensure!(!told.contains("STOPPING=1"), "n1 has told: {told}");
+    Ok(())
+}
+
+fn with_hung_archive(stage: &Stage) -> Result<()> {
+    let hold = "while test -e hold; do sleep 0.1; done";
+    let plan = group::plan(2).node(1, |spec| {
+        for (name, value) in [
+            ("archive_mode", "on"),
+            ("archive_command", hold),
+            ("ha.stop_timeout", "3s"),
+        ] {
+            spec.settings.push((name.to_owned(), value.to_owned()));
+        }
+    });
+    let cluster = group::start(stage, plan)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.write_file("hold", "")?;
+    one.exec("postgres", "SELECT pg_switch_wal()")?;
+    group::switch_over(&cluster.database, one, two)?;
+    wait_primary(&cluster.database, two)?;
+    wait::until("n1 is a standby", PATIENCE, || {
+        let recovers = one.text(&cluster.database, "SELECT pg_is_in_recovery()")?;
+        Ok(Probe::when(recovers == "t", "it is not"))
+    })?;
+    fs::remove_file(one.data().join("hold"))?;
+    group::wait_whole(&cluster)
+}
+
+fn with_logger(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2).with("logging_collector", "on"))?;
+    there_and_back(&cluster)?;
+    for node in &cluster.nodes {
+        wait::until(&format!("{} has one logger", node.name), PATIENCE, || {
+            let is_logger = |pid: &u32| process::title(*pid).contains("logger");
+            let children = process::children(node.pid()?);
+            let loggers = children.iter().filter(|pid| is_logger(pid)).count();
+            Ok(Probe::when(loggers == 1, format!("it has {loggers}")))
+        })?;
+    }
+    Ok(())
+}

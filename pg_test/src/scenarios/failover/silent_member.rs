@@ -1,0 +1,103 @@
+//! Failure story: a member is gone without a word, since its machine or a cable is, and its connections stay: commits wait for
+//! it until a time-out of minutes, although the others are a majority.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::faults::Direction;
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "group_silent_standby",
+    story: "the cable between the two members with data is cut, both reach the witness, and nobody can write",
+    run,
+    needs: &[Need::Root],
+    stock: false,
+    weight: 1,
+}];
+
+/// A lease, the choice of another leader, and a change of whom commits wait for.
+const LONGEST: Duration = Duration::from_secs(15);
+
+/// Two members with data, and a witness.
+fn start(stage: &Stage) -> Result<Arc<Cluster>> {
+    let plan = group::plan(3)
+        .in_namespaces()
+        .with("wal_sender_timeout", "60s")
+        .node(3, |spec| {
+            spec.later = false;
+            spec.settings.retain(|(name, _)| name != "ha.node_name");
+        });
+    let cluster = group::found(stage, plan)?;
+    let (one, two, witness) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    group::join(&cluster, two)?;
+    witness.exec("postgres", "CREATE EXTENSION pg_ha")?;
+    let create = format!(
+        "SELECT ha.witness_create('w', {})",
+        literal(&witness.dsn("postgres"))
+    );
+    one.exec(&cluster.database, &create)?;
+    wait_whole(&cluster)?;
+    Ok(cluster)
+}
+
+fn wait_whole(cluster: &Cluster) -> Result<()> {
+    wait::until("commits wait for n2, and the witness votes", PATIENCE, || {
+        let seen = sql::show(&cluster.node(1)?.rows(
+            &cluster.database,
+            "SELECT node_name, role, state, sync_state FROM ha.status ORDER BY 1",
+        )?);
+        let votes = cluster.node(1)?.number(
+            &cluster.database,
+            "SELECT count(*) FROM ha.events WHERE message LIKE 'node 3 votes%'",
+        )?;
+        // As the server itself sees it.
+        let waits = cluster.node(1)?.number(
+            "postgres",
+            "SELECT count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')",
+        )?;
+        let streams = seen.contains("n2 | standby | streaming");
+        Ok(Probe::when(streams && waits == 1 && votes > 0, seen))
+    })
+}
+
+fn run(stage: &Stage) -> Result<()> {
+    let cluster = start(stage)?;
+    let (one, network) = (cluster.node(1)?, cluster.network()?);
+    let mut id = 0;
+    for what in ["the cable between n1 and n2", "n2"] {
+        for _ in 0..stage.repetitions(1, 10) {
+            match what {
+                "n2" => network.isolate(2)?,
+                _ => network.cut(1, 2, Direction::BothWays)?,
+            }
+            let since = Instant::now();
+            id += 1;
+            one.exec(
+                &cluster.database,
+                &format!("INSERT INTO acknowledged VALUES ({id})"),
+            )?;
+            let waited = since.elapsed();
+            stage.measured(format!("a commit without {what}: {} ms", waited.as_millis()));
+            ensure!(
+                waited < LONGEST,
+                "without {what} a commit took {} s",
+                waited.as_secs()
+            );
+            network.heal()?;
+            wait_whole(&cluster)?;
+        }
+    }
+    wait::until("n2 has all rows", PATIENCE, || {
+        let rows = cluster
+            .node(2)?
+            .number(&cluster.database, "SELECT count(*) FROM acknowledged")?;
+        Ok(Probe::when(rows == id, format!("{rows} of {id}")))
+    })
+}

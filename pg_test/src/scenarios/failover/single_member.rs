@@ -1,0 +1,169 @@
+//! Failure story: a server that is in no group of several is restored by its administrator, and what watches over groups
+//! interferes with it.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use crate::harness::cluster::Plan;
+use crate::harness::group;
+use crate::harness::node::Stop;
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_one_regains",
+        story: "a node whose state directory was lost has to be made anew, with all its subscriptions",
+        run: regains,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_one_recovers",
+        story: "a single server that recovers from its archive is cut off from it, and ends without its last commits",
+        run: recovers,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_one_grows",
+        story: "a server in use gets its first standbys, and refuses commits for a moment",
+        run: grows,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+];
+
+fn grows(stage: &Stage) -> Result<()> {
+    let cluster = group::found(stage, group::plan(3))?;
+    let one = cluster.node(1)?;
+    let whole = AtomicBool::new(false);
+    let write = || -> Result<u32> {
+        let mut session = one.session(&cluster.database)?;
+        let mut rows = 0;
+        while !whole.load(Ordering::Relaxed) {
+            rows += 1;
+            session
+                .exec(&format!("INSERT INTO acknowledged VALUES ({rows})"))
+                .with_context(|| format!("row {rows}"))?;
+        }
+        Ok(rows)
+    };
+    let rows = thread::scope(|scope| {
+        let writer = scope.spawn(write);
+        let joined = cluster
+            .nodes
+            .iter()
+            .skip(1)
+            .try_for_each(|node| group::join(&cluster, node))
+            .and_then(|()| group::wait_whole(&cluster));
+        whole.store(true, Ordering::Relaxed);
+        let rows = writer.join().map_err(|_| anyhow!("the writer panicked"))?;
+        joined.and(rows)
+    })?;
+    stage.measured(format!("{rows} rows written meanwhile"));
+    Ok(())
+}
+
+fn recovers(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1).with("archive_mode", "on"))?;
+    cluster.create_nodes()?;
+    let one = cluster.node(1)?;
+    let database = cluster.database.as_str();
+    let archive = one.directory.join("archive");
+    let archive = archive.display();
+    one.exec(
+        database,
+        &format!("ALTER SYSTEM SET archive_command = 'mkdir -p {archive} && cp %p {archive}/%f'"),
+    )?;
+    one.exec(database, "SELECT pg_reload_conf()")?;
+    one.exec(database, "CREATE TABLE t (id int PRIMARY KEY)")?;
+    wait::until("its reign is known", PATIENCE, || {
+        let seen = sql::show(&one.rows(database, "SELECT count(*) FROM ha.history")?);
+        Ok(Probe::when(seen == "1", seen))
+    })?;
+    one.stop(Stop::Fast)?;
+    let backup = one.directory.join("backup");
+    let copy = |from: &std::path::Path, to: &std::path::Path| -> Result<()> {
+        crate::harness::install::run(std::process::Command::new("cp").arg("-a").arg(from).arg(to)).map(drop)
+    };
+    copy(&one.data(), &backup)?;
+    one.start()?;
+    for id in 1..=6 {
+        one.exec(database, &format!("INSERT INTO t VALUES ({id})"))?;
+        one.exec(database, "SELECT pg_switch_wal()")?;
+    }
+    wait::until("the archive has everything", PATIENCE, || {
+        let seen = sql::show(&one.rows(
+            database,
+            "SELECT last_archived_wal >= pg_walfile_name(pg_current_wal_lsn() - 1) FROM pg_stat_archiver",
+        )?);
+        Ok(Probe::when(seen == "t", seen))
+    })?;
+    one.stop(Stop::Fast)?;
+    std::fs::remove_dir_all(one.data())?;
+    copy(&backup, &one.data())?;
+    std::fs::write(one.data().join("recovery.signal"), "")?;
+    // Slowly, so that whoever looks at the server meanwhile sees it recovering.
+    writeln!(
+        std::fs::OpenOptions::new()
+            .append(true)
+            .open(one.data().join("postgresql.auto.conf"))
+            .context("the backup's own settings")?,
+        "restore_command = 'sleep 0.5 && cp {archive}/%f %p'"
+    )?;
+    one.start()?;
+    wait::until("it has recovered and takes writes", PATIENCE, || {
+        let seen = sql::show(&one.rows(database, "SELECT pg_is_in_recovery(), count(*) FROM t")?);
+        Ok(Probe::when(seen == "f | 6", seen))
+    })?;
+    wait::until("its reign goes on", PATIENCE, || {
+        let seen = sql::show(&one.rows(
+            database,
+            "SELECT h.timeline, s.role, s.state FROM ha.history h, ha.status s ORDER BY h.epoch DESC LIMIT 1",
+        )?);
+        Ok(Probe::when(seen == "2 | primary | running", seen))
+    })?;
+    one.exec(database, "INSERT INTO t VALUES (7)")?;
+    let command = one.text(database, "SHOW restore_command")?;
+    ensure!(command.contains("cp "), "restore_command became {command:?}");
+    Ok(())
+}
+
+fn regains(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
+    let database = cluster.database.as_str();
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere("SELECT count(*) FROM ha.repset_add_tables('default', 'public.*')")?;
+    one.exec(database, "INSERT INTO t VALUES (1)")?;
+    cluster.sync_all()?;
+    one.stop(Stop::Fast)?;
+    std::fs::remove_dir_all(one.directory.join("data.ha")).context("the state directory")?;
+    two.exec(database, "INSERT INTO t VALUES (2)")?;
+    one.start()?;
+    let told = one.text(
+        database,
+        "SELECT found || ' ' || hint FROM ha.doctor() WHERE check_name = 'local node' AND NOT ok",
+    )?;
+    ensure!(told.contains("ha.rejoin('n1')"), "ha.doctor says {told}");
+    let answer = one.text(database, "SELECT ha.rejoin('n1')")?;
+    ensure!(answer.contains("again"), "the answer was {answer}");
+    cluster.wait_replicating()?;
+    one.exec(database, "INSERT INTO t VALUES (3)")?;
+    cluster.sync_all()?;
+    for node in [one, two] {
+        let there = node.text(database, "SELECT string_agg(id::text, ',' ORDER BY id) FROM t")?;
+        ensure!(there == "1,2,3", "{} has {there}", node.name);
+    }
+    wait::until("its group is another generation", PATIENCE, || {
+        let seen = one.text(database, "SELECT max(generation) FROM ha.history")?;
+        Ok(Probe::when(seen == "2", seen))
+    })
+}

@@ -1,0 +1,559 @@
+//! Failure story: the primary dies, and the next one knows nothing of its logical slots, so that subscribers have to
+//! begin anew; or it knows them, and subscribers miss rows, get them twice, or have some that the group has lost.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
+use crate::harness::node::{Node, Stop};
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::workload::client::Writer;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_slots_failover",
+        story: "after a change of primary a subscriber of another server has lost its slot, misses rows, or got some twice",
+        run: failover,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_slots_held",
+        story: "a subscriber gets a row that no standby has, and keeps it when the group has lost it",
+        run: held,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_slots_stopped",
+        story: "a primary without standbys cannot be stopped, since a subscriber waits for them",
+        run: stopped,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_slots_leftovers",
+        story: "standbys keep slots that were dropped on the primary, and with them WAL for ever",
+        run: leftovers,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    scenario(
+        "group_slots_older",
+        "a new slot needs older catalog rows than the copies that a standby has, and is never copied to it",
+        older,
+    ),
+    scenario(
+        "group_slots_young_standby",
+        "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has moved on",
+        young_standby,
+    ),
+    scenario(
+        "group_slots_beyond_fork",
+        "a copy moves to where the dead primary's slot was, behind the fork, and passes over what the next one wrote there",
+        beyond_fork,
+    ),
+    scenario(
+        "group_slots_members",
+        "copies stand still on a standby that lost its state or was dropped, and a lost standby holds catalog rows for ever",
+        members,
+    ),
+];
+
+/// The native subscription of a server outside the group.
+struct Reader {
+    cluster: Arc<Cluster>,
+}
+
+const SUBSCRIPTION: &str = "reader";
+
+impl Reader {
+    fn start(stage: &Stage, group: &Cluster) -> Result<Reader> {
+        let primary = group::primary(group)?;
+        primary.exec(&group.database, "CREATE PUBLICATION p FOR TABLE acknowledged")?;
+        let reader = Reader {
+            cluster: stage.cluster(Plan::nodes(1))?,
+        };
+        reader.cluster.create_database()?;
+        reader.exec(
+            "CREATE TABLE acknowledged (id bigint PRIMARY KEY, at timestamptz, extra int,
+                                        applied timestamptz DEFAULT clock_timestamp())",
+        )?;
+        reader.exec(&format!(
+            "CREATE SUBSCRIPTION {SUBSCRIPTION} CONNECTION {} PUBLICATION p",
+            literal(&primary.dsn(&group.database))
+        ))?;
+        Ok(reader)
+    }
+
+    fn node(&self) -> Result<&Node> {
+        self.cluster.node(1)
+    }
+
+    fn exec(&self, sql: &str) -> Result<()> {
+        self.node()?.exec(&self.cluster.database, sql)
+    }
+
+    /// Nobody but its administrator tells a native subscription of another primary.
+    fn repoint(&self, group: &Cluster, primary: &Node) -> Result<()> {
+        self.exec(&format!(
+            "ALTER SUBSCRIPTION {SUBSCRIPTION} CONNECTION {}",
+            literal(&primary.dsn(&group.database))
+        ))
+    }
+
+    fn ids(&self) -> Result<BTreeSet<i64>> {
+        ids(self.node()?, &self.cluster.database)
+    }
+
+    /// Waits until it has exactly the primary's rows.
+    fn wait_equal(&self, group: &Cluster) -> Result<usize> {
+        let theirs = ids(group::primary(group)?, &group.database)?;
+        wait::until("the subscriber has the primary's rows", PATIENCE, || {
+            let ours = self.ids()?;
+            Ok(if ours == theirs {
+                Probe::Ready(ours.len())
+            } else {
+                let missing: Vec<&i64> = theirs.difference(&ours).take(5).collect();
+                let beyond: Vec<&i64> = ours.difference(&theirs).take(5).collect();
+                Probe::NotYet(format!(
+                    "{} rows there, {} here; missing {missing:?} …, not there {beyond:?} …",
+                    theirs.len(),
+                    ours.len()
+                ))
+            })
+        })
+    }
+
+    fn has(&self, id: i64) -> Result<bool> {
+        Ok(self.ids()?.contains(&id))
+    }
+}
+
+fn ids(node: &Node, database: &str) -> Result<BTreeSet<i64>> {
+    let rows = node.rows(database, "SELECT id FROM acknowledged")?;
+    Ok(rows
+        .iter()
+        .filter_map(|row| row.first()?.as_deref()?.parse().ok())
+        .collect())
+}
+
+/// Waits until all standbys have a copy of the slot.
+fn wait_copied(group: &Cluster, slot: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT cardinality(copied_to), copied_to FROM ha.status_slots WHERE slot_name = {}",
+        literal(slot)
+    );
+    let others = (group.nodes.len() - 1).to_string();
+    wait::until(&format!("all standbys have slot {slot}"), PATIENCE, || {
+        let rows = group::primary(group)?.rows(&group.database, &sql)?;
+        let count = rows.first().and_then(|row| row.first()?.clone());
+        Ok(Probe::when(count.as_ref() == Some(&others), sql::show(&rows)))
+    })
+}
+
+/// The primary dies, or hands over, in the middle of what makes decoding hard.
+fn failover(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let reader = Reader::start(stage, &group)?;
+    let writer = Writer::start(&group);
+    let mut own_id = 1_000_000_000_i64;
+    for round in 0..stage.repetitions(4, 20) {
+        wait_copied(&group, SUBSCRIPTION)?;
+        let old = group::primary(&group)?;
+        writer.wait_for_more(100)?;
+        // A transaction that began long before, and whose commit only the next primary's slot may have to send.
+        let mut long = old.session(&group.database)?;
+        long.exec(&format!(
+            "BEGIN; CREATE TABLE long_{round} (); INSERT INTO acknowledged SELECT {own_id} + i FROM generate_series(1, 500) i"
+        ))?;
+        own_id += 1000;
+        let mut open = old.session(&group.database)?;
+        open.exec(&format!(
+            "BEGIN; CREATE TABLE open_{round} (); INSERT INTO acknowledged VALUES ({own_id})"
+        ))?;
+        let lost = own_id;
+        own_id += 1000;
+        // The subscriber is away: what follows is sent by the next primary, from its copy of the slot alone.
+        reader.exec(&format!("ALTER SUBSCRIPTION {SUBSCRIPTION} DISABLE"))?;
+        if round == 2 {
+            // While a transaction runs that began before them, decoding's snapshot holds each of these.
+            old.exec(
+                &group.database,
+                "DO $$ BEGIN
+                    FOR i IN 1..3000 LOOP EXECUTE format('COMMENT ON TABLE acknowledged IS %L', i); COMMIT; END LOOP;
+                 END $$",
+            )?;
+        }
+        for _ in 0..3 {
+            old.exec(&group.database, "CHECKPOINT")?;
+            writer.wait_for_more(30)?;
+        }
+        long.exec("COMMIT")?;
+        if round == 1 {
+            // Nobody else may have the table for that.
+            open.exec("ROLLBACK")?;
+            old.exec(
+                &group.database,
+                "ALTER TABLE acknowledged ADD COLUMN extra int DEFAULT 7",
+            )?;
+        }
+        old.exec(
+            &group.database,
+            &format!("CREATE TABLE just_before_{round} (i int)"),
+        )?;
+        if round % 4 == 3 {
+            drop(open);
+            let target = group
+                .nodes
+                .iter()
+                .find(|node| node.number != old.number)
+                .ok_or_else(|| anyhow!("the group has no standby"))?;
+            target.exec(
+                &group.database,
+                &format!("SELECT ha.switchover({})", literal(&target.name)),
+            )?;
+        } else {
+            old.kill_server()?;
+        }
+        let new = group::other_primary(&group, old)?;
+        reader.repoint(&group, new)?;
+        reader.exec(&format!("ALTER SUBSCRIPTION {SUBSCRIPTION} ENABLE"))?;
+        writer.wait_for_more(50)?;
+        if round % 4 != 3 {
+            old.start()?;
+        }
+        group::wait_whole(&group)?;
+        ensure!(
+            !reader.has(lost)?,
+            "the subscriber has a row that was never committed"
+        );
+    }
+    let rows = writer.check(&group, 0)?;
+    let there = reader.wait_equal(&group)?;
+    let typical = reader.node()?.text(
+        &reader.cluster.database,
+        "SELECT round(1000 * percentile_cont(0.5) WITHIN GROUP (ORDER BY extract(epoch FROM applied - at)))
+           FROM acknowledged WHERE id < 1000000000",
+    )?;
+    stage.measured(format!("{rows} rows acknowledged, {there} on the subscriber"));
+    stage.measured(format!("from a row's beginning to the subscriber: {typical} ms"));
+    Ok(())
+}
+
+/// A group under `async`, where commits wait for nobody, and go on for a while after the last standby has fallen silent.
+fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
+    let group = group::start(stage, group::plan(3))?;
+    let reader = Reader::start(stage, &group)?;
+    let one = group.node(1)?;
+    one.exec(
+        &group.database,
+        "SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')",
+    )?;
+    wait::until("commits wait for nobody", PATIENCE, || {
+        let names = one.text(&group.database, "SHOW synchronous_standby_names")?;
+        Ok(Probe::when(names.is_empty(), names))
+    })?;
+    wait_copied(&group, SUBSCRIPTION)?;
+    one.exec(&group.database, "INSERT INTO acknowledged VALUES (1)")?;
+    reader.wait_equal(&group)?;
+    Ok((group, reader))
+}
+
+/// The subscriber waits for both standbys, and does not have row 3.
+fn is_held(group: &Cluster, reader: &Reader, time: Duration) -> Result<()> {
+    let waits = format!("SELECT waits_for FROM ha.status_slots WHERE slot_name = '{SUBSCRIPTION}'");
+    wait::until(
+        "ha.status_slots says whom the subscriber waits for",
+        PATIENCE,
+        || {
+            let waits = group.node(1)?.text(&group.database, &waits)?;
+            Ok(Probe::when(waits == "{n2,n3}", waits))
+        },
+    )?;
+    wait::holds("the subscriber is held back", time, || {
+        ensure!(!reader.has(3)?, "it has a row that no standby has");
+        Ok(())
+    })
+}
+
+/// Another member may take over, without what only the first one had: the subscriber ends with what the group has.
+fn ends_equal(group: &Cluster, reader: &Reader) -> Result<()> {
+    let mut followed = 1;
+    wait::until("the subscriber has what the group has", PATIENCE, || {
+        let primary = group::primary(group)?;
+        if primary.number != followed {
+            reader.repoint(group, primary)?;
+            followed = primary.number;
+        }
+        let (theirs, ours) = (ids(primary, &group.database)?, reader.ids()?);
+        Ok(Probe::when(
+            theirs == ours,
+            format!("{theirs:?} there, {ours:?} here"),
+        ))
+    })
+}
+
+fn held(stage: &Stage) -> Result<()> {
+    let (group, reader) = start_async(stage)?;
+    let (one, two, three) = (group.node(1)?, group.node(2)?, group.node(3)?);
+    // One of two is enough: without the primary both have to report, and the more advanced one is taken.
+    three.freeze()?;
+    one.exec(&group.database, "INSERT INTO acknowledged VALUES (2)")?;
+    reader.wait_equal(&group)?;
+    two.freeze()?;
+    one.exec(&group.database, "INSERT INTO acknowledged VALUES (3)")?;
+    is_held(&group, &reader, Duration::from_secs(8))?;
+    two.thaw()?;
+    three.thaw()?;
+    ends_equal(&group, &reader)
+}
+
+/// No standby will ever come for the row while the server ends.
+fn stopped(stage: &Stage) -> Result<()> {
+    let (group, reader) = start_async(stage)?;
+    let (one, two, three) = (group.node(1)?, group.node(2)?, group.node(3)?);
+    two.kill_server()?;
+    three.kill_server()?;
+    one.exec(&group.database, "INSERT INTO acknowledged VALUES (3)")?;
+    is_held(&group, &reader, Duration::from_secs(1))?;
+    let started = Instant::now();
+    one.stop(Stop::Fast)?;
+    let took = started.elapsed();
+    ensure!(
+        took < Duration::from_secs(30),
+        "the server took {took:?} to end, for a subscriber that is held back"
+    );
+    ensure!(!reader.has(3)?, "the subscriber got the row as the server ended");
+    for node in [one, two, three] {
+        node.start()?;
+    }
+    ends_equal(&group, &reader)
+}
+
+fn leftovers(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let database = group.database.as_str();
+    let one = group.node(1)?;
+    let count = |node: &Node| {
+        node.text(
+            database,
+            "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'",
+        )
+    };
+    one.exec(
+        "postgres",
+        "SELECT pg_create_logical_replication_slot('kept', 'test_decoding'),
+                pg_create_logical_replication_slot('dropped', 'test_decoding', false, true)",
+    )?;
+    wait_copied(&group, "kept")?;
+    wait_copied(&group, "dropped")?;
+    for node in group.nodes.iter().skip(1) {
+        let synced = node.text(
+            database,
+            "SELECT bool_and(synced) FROM ha.status_slots WHERE slot_type = 'logical'",
+        )?;
+        ensure!(
+            synced == "t",
+            "{} does not say that its slots are copies",
+            node.name
+        );
+    }
+    one.exec("postgres", "SELECT pg_drop_replication_slot('dropped')")?;
+    let follows = || {
+        wait::until("the standbys have the primary's slots", PATIENCE, || {
+            let counts = group.nodes.iter().map(count).collect::<Result<Vec<_>>>()?;
+            Ok(Probe::when(
+                counts.iter().all(|count| count == "1"),
+                counts.join(", "),
+            ))
+        })
+    };
+    follows()?;
+    // The old primary's own slots are copies from then on.
+    group::switch_over(database, one, group.node(2)?)?;
+    let two = group::other_primary(&group, one)?;
+    group::wait_whole(&group)?;
+    wait_copied(&group, "kept")?;
+    two.exec(database, "CREATE TABLE t (i int)")?;
+    two.exec("postgres", "CREATE TABLE t (i int); INSERT INTO t VALUES (1)")?;
+    let changes = two.text(
+        "postgres",
+        "SELECT count(*) FROM pg_logical_slot_get_changes('kept', NULL, NULL) WHERE data LIKE '%INSERT%'",
+    )?;
+    ensure!(
+        changes == "1",
+        "{changes} changes came from the slot on the new primary"
+    );
+    two.exec("postgres", "SELECT pg_drop_replication_slot('kept')")?;
+    wait::until("no member has a slot left", PATIENCE, || {
+        let counts = group.nodes.iter().map(count).collect::<Result<Vec<_>>>()?;
+        Ok(Probe::when(
+            counts.iter().all(|count| count == "0"),
+            counts.join(", "),
+        ))
+    })
+}
+
+fn create_slot(group: &Cluster, slot: &str) -> Result<()> {
+    let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')");
+    group.node(1)?.exec(&group.database, &sql)
+}
+
+/// Changes the catalogs and reads all that there is, so that the slot needs less of them and of the WAL.
+fn read_on(group: &Cluster, slot: &str) -> Result<()> {
+    let read = format!("SELECT count(*) FROM pg_logical_slot_get_changes('{slot}', NULL, NULL)");
+    let change = "SET synchronous_commit = on; COMMENT ON TABLE acknowledged IS 'once more'";
+    // A slot moves to where its reader was the time before.
+    [change, "CHECKPOINT", &read]
+        .repeat(3)
+        .iter()
+        .try_for_each(|sql| group.node(1)?.exec(&group.database, sql))
+}
+
+/// Waits until a slot on a member, the copy unless it is another one there, keeps the catalog rows that the primary's does.
+fn wait_needing(group: &Cluster, (member, kept_by): (&Node, &str), slot: &str) -> Result<()> {
+    let needs =
+        |slot| format!("SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = '{slot}'");
+    let there = group.node(1)?.number(&group.database, &needs(slot))?;
+    wait::until(
+        &format!("{kept_by} on {} has moved on", member.name),
+        PATIENCE,
+        || {
+            let here = member.number(&group.database, &needs(kept_by))?;
+            Ok(Probe::when(
+                here == there,
+                format!("{here}, the slot is at {there}"),
+            ))
+        },
+    )
+}
+
+fn wait_following(group: &Cluster, standby: &Node, slot: &str) -> Result<()> {
+    wait_needing(group, (standby, slot), slot)
+}
+
+/// A slot begins with the oldest rows that the primary keeps, and it keeps them for the standby that is furthest behind.
+fn older(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let (two, three, database) = (group.node(2)?, group.node(3)?, &group.database);
+    create_slot(&group, "first")?;
+    wait_copied(&group, "first")?;
+    three.exec(database, "SELECT pg_wal_replay_pause()")?;
+    // Several times, so that the primary has heard of one of them.
+    for _ in 0..3 {
+        read_on(&group, "first")?;
+        wait_following(&group, two, "first")?;
+    }
+    create_slot(&group, "second")?;
+    let told = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'second'";
+    wait::until("n2 has a copy of the second slot", PATIENCE, || {
+        Ok(Probe::when(two.number(database, told)? == 1, "none"))
+    })?;
+    three.exec(database, "SELECT pg_wal_replay_resume()")?;
+    wait_copied(&group, "second")
+}
+
+fn young_standby(stage: &Stage) -> Result<()> {
+    let group = group::found(stage, group::plan(2))?;
+    let (one, two, database) = (group.node(1)?, group.node(2)?, &group.database);
+    create_slot(&group, "unread")?;
+    group::join(&group, two)?;
+    group::wait_whole(&group)?;
+    let copies = "SELECT cardinality(copied_to) FROM ha.status_slots WHERE slot_name = 'unread'";
+    wait::holds("there is no copy without its WAL", Duration::from_secs(3), || {
+        ensure!(one.number(database, copies)? == 0, "there is one");
+        Ok(())
+    })?;
+    read_on(&group, "unread")?;
+    wait_copied(&group, "unread")
+}
+
+fn beyond_fork(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3))?;
+    let (old, database) = (group.node(1)?, &group.database);
+    old.exec(database, "SELECT ha.config_set('sync_policy', 'async')")?;
+    await_value(
+        old,
+        &group,
+        "SELECT current_setting('synchronous_standby_names') = ''",
+        "t",
+    )?;
+    create_slot(&group, "read")?;
+    wait_copied(&group, "read")?;
+    let rows = |from: i64| format!("INSERT INTO acknowledged SELECT generate_series({from}, {from} + 1999)");
+    let read =
+        "SELECT count(*) FROM pg_logical_slot_get_changes('read', NULL, NULL) WHERE data LIKE '%INSERT%'";
+    group::die_alone(&group, || {
+        old.exec(database, &rows(1000))?;
+        old.exec(database, read)?;
+        // Standbys are told of the slot five times a second.
+        wait::let_run(Duration::from_secs(1))
+    })?;
+    let new = group::other_primary(&group, old)?;
+    let other = group.node(5 - new.number)?;
+    new.exec(database, &rows(10_000))?;
+    new.exec(database, &rows(20_000))?;
+    await_value(other, &group, "SELECT count(*) FROM acknowledged", "4000")?;
+    let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'read'";
+    let there = new.text(database, confirmed)?;
+    wait::holds("the copy is where the slot is", Duration::from_secs(2), || {
+        expect(other, &group, confirmed, &there)
+    })?;
+    expect(new, &group, read, "4000")
+}
+
+fn members(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(4))?;
+    let (one, database) = (group.node(1)?, &group.database);
+    let (forgetful, lost, dropped) = (group.node(2)?, group.node(3)?, group.node(4)?);
+    create_slot(&group, "read")?;
+    wait_copied(&group, "read")?;
+
+    forgetful.stop(Stop::Fast)?;
+    std::fs::remove_dir_all(forgetful.directory.join("data.ha"))?;
+    forgetful.start()?;
+    group::wait_whole(&group)?;
+    read_on(&group, "read")?;
+    wait_following(&group, forgetful, "read")?;
+
+    one.exec(database, "SELECT ha.node_set('n4', 'nosync', 'on')")?;
+    wait::until("n4 is dropped", PATIENCE, || {
+        Ok(Probe::Ready(one.exec(database, "SELECT ha.node_drop('n4')")?))
+    })?;
+    await_value(dropped, &group, "SELECT count(*) FROM pg_replication_slots", "0")?;
+
+    lost.kill_server()?;
+    one.configure(&[("max_slot_wal_keep_size", "48MB")])?;
+    one.exec(database, "SELECT pg_reload_conf()")?;
+    let since = one.log_position();
+    wait::until("the slot of n3 has lost its WAL", PATIENCE, || {
+        one.exec(database, "SELECT pg_switch_wal()")?;
+        read_on(&group, "read")?;
+        Ok(Probe::when(
+            one.log_since(since)?.contains("\"ha_standby_3\""),
+            "it has not",
+        ))
+    })?;
+    one.configure(&[("max_slot_wal_keep_size", "-1")])?;
+    one.exec(database, "SELECT pg_reload_conf()")?;
+    await_value(
+        one,
+        &group,
+        "SELECT wal_status <> 'lost' FROM pg_replication_slots WHERE slot_name = 'ha_standby_3'",
+        "t",
+    )?;
+    read_on(&group, "read")?;
+    wait_needing(&group, (one, "ha_rewind"), "read")
+}

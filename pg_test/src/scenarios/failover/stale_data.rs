@@ -1,0 +1,328 @@
+//! Failure story: data and state of a member do not belong together (a backup was restored, a clone bears another name,
+//! the WAL is gone), and the group loses rows by it, or the member stays out without a word.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+
+use super::incomplete_rewind::kept_wal_is_readable;
+use super::interrupted::diverge;
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
+use crate::harness::install;
+use crate::harness::node::{Node, Stop};
+use crate::harness::process;
+use crate::harness::sql::literal;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::workload::client::Writer;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "group_restored",
+        story: "the primary's data are restored from an older backup, and it goes on as primary without what was acknowledged since",
+        run: restored,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_replays_late",
+        story: "all members lose power, the primary stays away, and the standby that has not yet replayed what it acknowledged counts as behind",
+        run: replays_late,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_wal_gone",
+        story: "a standby was away until its WAL was gone, and never comes back",
+        run: |stage| wal_gone(stage, 3),
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    scenario(
+        "group_wal_gone_rewound",
+        "a primary was away until the WAL from the fork on was gone, is rewound, and waits for that for ever",
+        |stage| wal_gone(stage, 1),
+    ),
+    Scenario {
+        name: "group_copied_elsewhere",
+        story: "a member with tablespaces cannot be copied anew and restarts for ever, or its WAL leaves the disk that it has of its own",
+        run: elsewhere,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_recovery_target",
+        story: "a cluster was once recovered to a point in time, and its standbys stop there again and lose all that came since",
+        run: recovery_target,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    Scenario {
+        name: "group_wrong_server",
+        story: "a server that cannot be the member that was registered is taken for it, or refused without a word",
+        run: wrong_server,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+];
+
+fn restored(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let one = cluster.node(1)?;
+    let writer = Writer::start(&cluster);
+    writer.wait_for_more(50)?;
+    let backup = one.directory.join("backup");
+    install::run(
+        one.install
+            .command("pg_basebackup", None)
+            .arg("-D")
+            .arg(one.install.inside(&backup))
+            .args([
+                "--wal-method=stream",
+                "--checkpoint=fast",
+                "--no-sync",
+                "-U",
+                "postgres",
+                "-h",
+            ])
+            .arg(one.install.inside(&one.directory))
+            .args(["-p", &one.port.to_string()]),
+    )?;
+    writer.wait_for_more(200)?;
+    one.kill_server()?;
+    std::fs::remove_dir_all(one.data())?;
+    install::run(Command::new("mv").arg(&backup).arg(one.data()))?;
+    one.start()?;
+    writer.wait_for_more(50)?;
+    group::wait_whole(&cluster)?;
+    let rows = writer.check(&cluster, 0)?;
+    stage.measured(format!("{rows} rows acknowledged"));
+    Ok(())
+}
+
+fn replays_late(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let delayed = |delay: &str| -> Result<()> {
+        two.exec(
+            "postgres",
+            &format!("ALTER SYSTEM SET recovery_min_apply_delay = '{delay}'"),
+        )?;
+        two.exec("postgres", "SELECT pg_reload_conf()")
+    };
+    delayed("8s")?;
+    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    wait::until("n3 has the first row", PATIENCE, || {
+        let rows = three.number(database, "SELECT count(*) FROM acknowledged")?;
+        Ok(Probe::when(rows == 1, "it has not"))
+    })?;
+    let receiver = process::child_titled(three.pid()?, "walreceiver").context("n3 has no walreceiver")?;
+    process::signal(receiver, Signal::SIGSTOP);
+    // Only n2 has it besides the primary.
+    one.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    cluster.on_all(Node::kill_server)?;
+    two.start()?;
+    three.start()?;
+    let new = group::other_primary(&cluster, one)?;
+    let rows = new.number(database, "SELECT count(*) FROM acknowledged")?;
+    ensure!(rows == 2, "{} has {rows} of 2 acknowledged rows", new.name);
+    delayed("0")?;
+    one.start()?;
+    group::wait_whole(&cluster)
+}
+
+fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
+    let plan = group::plan(3)
+        .with("max_wal_size", "48MB")
+        .with("min_wal_size", "32MB");
+    let cluster = group::start(stage, plan)?;
+    let database = cluster.database.as_str();
+    let away = cluster.node(away)?;
+    let last = cluster
+        .node(1)?
+        .text(database, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
+    if away.number == 1 {
+        group::die_alone(&cluster, || {
+            away.exec(
+                database,
+                "SELECT pg_logical_emit_message(false, 'alone', repeat('x', 100000))",
+            )
+        })?;
+    } else {
+        away.kill_server()?;
+    }
+    let primary = group::other_primary(&cluster, away)?;
+    // Not before the members are copies: it counts for the slots of their base backups too.
+    let keep = |size: &str| {
+        primary.configure(&[("max_slot_wal_keep_size", size)])?;
+        primary.exec(database, "SELECT pg_reload_conf()")
+    };
+    keep("16MB")?;
+    wait::until("the slot of the member has lost its WAL", PATIENCE, || {
+        primary.exec(database, "CREATE TABLE IF NOT EXISTS filler (id int)")?;
+        primary.exec(database, "INSERT INTO filler VALUES (1)")?;
+        primary.exec(database, "SELECT pg_switch_wal()")?;
+        primary.exec(database, "CHECKPOINT")?;
+        let oldest = primary.text(
+            database,
+            &format!("SELECT min(right(name, 16)) > right('{last}', 16) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$'"),
+        )?;
+        Ok(Probe::when(oldest == "t", "its WAL is still there"))
+    })?;
+    keep("-1")?;
+    away.start()?;
+    // While it still asks for what is gone it may seem to stream.
+    wait::until("it was copied anew", PATIENCE, || {
+        let copied = away.number(
+            database,
+            "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE '%made anew%'",
+        )?;
+        Ok(Probe::when(copied > 0, "it was not"))
+    })?;
+    group::wait_whole(&cluster)?;
+    Ok(())
+}
+
+fn elsewhere(stage: &Stage) -> Result<()> {
+    // A server that cannot be rewound is copied anew.
+    let plan = group::plan(3).node(1, |spec| {
+        spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
+    });
+    let cluster = group::found(stage, plan)?;
+    let database = cluster.database.as_str();
+    let one = cluster.node(1)?;
+    let space = |node: &Node| node.directory.join("space");
+    let (data, wal) = (one.data().join("pg_wal"), one.directory.join("wal"));
+    one.stop(Stop::Fast)?;
+    install::run(Command::new("mv").args([&data, &wal]))?;
+    std::os::unix::fs::symlink(one.install.inside(&wal), &data)?;
+    one.start()?;
+    one.install.private_directory(&space(one))?;
+    let place = one.install.inside(&space(one)).display().to_string();
+    one.exec(
+        database,
+        &format!("CREATE TABLESPACE elsewhere LOCATION '{place}'"),
+    )?;
+    one.exec(
+        database,
+        "CREATE TABLE there (id int) TABLESPACE elsewhere; INSERT INTO there SELECT generate_series(1, 1000)",
+    )?;
+    for node in cluster.nodes.iter().skip(1) {
+        let own = node.install.inside(&space(node)).display().to_string();
+        group::join_with(&cluster, node, &[format!("--tablespace-mapping={place}={own}")])?;
+    }
+    group::wait_whole(&cluster)?;
+
+    let writer = Writer::start(&cluster);
+    writer.wait_for_more(50)?;
+    diverge(one)?;
+    group::other_primary(&cluster, one)?;
+    one.start()?;
+    group::wait_whole(&cluster)?;
+    let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 'this server is made anew%'";
+    ensure!(one.number(database, copied)? == 1, "n1 was not copied anew, once");
+    kept_wal_is_readable(one, database)?;
+    ensure!(data.is_symlink(), "the WAL is in the data directory now");
+    for node in &cluster.nodes {
+        let location = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'elsewhere'";
+        let (found, own) = (node.text(database, location)?, node.install.inside(&space(node)));
+        ensure!(
+            found == own.display().to_string(),
+            "{} has its tablespace in {found}",
+            node.name
+        );
+        ensure!(
+            node.number(database, "SELECT count(*) FROM there")? == 1000,
+            "rows are missing"
+        );
+    }
+    writer.check(&cluster, 0)?;
+    Ok(())
+}
+
+/// Waits until `ha.doctor()` tells why a member is not there.
+fn wait_told(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT coalesce(max(found), 'nothing') FROM ha.doctor() WHERE NOT ok AND check_name = {}",
+        literal(&format!("member \"{member}\""))
+    );
+    wait::until(&format!("ha.doctor tells of {member}: {words}"), PATIENCE, || {
+        let found = primary.text(&cluster.database, &sql)?;
+        Ok(Probe::when(found.contains(words), found))
+    })
+}
+
+fn wrong_server(stage: &Stage) -> Result<()> {
+    // The third server is a base backup that bears another name.
+    let plan = group::plan(3).node(3, |spec| {
+        spec.settings.push(("ha.node_name".to_owned(), "nx".to_owned()));
+    });
+    let cluster = group::found(stage, plan)?;
+    let database = cluster.database.as_str();
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
+    group::join(&cluster, cluster.node(2)?)?;
+    group::join(&cluster, three)?;
+    wait_told(one, &cluster, "n3", "is node \"nx\" by its ha.node_name")?;
+
+    // A server with data of its own.
+    let apart = stage.cluster(Plan::nodes(1))?;
+    let other = apart.node(1)?;
+    other.exec("postgres", "CREATE EXTENSION pg_ha")?;
+    one.exec(
+        database,
+        &format!(
+            "SELECT ha.standby_create('n4', {})",
+            literal(&other.dsn("postgres"))
+        ),
+    )?;
+    wait_told(one, &cluster, "n4", "their system identifier is")?;
+    one.exec(database, "SELECT ha.node_drop('n4')")?;
+
+    // Under its right name it is taken in.
+    three.configure(&[("ha.node_name", "n3")])?;
+    three.restart().context("with the right name")?;
+    group::wait_whole(&cluster)
+}
+
+fn recovery_target(stage: &Stage) -> Result<()> {
+    let cluster = group::found(stage, group::plan(3))?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let target = one.text(database, "SELECT now()")?;
+    let setting = format!("ALTER SYSTEM SET recovery_target_time = {}", literal(&target));
+    one.exec("postgres", &setting)?;
+    // Here it stands in another file too.
+    three.configure(&[("recovery_target_time", target.as_str())])?;
+    for node in [two, three] {
+        // One of them is to follow the other to its timeline.
+        node.configure(&[("recovery_target_timeline", "current")])?;
+        group::join(&cluster, node)?;
+    }
+    group::wait_whole(&cluster)?;
+    one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
+    for node in [two, three] {
+        wait::until(&format!("{} has the row", node.name), PATIENCE, || {
+            let rows = node.number(database, "SELECT count(*) FROM acknowledged")?;
+            Ok(Probe::when(rows == 1, "it has not"))
+        })?;
+    }
+    one.kill_server()?;
+    let next = group::other_primary(&cluster, one)?;
+    next.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
+    // It was a primary that passed the setting over.
+    one.start()?;
+    group::wait_whole(&cluster)?;
+    wait::until("n1 has all rows", PATIENCE, || {
+        let rows = one.number(database, "SELECT count(*) FROM acknowledged")?;
+        Ok(Probe::when(rows == 2, format!("it has {rows}")))
+    })
+}

@@ -1,0 +1,361 @@
+//! Failure story: a change comes on two ways, or its partition is emptied under another name than it came by, while it waits
+//! in quarantine. After the retry it counts twice, or stands where something later has been before it.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use super::basic::{RETRY_ALL, TABLES, accept_large, await_value, expect, refuse_large};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::forwarding::basic::{subscribe, sync_along, write};
+use crate::scenarios::support::{add_everywhere, disable, enable, refused};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "quarantine_ways",
+        "a change that came on two ways, and was set aside, is there twice when it is retried",
+        ways,
+    ),
+    scenario(
+        "quarantine_ways_counted",
+        "what waits behind a counter's change, or for a missing column, is set aside by each way and counts twice",
+        counted,
+    ),
+    scenario(
+        "quarantine_ways_overtaken",
+        "a counter's delete waits with one way, and the next row with its key comes by the other one and dies by it",
+        overtaken,
+    ),
+    scenario(
+        "quarantine_ways_forwarded",
+        "what a forwarder has set aside comes long after it came directly, and rows without a key are there twice",
+        forwarded,
+    ),
+    scenario(
+        "quarantine_ways_dead",
+        "a forwarder brings a transaction's delete alone, and the change before it, set aside, brings the row back",
+        dead,
+    ),
+    scenario(
+        "quarantine_ways_dropped",
+        "one of two ways is dropped, and the other one brings again what that had, or leaves out what it had set aside",
+        dropped,
+    ),
+    scenario(
+        "quarantine_ways_apart",
+        "a subscription with changes in quarantine cannot be dropped, although no other one brings anything that it does",
+        apart,
+    ),
+    scenario(
+        "quarantine_ways_not_merged",
+        "a forwarder without the rule for a counter comes first, and its useless change stands for the writer's",
+        not_merged,
+    ),
+    scenario(
+        "quarantine_ways_emptied_in_part",
+        "one way has emptied one of two tables, the other one sets the TRUNCATE aside, and its retry empties both",
+        emptied_in_part,
+    ),
+    scenario(
+        "quarantine_partition_emptied",
+        "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they stay for good",
+        partition_emptied,
+    ),
+];
+
+/// The changes of n1 come to n3 from there and through n2.
+pub(crate) fn two_ways(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(plan)?;
+    cluster.create_nodes()?;
+    cluster.everywhere(TABLES)?;
+    cluster.everywhere("CREATE TABLE log (v text)")?;
+    add_everywhere(&cluster, "default", &["t", "other", "keyless"])?;
+    add_everywhere(&cluster, "default_insert_only", &["log"])?;
+    cluster.subscribe(1, 2)?;
+    cluster.subscribe(1, 3)?;
+    subscribe(&cluster, 2, 3, "{n1}")?;
+    cluster.wait_replicating()?;
+    Ok(cluster)
+}
+
+pub(crate) fn both_ways(cluster: &Cluster) -> Result<()> {
+    cluster.wait_replicating()?;
+    sync_along(cluster, &[1, 2, 3])?;
+    cluster.sync(1, 3)
+}
+
+fn ways(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let (two, three) = (cluster.node(2)?, cluster.node(3)?);
+    // The second way brings it while it waits, after it was retried, and when it could be applied but is not retried yet.
+    for moment in 0..3 {
+        disable(&cluster, two, three)?;
+        let second_way = |now| match now == moment {
+            true => enable(&cluster, two, three).and_then(|()| both_ways(&cluster)),
+            false => Ok(()),
+        };
+        refuse_large(three, &cluster)?;
+        let rows = format!(
+            "INSERT INTO t VALUES ({moment}, 200); INSERT INTO keyless VALUES ({moment}, 'row');
+             INSERT INTO log VALUES ('{moment}')"
+        );
+        write(&cluster, 1, &rows)?;
+        cluster.sync(1, 3)?;
+        second_way(0)?;
+        accept_large(three, &cluster)?;
+        second_way(2)?;
+        expect(three, &cluster, RETRY_ALL, "t | 1")?;
+        second_way(1)?;
+        compare::identical(&cluster, &["t", "other", "keyless", "log"])?;
+    }
+    Ok(())
+}
+
+const COUNT: &str = "SELECT ha.column_set_merge('t', 'v', 'delta')";
+const RETRY: &str = "SELECT bool_and(ok) FROM ha.exception_retry()";
+
+fn counted(stage: &Stage) -> Result<()> {
+    for behaviour in ["quarantine_transaction", "quarantine_row"] {
+        let cluster = two_ways(stage, Plan::nodes(3).with("ha.exception_behaviour", behaviour))?;
+        let three = cluster.node(3)?;
+        cluster.everywhere(COUNT)?;
+        refuse_large(three, &cluster)?;
+        write(&cluster, 1, "INSERT INTO t VALUES (1, 200)")?;
+        write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+        write(
+            &cluster,
+            1,
+            "UPDATE t SET id = 2, v = v + 10; UPDATE t SET v = v + 100",
+        )?;
+        both_ways(&cluster)?;
+        accept_large(three, &cluster)?;
+        expect(three, &cluster, RETRY, "t")?;
+        expect(three, &cluster, "SELECT id, v FROM t", "2 | 311")?;
+
+        // One way meets the table before it is mended, the other one after.
+        let add = "ALTER TABLE t ADD more int";
+        disable(&cluster, cluster.node(2)?, three)?;
+        [1, 2].iter().try_for_each(|node| write(&cluster, *node, add))?;
+        write(&cluster, 1, "UPDATE t SET v = v + 1000, more = 1")?;
+        cluster.sync(1, 3)?;
+        write(&cluster, 3, add)?;
+        enable(&cluster, cluster.node(2)?, three)?;
+        both_ways(&cluster)?;
+        expect(three, &cluster, RETRY, "t")?;
+        expect(three, &cluster, "SELECT id, v, more FROM t", "2 | 1311 | 1")?;
+        stage.dismiss(&cluster);
+    }
+    Ok(())
+}
+
+fn overtaken(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(
+        stage,
+        Plan::nodes(3).with("ha.exception_behaviour", "quarantine_row"),
+    )?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    cluster.everywhere(COUNT)?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
+    both_ways(&cluster)?;
+    write(
+        &cluster,
+        3,
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not now'; END $$;
+         CREATE TRIGGER refuse BEFORE DELETE ON t FOR EACH ROW EXECUTE FUNCTION refuse();
+         ALTER TABLE t ENABLE REPLICA TRIGGER refuse",
+    )?;
+    disable(&cluster, one, three)?;
+    write(&cluster, 1, "DELETE FROM t")?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    disable(&cluster, two, three)?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 7)")?;
+    enable(&cluster, one, three)?;
+    cluster.sync(1, 3)?;
+    let waits = "SELECT operation, subscription_name, waits_for FROM ha.exceptions ORDER BY exception_id";
+    expect(
+        three,
+        &cluster,
+        waits,
+        "DELETE | sub_n3_n2 | NULL\nINSERT | sub_n3_n1 | 1",
+    )?;
+    expect(three, &cluster, "SELECT ok FROM ha.exception_retry(2)", "f")?;
+    write(&cluster, 3, "DROP TRIGGER refuse ON t")?;
+    expect(three, &cluster, RETRY_ALL, "t | 2")?;
+    enable(&cluster, two, three)?;
+    write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+    both_ways(&cluster)?;
+    expect(three, &cluster, "SELECT id, v FROM t", "1 | 8")
+}
+
+fn forwarded(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
+    let (two, three) = (cluster.node(2)?, cluster.node(3)?);
+    refuse_large(two, &cluster)?;
+    for id in 1..=2 {
+        write(
+            &cluster,
+            1,
+            &format!("INSERT INTO t VALUES ({id}, 200); INSERT INTO log VALUES ('{id}')"),
+        )?;
+    }
+    write(&cluster, 1, "INSERT INTO other VALUES (1)")?;
+    both_ways(&cluster)?;
+    accept_large(two, &cluster)?;
+    // The later one first, so that the other one's position is raised.
+    expect(two, &cluster, "SELECT ok FROM ha.exception_retry(3)", "t")?;
+    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    both_ways(&cluster)?;
+    compare::identical(&cluster, &["t", "log"])?;
+    await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
+}
+
+fn dead(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(
+        stage,
+        Plan::nodes(3).with("ha.exception_behaviour", "quarantine_row"),
+    )?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    cluster.everywhere(COUNT)?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
+    both_ways(&cluster)?;
+    refuse_large(three, &cluster)?;
+    disable(&cluster, one, three)?;
+    disable(&cluster, two, three)?;
+    // It waits, and so will all changes of its row.
+    write(&cluster, 1, "UPDATE t SET v = v + 200")?;
+    cluster.sync(1, 2)?;
+    // So n2 leaves the next update out, which belongs to a life that is over there.
+    write(&cluster, 2, "DELETE FROM t")?;
+    write(&cluster, 1, "UPDATE t SET v = v + 1; DELETE FROM t")?;
+    enable(&cluster, two, three)?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    enable(&cluster, one, three)?;
+    both_ways(&cluster)?;
+    accept_large(three, &cluster)?;
+    expect(three, &cluster, RETRY, "t")?;
+    expect(three, &cluster, "SELECT count(*) FROM t", "0")
+}
+
+fn dropped(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
+    let (two, three) = (cluster.node(2)?, cluster.node(3)?);
+    cluster.everywhere(COUNT)?;
+    refuse_large(three, &cluster)?;
+    disable(&cluster, two, three)?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO t VALUES (1, 10); INSERT INTO log VALUES ('once')",
+    )?;
+    write(&cluster, 1, "UPDATE t SET v = v + 200")?;
+    cluster.sync(1, 3)?;
+    let drop = "SELECT ha.sub_drop('sub_n3_n1')";
+    refused(
+        three,
+        &cluster.database,
+        drop,
+        &["55006"],
+        &["in quarantine", "ha.exception_retry"],
+    )?;
+    accept_large(three, &cluster)?;
+    expect(three, &cluster, RETRY, "t")?;
+    write(&cluster, 3, drop)?;
+    enable(&cluster, two, three)?;
+    write(&cluster, 1, "UPDATE t SET v = v + 1")?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    compare::identical(&cluster, &["t", "log"])?;
+    await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
+}
+
+fn apart(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(4))?;
+    cluster.create_nodes()?;
+    cluster.everywhere(TABLES)?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    cluster.subscribe(1, 2)?;
+    subscribe(&cluster, 2, 3, "{n1}")?;
+    cluster.subscribe(4, 3)?;
+    cluster.wait_replicating()?;
+    let three = cluster.node(3)?;
+    refuse_large(three, &cluster)?;
+    write(&cluster, 4, "INSERT INTO t VALUES (1, 200)")?;
+    cluster.sync(4, 3)?;
+    expect(three, &cluster, "SELECT count(*) FROM ha.exceptions", "1")?;
+    expect(three, &cluster, "SELECT ha.sub_drop('sub_n3_n4')", "t")
+}
+
+fn not_merged(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
+    [1, 3].iter().try_for_each(|node| write(&cluster, *node, COUNT))?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 10)")?;
+    both_ways(&cluster)?;
+    disable(&cluster, one, three)?;
+    write(
+        &cluster,
+        1,
+        "UPDATE t SET v = v + 1; INSERT INTO log VALUES ('beside')",
+    )?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    enable(&cluster, one, three)?;
+    both_ways(&cluster)?;
+    let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%does not tell what it added%'";
+    expect(three, &cluster, discard, "t")?;
+    expect(three, &cluster, RETRY, "t")?;
+    compare::identical(&cluster, &["t", "log"])
+}
+
+fn emptied_in_part(stage: &Stage) -> Result<()> {
+    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let (one, three) = (cluster.node(1)?, cluster.node(3)?);
+    write(&cluster, 2, "SELECT ha.repset_remove_table('default', 't')")?;
+    refuse_large(three, &cluster)?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES ('before')",
+    )?;
+    both_ways(&cluster)?;
+    disable(&cluster, one, three)?;
+    write(&cluster, 1, "TRUNCATE t, log; INSERT INTO log VALUES ('after')")?;
+    sync_along(&cluster, &[1, 2, 3])?;
+    enable(&cluster, one, three)?;
+    both_ways(&cluster)?;
+    accept_large(three, &cluster)?;
+    expect(three, &cluster, RETRY, "t")?;
+    compare::identical(&cluster, &["t", "log"])
+}
+
+fn partition_emptied(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY RANGE (id);
+        CREATE TABLE t_all PARTITION OF t DEFAULT;
+        CREATE TABLE log (id int) PARTITION BY RANGE (id);
+        CREATE TABLE log_all PARTITION OF log DEFAULT";
+    let cluster = stage.mesh(Plan::nodes(2), schema)?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    add_everywhere(&cluster, "default_insert_only", &["log"])?;
+    let two = cluster.node(2)?;
+    write(&cluster, 2, "ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES (1)",
+    )?;
+    write(&cluster, 1, "TRUNCATE t_all, log_all")?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO t VALUES (2, 2); INSERT INTO log VALUES (2)",
+    )?;
+    cluster.sync(1, 2)?;
+    accept_large(two, &cluster)?;
+    expect(two, &cluster, RETRY, "t")?;
+    expect(
+        two,
+        &cluster,
+        "SELECT id FROM t UNION ALL SELECT id FROM log",
+        "2\n2",
+    )
+}

@@ -1,0 +1,141 @@
+//! Failure story: what waits in quarantine has come by a copy of its table, or was to come by a copy
+//! that was given up: a retry says that it was applied, and the change is gone, or is there twice.
+
+use anyhow::Result;
+
+use super::basic::{NAME, RETRY_ALL, accept_large, await_value, expect, prepare, refuse_large};
+use crate::harness::cluster::Plan;
+use crate::harness::compare;
+use crate::runner::scenario::{Scenario, Stage, scenario};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "quarantine_two_retries",
+        "two people retry at once, one of them finds failures that are none, and the server hangs",
+        two_retries,
+    ),
+    scenario(
+        "quarantine_copy",
+        "a retry throws a change away for a copy that never comes, or applies what a copy has brought",
+        copy,
+    ),
+    scenario(
+        "quarantine_copied_from",
+        "a table is copied from a node that has set changes of it aside, and they are missing for good where it went",
+        copied_from,
+    ),
+];
+
+fn copy(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2).with("ha.retry_max", "1s"))?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    let write = |id: i32| {
+        one.exec(
+            db,
+            &format!(
+                "BEGIN; INSERT INTO t VALUES ({id}, 200); INSERT INTO keyless VALUES ({id}, 'row'); COMMIT"
+            ),
+        )?;
+        cluster.sync(1, 2)
+    };
+    let resync = |table: &str| two.exec(db, &format!("SELECT ha.sub_resync_table('{NAME}', '{table}')"));
+    refuse_large(two, &cluster)?;
+    write(1)?;
+    // It fails of the same row, and stays due.
+    resync("t")?;
+    expect(
+        two,
+        &cluster,
+        "SELECT ok, message LIKE '%copy of table public.t is due%' FROM ha.exception_retry()",
+        "f | t",
+    )?;
+    expect(
+        two,
+        &cluster,
+        "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'",
+        "2",
+    )?;
+    two.exec(db, &format!("SELECT ha.sub_cancel_copy('{NAME}', 't')"))?;
+    accept_large(two, &cluster)?;
+    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    compare::identical(&cluster, &["t", "keyless"])?;
+    // What a copy has brought is not applied once more.
+    refuse_large(two, &cluster)?;
+    write(2)?;
+    accept_large(two, &cluster)?;
+    resync("t")?;
+    resync("keyless")?;
+    let waiting = format!("SELECT ha.sub_wait_for_sync('{NAME}', '60 s')");
+    expect(two, &cluster, &waiting, "t")?;
+    expect(two, &cluster, RETRY_ALL, "t | 1")?;
+    compare::identical(&cluster, &["t", "keyless"])
+}
+
+fn copied_from(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(3).with("ha.retry_max", "1s"))?;
+    let (one, two, three, db) = (
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        &cluster.database,
+    );
+    refuse_large(one, &cluster)?;
+    three.exec(
+        db,
+        "BEGIN; INSERT INTO t VALUES (1, 200); INSERT INTO keyless VALUES (1, 'row'); COMMIT;
+         INSERT INTO other VALUES (1)",
+    )?;
+    cluster.sync(3, 1)?;
+    cluster.sync(3, 2)?;
+    for table in ["t", "keyless", "other"] {
+        two.exec(db, &format!("SELECT ha.sub_resync_table('{NAME}', '{table}')"))?;
+    }
+    // The one of which nothing waits there is copied; of the others it is said what to do.
+    await_value(
+        two,
+        &cluster,
+        "SELECT relname, status, last_error LIKE '%node \"n3\"%ha.exception_retry()%' FROM ha.copied_tables ORDER BY 1",
+        "keyless | failed | t\nother | replicating | NULL\nt | failed | t",
+    )?;
+    expect(
+        two,
+        &cluster,
+        "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM keyless), (SELECT count(*) FROM other)",
+        "1 | 1 | 1",
+    )?;
+    accept_large(one, &cluster)?;
+    expect(one, &cluster, RETRY_ALL, "t | 1")?;
+    let waiting = format!("SELECT ha.sub_wait_for_sync('{NAME}', '60 s')");
+    expect(two, &cluster, &waiting, "t")?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t", "keyless", "other"])
+}
+
+fn two_retries(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2))?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    refuse_large(two, &cluster)?;
+    for id in 0..20 {
+        one.exec(db, &format!("INSERT INTO t VALUES ({id}, 200)"))?;
+    }
+    cluster.sync(1, 2)?;
+    accept_large(two, &cluster)?;
+    std::thread::scope(|scope| {
+        let people: Vec<_> = (0..3)
+            .map(|_| scope.spawn(|| two.rows(db, "SELECT * FROM ha.exception_retry() WHERE NOT ok")))
+            .collect();
+        for person in people {
+            let failed = person
+                .join()
+                .map_err(|_| anyhow::anyhow!("a thread of the harness panicked"))??;
+            anyhow::ensure!(
+                failed.is_empty(),
+                "retries failed: {}",
+                crate::harness::sql::show(&failed)
+            );
+        }
+        Ok(())
+    })?;
+    two.exec("postgres", "CHECKPOINT")?;
+    compare::identical(&cluster, &["t"])
+}

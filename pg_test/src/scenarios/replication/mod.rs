@@ -1,0 +1,42 @@
+//! Logical replication: types, table shapes, transactions and apply options.
+
+pub(crate) mod apply_as_owner;
+pub(crate) mod apply_errors;
+pub(crate) mod delay_and_skip;
+pub(crate) mod many_tables;
+pub(crate) mod mixed_sets;
+pub(crate) mod mixed_versions;
+pub(crate) mod one_way;
+pub(crate) mod provider_settings;
+pub(crate) mod random_changes;
+pub(crate) mod replica_semantics;
+pub(crate) mod sequences;
+pub(crate) mod shapes;
+pub(crate) mod stream_and_ddl;
+pub(crate) mod streamed;
+pub(crate) mod toast;
+pub(crate) mod two_phase;
+pub(crate) mod types;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    random_changes::SCENARIOS,
+    mixed_versions::SCENARIOS,
+    many_tables::SCENARIOS,
+    provider_settings::SCENARIOS,
+    apply_as_owner::SCENARIOS,
+    delay_and_skip::SCENARIOS,
+    apply_errors::SCENARIOS,
+    one_way::SCENARIOS,
+    mixed_sets::SCENARIOS,
+    sequences::SCENARIOS,
+    shapes::SCENARIOS,
+    stream_and_ddl::SCENARIOS,
+    types::SCENARIOS,
+    replica_semantics::SCENARIOS,
+    toast::SCENARIOS,
+    streamed::SCENARIOS,
+    two_phase::SCENARIOS,
+];

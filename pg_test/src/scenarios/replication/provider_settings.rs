@@ -1,0 +1,117 @@
+//! Failure story: what somebody has set on the provider, for a role or in a session, decides what subscribers get, or
+//! whether they get anything.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "provider_settings",
+    story: "a row filter means other rows to who reads it, or a time limit ends every attempt to send a transaction",
+    run,
+    needs: &[],
+    stock: false,
+    weight: 1,
+}];
+
+fn run(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    filters(&cluster)?;
+    if stage.install.knows("transaction_timeout") {
+        time_limit(&cluster)?;
+    }
+    Ok(())
+}
+
+/// Midnight is another moment in each time zone, and not everybody writes the month first.
+fn filters(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let database = cluster.database.as_str();
+    cluster.everywhere("CREATE TABLE dated (id int PRIMARY KEY, born date, seen timestamptz)")?;
+    let mut session = one.session(database)?;
+    session.exec("SET timezone = 'Europe/Berlin'; SET datestyle = 'ISO, DMY'")?;
+    let add = "SELECT ha.repset_add_table('default_insert_only', 'dated',
+                                          row_filter => $$born >= '31/12/2023' AND seen >= '2024-01-01'$$)";
+    session.exec(add)?;
+    // The first one was seen in the first hour of that year, the second one before it; the third was born too early.
+    let insert = |first: u32| {
+        format!(
+            "INSERT INTO dated VALUES ({first}, '2023-12-31', '2023-12-31 23:30+00'),
+                 ({first} + 1, '2023-12-31', '2023-12-31 22:30+00'), ({first} + 2, '2023-12-30', '2024-06-01 00:00+00')"
+        )
+    };
+    let expect = |wanted: &str| -> Result<()> {
+        let found = two.text(
+            database,
+            "SELECT string_agg(id::text, ' ' ORDER BY id) FROM dated",
+        )?;
+        ensure!(found == wanted, "n2 has rows {found}, not {wanted}");
+        Ok(())
+    };
+    // Those that are there are copied, those that come are sent.
+    one.exec(database, &insert(10))?;
+    let name = literal(&Cluster::subscription_name(one, two));
+    let create = format!(
+        "SELECT ha.sub_create({name}, {}, synchronize_data => true)",
+        literal(&one.dsn(database))
+    );
+    two.exec(database, &create)?;
+    let copied = two.text(database, &format!("SELECT ha.sub_wait_for_sync({name}, '60 s')"))?;
+    ensure!(copied == "t", "the copy does not end");
+    expect("10")?;
+    one.exec(database, &insert(20))?;
+    cluster.sync(1, 2)?;
+    expect("10 20")
+}
+
+/// What is sent is decoded in a transaction, which lasts for as long as the subscriber takes.
+fn time_limit(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let database = cluster.database.as_str();
+    cluster.everywhere("CREATE TABLE slow (id int PRIMARY KEY, v text)")?;
+    one.exec(database, "SELECT ha.repset_add_table('default', 'slow')")?;
+    disable(cluster, one, two)?;
+    one.exec(database, "ALTER ROLE postgres SET transaction_timeout = '1s'")?;
+    enable(cluster, one, two)?;
+    cluster.wait_replicating()?;
+    one.exec(database, "ALTER ROLE postgres RESET transaction_timeout")?;
+    // The applier waits for this lock. Of values that are small until they are sent, more come than its queue and the
+    // sockets hold, and the provider waits too.
+    let mut holder = two.session(database)?;
+    holder.exec("BEGIN; LOCK TABLE slow")?;
+    one.exec(
+        database,
+        "INSERT INTO slow SELECT g, repeat('x', 100000) FROM generate_series(1, 600) g",
+    )?;
+    let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalSenderWriteData'";
+    let sender = wait::until("the provider waits for the subscriber", PATIENCE, || {
+        let seen = sql::show(&one.rows(database, waiting)?);
+        Ok(match seen.parse::<u32>() {
+            Ok(_) => Probe::Ready(seen),
+            Err(_) => Probe::NotYet(seen),
+        })
+    })?;
+    let mut goes_on = || -> Result<()> {
+        let now = sql::show(&one.rows(database, "SELECT active_pid FROM pg_replication_slots")?);
+        ensure!(now == sender, "process {sender} was sending, now it is {now}");
+        Ok(())
+    };
+    wait::holds(
+        "nobody ends the waiting provider",
+        Duration::from_secs(3),
+        &mut goes_on,
+    )?;
+    holder.exec("COMMIT")?;
+    cluster.sync(1, 2)?;
+    goes_on()?;
+    let rows = two.number(database, "SELECT count(*) FROM slow")?;
+    ensure!(rows == 600, "n2 has {rows} rows");
+    Ok(())
+}

@@ -1,0 +1,24 @@
+//! Replication under crashes, network partitions and exhausted resources.
+
+pub(crate) mod backlog;
+pub(crate) mod crash_anything;
+pub(crate) mod crash_apply;
+pub(crate) mod partition_heals;
+pub(crate) mod provider_gone;
+pub(crate) mod slots;
+pub(crate) mod slots_readable;
+pub(crate) mod slow_and_full;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    crash_anything::SCENARIOS,
+    backlog::SCENARIOS,
+    crash_apply::SCENARIOS,
+    partition_heals::SCENARIOS,
+    provider_gone::SCENARIOS,
+    slots::SCENARIOS,
+    slots_readable::SCENARIOS,
+    slow_and_full::SCENARIOS,
+];

@@ -1,0 +1,149 @@
+//! Failure story: a subscription or a copy begins while transactions empty tables and write to them. PostgreSQL makes a
+//! slot for it that nobody can ever read ("could not map filenode … to relation OID"): the subscription is down for good.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Result, anyhow, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "slots_readable",
+        story: "a subscription that begins while transactions empty tables can never be read",
+        run,
+        needs: &[],
+        stock: false,
+        weight: 1,
+    },
+    scenario(
+        "slots_page_header",
+        "the controller has the WAL flushed up to the middle of a record, just behind a page's header, and the walsender never gets past",
+        page_header,
+    ),
+];
+
+const EMPTIED: [&str; 3] = ["emptied_1", "emptied_2", "emptied_3"];
+
+fn run(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    cluster.everywhere("CREATE TABLE kept (id int PRIMARY KEY)")?;
+    for table in EMPTIED {
+        cluster.everywhere(&format!("CREATE TABLE {table} (id int PRIMARY KEY)"))?;
+    }
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(
+        &cluster.database,
+        "SELECT ha.repset_add_all_tables('default', '{public}')",
+    )?;
+    for id in 1..=stage.repetitions(4, 60) {
+        begin(&cluster, one, two, id)?;
+    }
+    Ok(())
+}
+
+/// Until told to end: transactions that empty a table between writes to it. How many there were.
+fn empty(node: &Node, database: &str, number: usize, ended: &AtomicBool) -> Result<usize> {
+    let mut session = node.session(database)?;
+    let mut count = 0;
+    while !ended.load(Ordering::Relaxed) {
+        let table = EMPTIED
+            .get((number + count) % EMPTIED.len())
+            .ok_or_else(|| anyhow!("there are tables"))?;
+        for statement in ["BEGIN", "TRUNCATE", "INSERT INTO", "INSERT INTO", "COMMIT"] {
+            let statement = match statement {
+                "TRUNCATE" => format!("TRUNCATE {table}"),
+                "INSERT INTO" => {
+                    format!("INSERT INTO {table} SELECT coalesce(max(id), 0) + 1 FROM {table}")
+                }
+                other => other.to_owned(),
+            };
+            session.exec(&statement)?;
+        }
+        count += 1;
+    }
+    Ok(count)
+}
+
+/// A subscription with copies, whose slots are made while tables are emptied, brings what is committed from then on.
+fn begin(cluster: &Cluster, one: &Node, two: &Node, id: usize) -> Result<()> {
+    let database = cluster.database.as_str();
+    let name = Cluster::subscription_name(one, two);
+    let ended = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let ended = &ended;
+        let writers: Vec<_> = (0..4)
+            .map(|number| scope.spawn(move || empty(one, database, number, ended)))
+            .collect();
+        let made = two
+            .exec(
+                database,
+                &format!(
+                    "TRUNCATE kept, emptied_1, emptied_2, emptied_3;
+                     SELECT ha.sub_create({}, {}, synchronize_data => true)",
+                    literal(&name),
+                    literal(&one.dsn(database))
+                ),
+            )
+            .and_then(|()| snapshots_taken(two, database));
+        ended.store(true, Ordering::Relaxed);
+        for writer in writers {
+            writer.join().map_err(|_| anyhow!("a writer panicked"))??;
+        }
+        made
+    })?;
+    one.exec(database, &format!("INSERT INTO kept VALUES ({id})"))?;
+    cluster.sync(1, 2)?;
+    let copied = format!("SELECT ha.sub_wait_for_sync({}, '60 s')", literal(&name));
+    ensure!(
+        two.text(database, &copied)? == "t",
+        "the tables were not copied within a minute"
+    );
+    compare::identical(cluster, &["kept", "emptied_1", "emptied_2", "emptied_3"])?;
+    let count = two.number(database, "SELECT count(*) FROM kept")?;
+    ensure!(
+        usize::try_from(count)? == id,
+        "{count} of {id} rows are there after subscription {id}"
+    );
+    two.exec(database, &format!("SELECT ha.sub_drop({})", literal(&name)))
+}
+
+/// All copies have slots and snapshots.
+fn snapshots_taken(two: &Node, database: &str) -> Result<()> {
+    let without = "SELECT relname, status, last_error FROM ha.copied_tables \
+                    WHERE status NOT IN ('copying', 'catchup', 'replicating')";
+    wait::soon("the copies have begun", PATIENCE, || {
+        let rows = two.rows(database, without)?;
+        Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
+    })
+}
+
+fn page_header(stage: &Stage) -> Result<()> {
+    // A message takes 55 bytes besides its content. This one ends 40 bytes behind the header of the page after the next.
+    const WRITE: &str = "SELECT pg_logical_emit_message(false, 'x',
+        repeat('x', 8192 - ((pg_current_wal_insert_lsn() - '0/0') % 8192)::int + 8168 + 40 - 55))";
+    let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
+    let one = cluster.node(1)?;
+    let mut session = one.session(&cluster.database)?;
+    // The end of a transaction would have it flushed.
+    session.exec("BEGIN")?;
+    // Others may write in between.
+    for _ in 0..4 {
+        let end = sql::show(&session.rows(WRITE)?);
+        let flushed = format!("SELECT pg_current_wal_flush_lsn() >= '{end}'::pg_lsn - 40");
+        wait::until("the message is being flushed", PATIENCE, || {
+            Ok(Probe::when(
+                one.text(&cluster.database, &flushed)? == "t",
+                "it is not",
+            ))
+        })?;
+        cluster.sync(1, 2)?;
+    }
+    Ok(())
+}

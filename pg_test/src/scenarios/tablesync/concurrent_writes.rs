@@ -1,0 +1,170 @@
+//! Failure story: the provider goes on writing while a table is copied from it, on top of what a third node wrote. When that
+//! one's changes reach the copy at last, deleted rows come back, and large values and counts are lost.
+
+use anyhow::Result;
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::forwarding::basic::write;
+use crate::scenarios::support::{add_everywhere, disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "copies_meanwhile_deleted",
+        "a row that was deleted during a copy comes back with an older change",
+        |stage| {
+            run(
+                stage,
+                PLAIN,
+                &[],
+                &[(3, "UPDATE t SET big = NULL"), (1, "DELETE FROM t")],
+            )
+        },
+    ),
+    scenario("copies_meanwhile_emptied", "the same after a TRUNCATE", |stage| {
+        run(
+            stage,
+            PLAIN,
+            &[],
+            &[(3, "UPDATE t SET big = NULL"), (1, "TRUNCATE t")],
+        )
+    }),
+    scenario(
+        "copies_meanwhile_partition",
+        "the same where a partition was emptied before the copy",
+        |stage| {
+            let before = [
+                (3, "INSERT INTO t VALUES (2)"),
+                (1, "TRUNCATE part; INSERT INTO t VALUES (1)"),
+            ];
+            run(
+                stage,
+                "PARTITION BY RANGE (id); CREATE TABLE part PARTITION OF t DEFAULT",
+                &before,
+                &[],
+            )
+        },
+    ),
+    scenario(
+        "copies_meanwhile_unchanged",
+        "a large value that an update left alone is taken from the copy, which has an older one",
+        |stage| {
+            run(
+                stage,
+                PLAIN,
+                &[],
+                &[(3, "UPDATE t SET big = big || 'y'"), (1, "UPDATE t SET n = 2")],
+            )
+        },
+    ),
+    scenario(
+        "copies_meanwhile_reborn",
+        "a counter is made anew during a copy, and what was counted in its new life is lost",
+        |stage| {
+            let anew = (1, "DELETE FROM t; INSERT INTO t VALUES (1, 10)");
+            run(
+                stage,
+                COUNTED,
+                &[],
+                &[
+                    (3, "UPDATE t SET n = n + 1"),
+                    anew,
+                    anew,
+                    (3, "UPDATE t SET n = n + 1"),
+                ],
+            )
+        },
+    ),
+    scenario(
+        "copies_meanwhile_restart",
+        "the subscriber dies right after a copy, and the stream brings once more what that had brought",
+        restart,
+    ),
+];
+
+const PLAIN: &str = "";
+const COUNTED: &str = "; SELECT ha.column_set_merge('t', 'n', 'delta')";
+
+/// Holds a copy up at the table before `t`, for as long as somebody has an advisory lock.
+const GATE: &str = "
+    CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NEW; END';
+    CREATE TRIGGER gate BEFORE INSERT ON a FOR EACH ROW EXECUTE FUNCTION gate(); ALTER TABLE a ENABLE ALWAYS TRIGGER gate;
+    SELECT pg_advisory_lock(7)";
+
+/// n2 copies from n1, and hears of n3 only afterwards. n1 and n3 write in turn, `before` the snapshot and `meanwhile`.
+fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize, &str)]) -> Result<()> {
+    let cluster = stage.mesh(
+        Plan::nodes(3).with("ha.sync_workers", "1"),
+        &format!("CREATE TABLE a (id int PRIMARY KEY); INSERT INTO a VALUES (1);
+             CREATE TABLE t (id int PRIMARY KEY, n int, big text) {shape}; ALTER TABLE t ALTER big SET STORAGE EXTERNAL"),
+    )?;
+    add_everywhere(&cluster, "default", &["a", "t"])?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let in_turn = |steps: &[(usize, &str)]| {
+        steps.iter().try_for_each(|&(node, statement)| {
+            write(&cluster, node, statement)?;
+            cluster.sync(node, 4 - node)
+        })
+    };
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 1, repeat('x', 9000))")?;
+    cluster.sync_all()?;
+    disable(&cluster, three, two)?;
+    disable(&cluster, one, two)?;
+    in_turn(before)?;
+    let mut gate = two.session(&cluster.database)?;
+    gate.exec(GATE)?;
+    let name = Cluster::subscription_name(one, two);
+    gate.exec(&format!(
+        "SELECT ha.sub_resync_table('{name}', 'a'), ha.sub_resync_table('{name}', 't')"
+    ))?;
+    gate.exec(&format!("SELECT ha.sub_enable('{name}')"))?;
+    wait::until("the copy has begun", PATIENCE, || {
+        let waiting = gate.number("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted")?;
+        Ok(Probe::when(waiting == 1, "it has not"))
+    })?;
+    in_turn(meanwhile)?;
+    let end = one.text(&cluster.database, "SELECT ha.sync_event()")?;
+    let passed =
+        format!("SELECT applied_lsn >= '{end}' FROM ha.status_subscriptions WHERE provider_node = 'n1'");
+    wait::until("the applier has left that to the copy", PATIENCE, || {
+        Ok(Probe::when(gate.text(&passed)? == "t", "it is behind"))
+    })?;
+    gate.exec("SELECT pg_advisory_unlock(7)")?;
+    gate.exec(&format!("SELECT ha.sub_wait_for_sync('{name}')"))?;
+    enable(&cluster, three, two)?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t"])
+}
+
+fn restart(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (v int); CREATE TABLE own (v int)")?;
+    add_everywhere(&cluster, "default_insert_only", &["t"])?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let name = Cluster::subscription_name(one, two);
+    for _ in 0..stage.repetitions(2, 20) {
+        disable(&cluster, one, two)?;
+        write(&cluster, 1, "INSERT INTO t VALUES (1)")?;
+        write(
+            &cluster,
+            2,
+            &format!("SELECT ha.sub_resync_table('{name}', 't'), ha.sub_enable('{name}')"),
+        )?;
+        wait::soon("the table is copied", PATIENCE, || {
+            let left = two.number(
+                &cluster.database,
+                "SELECT count(*) FROM ha.copied_tables WHERE status <> 'replicating'",
+            )?;
+            Ok(Probe::when(left == 0, "it is not"))
+        })?;
+        // Takes that to the disk.
+        write(&cluster, 2, "INSERT INTO own VALUES (1)")?;
+        two.kill_server()?;
+        two.start()?;
+        cluster.wait_replicating()?;
+        cluster.sync_all()?;
+        compare::identical(&cluster, &["t"])?;
+    }
+    Ok(())
+}

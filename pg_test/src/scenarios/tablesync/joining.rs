@@ -1,0 +1,222 @@
+//! Failure story: a node joins two others in the order that the README tells, and one of the three lags behind. What lies
+//! between comes neither with the copy nor by a stream; or the two take a delete for known to all, and the third counts on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::row_versions::subscribe_later;
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::sql::literal;
+use crate::harness::wait;
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::forwarding::basic::write;
+use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::scenarios::support::{change, disable, enable};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "copies_joining_behind",
+        "a new node lacks for good what its provider had not got of a third one",
+        behind,
+    ),
+    scenario(
+        "copies_joining_unheard",
+        "a node that only subscribes mixes up the lives of a counter whose delete the others have long had",
+        unheard,
+    ),
+    scenario(
+        "copies_joining_passed",
+        "a table is copied from a node that lacks what a disabled subscription here has brought, or one without its set has passed",
+        passed,
+    ),
+    scenario(
+        "copies_joining_due_there",
+        "a table is replaced by that of a node which leaves its changes out, since it has yet to copy it",
+        due_there,
+    ),
+    scenario(
+        "copies_joining_dropped",
+        "the subscription that made a copy is dropped, and what came with it counts again when it comes from its writer",
+        dropped,
+    ),
+];
+
+/// Three nodes with `t`, of which the first two subscribe to each other.
+fn start(stage: &Stage) -> Result<Arc<Cluster>> {
+    let plan = Plan::nodes(3)
+        .with("ha.connect_timeout", "2s")
+        .with("ha.settle_interval", "100ms");
+    let cluster = stage.cluster(plan)?;
+    cluster.create_nodes()?;
+    cluster.everywhere(
+        "CREATE TABLE t (id int PRIMARY KEY, n int);
+         SELECT ha.repset_add_table('default', 't'), ha.column_set_merge('t', 'n', 'delta')",
+    )?;
+    cluster.subscribe(2, 1)?;
+    cluster.subscribe(1, 2)?;
+    cluster.wait_replicating()?;
+    Ok(cluster)
+}
+
+fn behind(stage: &Stage) -> Result<()> {
+    let cluster = start(stage)?;
+    let (one, two, new) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    disable(&cluster, two, one)?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1)")?;
+    write(&cluster, 2, "INSERT INTO t VALUES (2)")?;
+
+    subscribe_later(&cluster, two, new)?;
+    let dsn = literal(&one.dsn(&cluster.database));
+    write(
+        &cluster,
+        3,
+        &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, synchronize_data => true)"),
+    )?;
+    let told = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" brings%' FROM ha.copied_tables";
+    await_value(new, &cluster, told, "t")?;
+    expect(new, &cluster, "SELECT count(*) FROM t", "0")?;
+
+    enable(&cluster, two, one)?;
+    expect(
+        new,
+        &cluster,
+        "SELECT ha.sub_wait_for_sync('sub_n3_n1', '60 s')",
+        "t",
+    )?;
+    enable(&cluster, two, new)?;
+    write(&cluster, 2, "INSERT INTO t VALUES (3)")?;
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (2, 3)] {
+        cluster.sync(from, to)?;
+    }
+    expect(new, &cluster, "SELECT count(*) FROM t", "3")?;
+    compare::identical(&cluster, &["t"])
+}
+
+fn unheard(stage: &Stage) -> Result<()> {
+    let cluster = start(stage)?;
+    let (two, new) = (cluster.node(2)?, cluster.node(3)?);
+    subscribe_later(&cluster, two, new)?;
+    cluster.subscribe(1, 3)?;
+    write(&cluster, 1, "INSERT INTO t VALUES (1, 1)")?;
+    cluster.sync(1, 2)?;
+    write(&cluster, 2, "DELETE FROM t; INSERT INTO t VALUES (1, 10)")?;
+    // Meanwhile the two tell each other many times that they have the delete.
+    wait::holds("the new node has the earlier row", Duration::from_secs(2), || {
+        [(1, 2), (2, 1), (1, 3)]
+            .into_iter()
+            .try_for_each(|(from, to)| cluster.sync(from, to))?;
+        expect(new, &cluster, "SELECT n FROM t", "1")
+    })?;
+    write(&cluster, 1, "UPDATE t SET n = n + 100")?;
+    cluster.sync(1, 3)?;
+    enable(&cluster, two, new)?;
+    cluster.sync(2, 3)?;
+    expect(new, &cluster, "SELECT n FROM t", "110")
+}
+
+/// The same three, of which the last one subscribes to both others.
+fn joined(stage: &Stage) -> Result<Arc<Cluster>> {
+    let cluster = start(stage)?;
+    cluster.subscribe(1, 3)?;
+    cluster.subscribe(2, 3)?;
+    cluster.wait_replicating()?;
+    Ok(cluster)
+}
+
+const COPIED: &str = "SELECT ha.sub_wait_for_sync('sub_n3_n1', '60 s')";
+
+fn passed(stage: &Stage) -> Result<()> {
+    let cluster = joined(stage)?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    cluster.everywhere(
+        "CREATE TABLE later (id int PRIMARY KEY); SELECT ha.repset_create('more'); SELECT ha.repset_add_table('more', 'later')",
+    )?;
+    change(
+        &cluster,
+        one,
+        "sub_n1_n2",
+        "SELECT ha.sub_add_repset('sub_n1_n2', 'more')",
+    )?;
+    disable(&cluster, two, one)?;
+    write(
+        &cluster,
+        2,
+        "INSERT INTO t VALUES (1, 1); INSERT INTO later VALUES (1)",
+    )?;
+    cluster.sync(2, 3)?;
+    disable(&cluster, two, three)?;
+    write(&cluster, 3, "SELECT ha.sub_add_repset('sub_n3_n2', 'more')")?;
+    write(
+        &cluster,
+        3,
+        "SELECT ha.sub_add_repset('sub_n3_n1', 'more', synchronize_data => true)",
+    )?;
+    write(&cluster, 3, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    let waiting =
+        "SELECT count(*) FROM ha.copied_tables WHERE last_error LIKE '%has not applied the changes of node%'";
+    await_value(three, &cluster, waiting, "2")?;
+    enable(&cluster, two, one)?;
+    expect(three, &cluster, COPIED, "t")?;
+    expect(
+        three,
+        &cluster,
+        "SELECT id FROM t UNION ALL SELECT id FROM later",
+        "1\n1",
+    )
+}
+
+fn due_there(stage: &Stage) -> Result<()> {
+    let cluster = start(stage)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere("CREATE TABLE later (id int PRIMARY KEY)")?;
+    write(
+        &cluster,
+        1,
+        "INSERT INTO later VALUES (1); SELECT ha.repset_add_table('default', 'later')",
+    )?;
+    write(
+        &cluster,
+        2,
+        "SELECT ha.repset_add_table('default', 'later', synchronize_data => true)",
+    )?;
+    await_value(one, &cluster, "SELECT status FROM ha.copied_tables", "failed")?;
+    write(&cluster, 2, "INSERT INTO later VALUES (2)")?;
+    write(&cluster, 2, "SELECT ha.sub_resync_table('sub_n2_n1', 'later')")?;
+    let told =
+        "SELECT last_error LIKE '%has yet to copy public.later from node \"n2\"%' FROM ha.copied_tables";
+    await_value(two, &cluster, told, "t")?;
+    expect(two, &cluster, "SELECT id FROM later", "2")?;
+    // Whoever says so loses the row.
+    write(&cluster, 1, "SELECT ha.sub_cancel_copy('sub_n1_n2', 'later')")?;
+    await_value(two, &cluster, "SELECT id FROM later", "1")
+}
+
+fn dropped(stage: &Stage) -> Result<()> {
+    let cluster = joined(stage)?;
+    let (two, three) = (cluster.node(2)?, cluster.node(3)?);
+    disable(&cluster, two, three)?;
+    write(&cluster, 2, "INSERT INTO t VALUES (1, 10)")?;
+    cluster.sync(2, 1)?;
+    write(&cluster, 3, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
+    expect(three, &cluster, COPIED, "t")?;
+    write(&cluster, 3, "SELECT ha.sub_drop('sub_n3_n1')")?;
+    enable(&cluster, two, three)?;
+    write(&cluster, 2, "UPDATE t SET n = n + 1")?;
+    cluster.sync(2, 3)?;
+    expect(
+        three,
+        &cluster,
+        "SELECT n, (SELECT count(*) FROM ha.copied_tables) FROM t",
+        "11 | 0",
+    )?;
+    write(&cluster, 3, "SELECT ha.sub_drop('sub_n3_n2')")?;
+    expect(
+        three,
+        &cluster,
+        "SELECT count(*) FROM ha.subscription_tables",
+        "0",
+    )
+}

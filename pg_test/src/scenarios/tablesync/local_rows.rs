@@ -1,0 +1,353 @@
+//! Failure story: a table is copied while people write to it on the node that receives the copy, and what they wrote is
+//! gone there, or is there on one of two nodes only.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use super::initial_copy::{NAME, subscribe_with_copy};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::compare;
+use crate::harness::node::Node;
+use crate::harness::sql::{self, literal};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::scenarios::support::change_options;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario(
+        "copies_meet_a_writer",
+        "a copy empties a table that looked empty, and with it goes what somebody wrote in a transaction that was open",
+        meet_a_writer,
+    ),
+    scenario(
+        "copies_meet_own_changes",
+        "a table is copied anew from a node that lags behind, and what was written here is on that node alone in the end",
+        meet_own_changes,
+    ),
+    scenario(
+        "copies_rewritten",
+        "the provider alters a table between a copy's snapshot and its rows, and the copy is empty",
+        rewritten,
+    ),
+    scenario(
+        "copies_beside_rows",
+        "rows stay beside those of a copy, and two of them have one value of a deferrable constraint, or nobody can read them",
+        beside_rows,
+    ),
+    scenario(
+        "copies_both_ways",
+        "two nodes copy from each other, and each waits for ever until the other's copy is through",
+        both_ways,
+    ),
+];
+
+fn wait_for_table(cluster: &Cluster, node: &Node, table: &str, status: &str) -> Result<()> {
+    let query = format!(
+        "SELECT status, last_error FROM ha.copied_tables WHERE relname = {}",
+        literal(table)
+    );
+    wait::until(&format!("{table} is {status}"), PATIENCE, || {
+        let rows = node.rows(&cluster.database, &query)?;
+        let reached = rows.first().is_some_and(|row| row[0].as_deref() == Some(status));
+        Ok(Probe::when(reached, sql::show(&rows)))
+    })
+}
+
+fn meet_a_writer(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere(
+        "CREATE TABLE t (id int PRIMARY KEY, v text) WITH (autovacuum_enabled = false);
+         SELECT ha.repset_add_table('default', 't')",
+    )?;
+    first.exec(
+        &cluster.database,
+        "INSERT INTO t SELECT g, 'copied' FROM generate_series(1, 100) g",
+    )?;
+    // Much room and no rows: what a copy that failed leaves behind.
+    second.exec(
+        &cluster.database,
+        "INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 5000) g; DELETE FROM t",
+    )?;
+    let mut writer = second.session(&cluster.database)?;
+    writer.exec("BEGIN; INSERT INTO t VALUES (0, 'mine')")?;
+    subscribe_with_copy(&cluster)?;
+    wait::until("the copier waits for the writer", PATIENCE, || {
+        let rows = second.rows(
+            &cluster.database,
+            "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
+        )?;
+        Ok(Probe::when(!rows.is_empty(), "no copier waits for a lock"))
+    })?;
+    let shown = second.rows(
+        &cluster.database,
+        &format!(
+            "SELECT current_action, blocked_by = ARRAY[{}] FROM ha.status_subscriptions",
+            writer.number("SELECT pg_backend_pid()")?
+        ),
+    )?;
+    writer.exec("COMMIT")?;
+    wait_for_table(&cluster, second, "t", "failed")?;
+    ensure!(
+        second.text(&cluster.database, "SELECT v FROM t WHERE id = 0")? == "mine",
+        "what was written during the copy is gone"
+    );
+    ensure!(
+        sql::show(&shown) == "waiting for a relation lock (AccessExclusiveLock) on t | t",
+        "while the copier waited this was shown: {}",
+        sql::show(&shown)
+    );
+    second.exec(&cluster.database, "DELETE FROM t")?;
+    wait_for_table(&cluster, second, "t", "replicating")?;
+    compare::identical(&cluster, &["t"])
+}
+
+fn rewritten(stage: &Stage) -> Result<()> {
+    // One copier brings what is due, together.
+    let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_workers", "1"))?;
+    cluster.create_nodes()?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY, v text)")?;
+    first.exec(
+        &cluster.database,
+        "SELECT ha.repset_add_table('default', 't'); INSERT INTO t SELECT g, 'row' FROM generate_series(1, 100) g",
+    )?;
+    subscribe_with_copy(&cluster)?;
+    wait_for_table(&cluster, second, "t", "replicating")?;
+    let mut reader = second.session(&cluster.database)?;
+    reader.exec("BEGIN; SELECT FROM t")?;
+    second.exec(
+        &cluster.database,
+        &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
+    )?;
+    copier_waits(&cluster)?;
+    first.exec(&cluster.database, "ALTER TABLE t ALTER id TYPE bigint")?;
+    reader.exec("COMMIT")?;
+    wait_for_table(&cluster, second, "t", "replicating")?;
+    first.exec(&cluster.database, "INSERT INTO t VALUES (0, 'later')")?;
+    cluster.sync(1, 2)?;
+    let rows = second.number(&cluster.database, "SELECT count(*) FROM t")?;
+    ensure!(rows == 101, "{rows} of 101 rows are there");
+    emptied_meanwhile(&cluster)
+}
+
+/// The snapshot is there by then.
+fn copier_waits(cluster: &Cluster) -> Result<()> {
+    wait::until("the copier waits for the reader", PATIENCE, || {
+        let rows = cluster.node(2)?.rows(
+            &cluster.database,
+            "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
+        )?;
+        Ok(Probe::when(!rows.is_empty(), "no copier waits for a lock"))
+    })
+}
+
+/// A table that was emptied after the snapshot, with others before it: the stream brings all that it holds.
+fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere("CREATE TABLE u (id int PRIMARY KEY)")?;
+    first.exec(
+        &cluster.database,
+        "INSERT INTO u VALUES (1); SELECT ha.repset_add_table('default', 'u')",
+    )?;
+    let again = |table: &str| format!("SELECT ha.sub_resync_table({}, '{table}');", literal(NAME));
+    second.exec(&cluster.database, &again("u"))?;
+    wait_for_table(cluster, second, "u", "replicating")?;
+    let mut reader = second.session(&cluster.database)?;
+    reader.exec("BEGIN; SELECT FROM t")?;
+    second.exec(&cluster.database, &format!("{}{}", again("t"), again("u")))?;
+    copier_waits(cluster)?;
+    first.exec(&cluster.database, "TRUNCATE u; INSERT INTO u VALUES (2), (3)")?;
+    reader.exec("COMMIT")?;
+    for table in ["t", "u"] {
+        wait_for_table(cluster, second, table, "replicating")?;
+    }
+    cluster.sync(1, 2)?;
+    let rows = sql::show(&second.rows(&cluster.database, "SELECT id FROM u ORDER BY id")?);
+    ensure!(rows == "2\n3", "u has {rows:?}");
+    let attempts = second.number(
+        &cluster.database,
+        "SELECT max(attempts) FROM ha.subscription_tables",
+    )?;
+    ensure!(attempts == 0, "a copy failed {attempts} times");
+
+    // An applier that is an hour behind is met before the TRUNCATE comes.
+    change_options(cluster, second, NAME, r#"{"apply_delay": "1 hour"}"#)?;
+    let mut reader = second.session(&cluster.database)?;
+    reader.exec("BEGIN; SELECT FROM t")?;
+    second.exec(&cluster.database, &format!("{}{}", again("t"), again("u")))?;
+    copier_waits(cluster)?;
+    first.exec(&cluster.database, "TRUNCATE u; INSERT INTO u VALUES (4)")?;
+    reader.exec("COMMIT")?;
+    let tables = "SELECT relname, state <> 'init', attempts FROM ha.subscription_tables ORDER BY 1";
+    wait::until("both are copied at once", PATIENCE, || {
+        let seen = sql::show(&second.rows(&cluster.database, tables)?);
+        Ok(Probe::when(seen == "t | t | 0\nu | t | 0", seen))
+    })?;
+    change_options(cluster, second, NAME, r#"{"apply_delay": null}"#)?;
+    cluster.sync(1, 2)?;
+    let rows = sql::show(&second.rows(&cluster.database, "SELECT id FROM u")?);
+    ensure!(rows == "4", "u has {rows:?}");
+    Ok(())
+}
+
+/// With `truncate => false`.
+fn beside_rows(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
+    cluster.create_nodes()?;
+    let (first, second, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
+    cluster.everywhere(
+        "CREATE TABLE t (id int PRIMARY KEY, a int, b text, CONSTRAINT places UNIQUE (a, b) DEFERRABLE)",
+    )?;
+    first.exec(
+        db,
+        "SELECT ha.repset_add_table('default', 't'); INSERT INTO t SELECT g, g, 'row' FROM generate_series(1, 100) g;
+         INSERT INTO t VALUES (101, NULL, 'row')",
+    )?;
+    cluster.subscribe(1, 2)?;
+    cluster.wait_replicating()?;
+    second.exec(
+        db,
+        "INSERT INTO t VALUES (-1, 7, 'row'), (-2, 7, 'mine'), (-3, NULL, 'row')",
+    )?;
+    let index = "SELECT pg_relation_filenode('places')";
+    let before = second.text(db, index)?;
+    second.exec(
+        db,
+        &format!(
+            "SELECT ha.sub_resync_table({}, 't', truncate => false)",
+            literal(NAME)
+        ),
+    )?;
+    wait_for_table(&cluster, second, "t", "failed")?;
+    let error = second.text(db, "SELECT last_error FROM ha.copied_tables")?;
+    ensure!(
+        error.contains("(7,row)") && error.contains("places"),
+        "the error does not tell of the two rows: {error}"
+    );
+    second.exec(db, "DELETE FROM t WHERE id = -1")?;
+    wait_for_table(&cluster, second, "t", "replicating")?;
+    let rows = second.number(db, "SELECT count(*) FROM t")?;
+    ensure!(rows == 103, "{rows} rows are there, of 103");
+    let after = second.text(db, index)?;
+    ensure!(
+        before == after,
+        "the index was built anew, which keeps readers out"
+    );
+    let twice = second.rows(db, "INSERT INTO t VALUES (-4, 8, 'row')").err();
+    let refusal = twice.as_ref().and_then(sql::refusal);
+    ensure!(
+        refusal.is_some_and(|refusal| refusal.sqlstate == "23505"),
+        "the constraint does not know a row that was copied: {twice:?}"
+    );
+    Ok(())
+}
+
+fn meet_own_changes(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2).with("ha.connect_timeout", "60s"))?;
+    cluster.create_nodes()?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere(
+        "CREATE TABLE t (id int PRIMARY KEY, v text); SELECT ha.repset_add_table('default', 't')",
+    )?;
+    cluster.mesh()?;
+    cluster.wait_replicating()?;
+    first.exec(
+        &cluster.database,
+        "INSERT INTO t SELECT g, 'first' FROM generate_series(1, 100) g",
+    )?;
+    cluster.sync(1, 2)?;
+    // Node 1 cannot apply what node 2 writes now.
+    let mut holder = first.session(&cluster.database)?;
+    holder.exec("BEGIN; LOCK TABLE t IN SHARE ROW EXCLUSIVE MODE")?;
+    second.exec(
+        &cluster.database,
+        "INSERT INTO t VALUES (0, 'second'); UPDATE t SET v = 'second' WHERE id = 1; DELETE FROM t WHERE id = 2",
+    )?;
+    second.exec(
+        &cluster.database,
+        &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
+    )?;
+    // Whatever time it takes: what node 2 wrote must be with node 1 first.
+    wait::holds("the table is not replaced yet", Duration::from_secs(3), || {
+        let state = second.text(&cluster.database, "SELECT state FROM ha.subscription_tables")?;
+        ensure!(state == "init", "it was copied, now it is in state {state}");
+        Ok(())
+    })?;
+    holder.exec("COMMIT")?;
+    wait_for_table(&cluster, second, "t", "replicating")?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t"])?;
+    ensure!(
+        second.number(&cluster.database, "SELECT count(*) FROM t WHERE v = 'second'")? == 2,
+        "what node 2 wrote is on neither node"
+    );
+    // Where nothing lags it does not take the time after which a copier goes on by itself.
+    let started = Instant::now();
+    second.exec(
+        &cluster.database,
+        &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
+    )?;
+    wait_for_table(&cluster, second, "t", "replicating")?;
+    ensure!(
+        started.elapsed() < Duration::from_secs(40),
+        "the copy took {:?}",
+        started.elapsed()
+    );
+    let warnings = "SELECT count(*) FROM ha.events WHERE kind = 'table_resync' AND severity = 'warning'";
+    ensure!(
+        second.number(&cluster.database, warnings)? == 0,
+        "the copier did not wait until its provider had everything"
+    );
+    Ok(())
+}
+
+fn both_ways(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    cluster.create_nodes()?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    cluster.everywhere(
+        "CREATE TABLE one (id int PRIMARY KEY, v text); CREATE TABLE two (id int PRIMARY KEY, v text);
+         SELECT ha.repset_add_table('default', 'one'), ha.repset_add_table('default', 'two')",
+    )?;
+    cluster.mesh()?;
+    cluster.wait_replicating()?;
+    first.exec(
+        &cluster.database,
+        "INSERT INTO one SELECT g, 'one' FROM generate_series(1, 100) g; INSERT INTO two SELECT g, 'two' FROM generate_series(1, 100) g",
+    )?;
+    cluster.sync(1, 2)?;
+    // Slots are not ready while these run, so that both copiers have begun before either goes on.
+    let mut holders = Vec::new();
+    for node in [first, second] {
+        let mut holder = node.session(&cluster.database)?;
+        holder.exec("BEGIN; SELECT pg_current_xact_id()")?;
+        holders.push(holder);
+    }
+    for (node, subscription, table) in [(first, "sub_n1_n2", "two"), (second, NAME, "one")] {
+        let call = format!(
+            "SELECT ha.sub_resync_table({}, {})",
+            literal(subscription),
+            literal(table)
+        );
+        node.exec(&cluster.database, &call)?;
+    }
+    for node in [first, second] {
+        wait::until("the other node's copier makes its slot", PATIENCE, || {
+            let rows = node.rows(
+                &cluster.database,
+                "SELECT FROM pg_replication_slots WHERE temporary",
+            )?;
+            Ok(Probe::when(!rows.is_empty(), "there is none"))
+        })?;
+    }
+    for mut holder in holders {
+        holder.exec("COMMIT")?;
+    }
+    wait_for_table(&cluster, second, "one", "replicating")?;
+    wait_for_table(&cluster, first, "two", "replicating")?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["one", "two"])
+}

@@ -1,0 +1,406 @@
+//! A client of a group, as a user's program would be one: a connection string with all members and
+//! `target_session_attrs=read-write`, a row every few milliseconds, and a time after which it tries elsewhere. It
+//! remembers what was acknowledged to it, by whom, when and in which epoch.
+//!
+//! Beside it each member has a client that knows no other: whoever is cut off from the others alone still has somebody who
+//! would take its word.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use postgres::{Config, NoTls};
+
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::node::Node;
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+
+/// The table that it fills.
+pub(crate) const TABLE: &str =
+    "CREATE TABLE acknowledged (id bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
+
+/// With each row the server says who it is, its epoch, and where its WAL ends.
+const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
+    (SELECT node_name::text FROM ha.node_states() WHERE is_local),
+    (SELECT epoch FROM ha.node_states() WHERE is_local),
+    (pg_current_wal_insert_lsn() - '0/0')::bigint";
+
+/// How long a member may take to accept a connection, or a row.
+const PATIENCE_OF_CLIENT: Duration = Duration::from_millis(700);
+const PAUSE: Duration = Duration::from_millis(5);
+/// Before connecting again where nobody accepted writes.
+const PAUSE_OF_REFUSED: Duration = Duration::from_millis(25);
+/// Of those who know one member alone, which mostly refuses.
+const PAUSE_OF_ONE: Duration = Duration::from_millis(50);
+
+/// A row that a server said was committed.
+#[derive(Debug, Clone)]
+struct Acknowledgement {
+    id: i64,
+    node: String,
+    epoch: i64,
+    /// The end of the WAL as the row was written.
+    position: i64,
+    /// When it was sent, and when the answer came.
+    sent: Instant,
+    at: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    acknowledged: Vec<Acknowledgement>,
+    /// How many of them were the client's who knows all members.
+    count: usize,
+    /// The longest time between two of those, and when the last one came.
+    longest_gap: Duration,
+    last: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    stop: AtomicBool,
+    next: AtomicU64,
+    seen: Mutex<Seen>,
+}
+
+/// The clients. A server that does not answer in time is given up, but what it acknowledges later is remembered too.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Writer {
+    pub(crate) fn start(cluster: &Cluster) -> Self {
+        let shared = Arc::new(Shared {
+            stop: AtomicBool::new(false),
+            next: AtomicU64::new(1),
+            seen: Mutex::default(),
+        });
+        let all = Client {
+            connection_strings: all_members(cluster),
+            knows_all: true,
+            pause: PAUSE,
+        };
+        let of_one = cluster.nodes.iter().map(|node| Client {
+            connection_strings: vec![one_member(cluster, node)],
+            knows_all: false,
+            pause: PAUSE_OF_ONE,
+        });
+        let threads = std::iter::once(all).chain(of_one).map(|client| {
+            let shared = Arc::clone(&shared);
+            thread::spawn(move || run(&shared, &client))
+        });
+        Self {
+            threads: threads.collect(),
+            shared,
+        }
+    }
+
+    fn with<R>(&self, look: impl FnOnce(&mut Seen) -> R) -> R {
+        look(&mut self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// How many rows were acknowledged to the client who knows all members.
+    pub(crate) fn acknowledged(&self) -> usize {
+        self.with(|seen| seen.count)
+    }
+
+    /// Waits until `count` more rows were acknowledged.
+    pub(crate) fn wait_for_more(&self, count: usize) -> Result<()> {
+        let before = self.acknowledged();
+        wait::until(&format!("{count} more rows are acknowledged"), PATIENCE, || {
+            let now = self.acknowledged();
+            Ok(Probe::when(
+                now >= before + count,
+                format!("{} more", now - before),
+            ))
+        })
+    }
+
+    /// The longest time without an acknowledgement since the last call, up to now.
+    pub(crate) fn take_longest_gap(&self) -> Duration {
+        self.with(|seen| {
+            let running = seen.last.map_or(Duration::ZERO, |last| last.elapsed());
+            std::mem::take(&mut seen.longest_gap).max(running)
+        })
+    }
+
+    /// Ends the client, and checks that no two members acknowledged in the same period and that no acknowledged row is
+    /// missing on any member; but for those in the last `bytes` of an epoch's WAL.
+    pub(crate) fn check(mut self, cluster: &Cluster, bytes: i64) -> Result<usize> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            thread.join().map_err(|_| anyhow!("the writer panicked"))?;
+        }
+        let acknowledged = self.with(|seen| seen.acknowledged.clone());
+        ensure!(
+            !acknowledged.is_empty(),
+            "the writer was never acknowledged anything"
+        );
+        one_after_the_other(&acknowledged)?;
+        let primary = group::primary(cluster)?;
+        let position = primary.text(&cluster.database, "SELECT pg_current_wal_flush_lsn()")?;
+        for node in &cluster.nodes {
+            if node.number != primary.number {
+                let reached = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{position}', false)");
+                wait::until(
+                    &format!("{} has replayed up to {position}", node.name),
+                    PATIENCE,
+                    || {
+                        let answer = node.text(&cluster.database, &reached)?;
+                        Ok(Probe::when(answer == "t", "behind"))
+                    },
+                )?;
+            }
+            let there: BTreeSet<i64> = node
+                .rows(&cluster.database, "SELECT id FROM acknowledged")?
+                .iter()
+                .filter_map(|row| row.first()?.as_deref()?.parse().ok())
+                .collect();
+            nothing_missing(&acknowledged, &there, bytes).with_context(|| format!("on {}", node.name))?;
+        }
+        Ok(acknowledged.len())
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+/// An epoch is one node's, and nobody acknowledges in an epoch what was sent after somebody had acknowledged in a later
+/// one. (What was sent earlier may be answered late: by a server that was stopped as it was about to.)
+fn one_after_the_other(acknowledged: &[Acknowledgement]) -> Result<()> {
+    let mut first: BTreeMap<i64, &Acknowledgement> = BTreeMap::new();
+    for row in acknowledged {
+        let earlier = first.entry(row.epoch).or_insert(row);
+        ensure!(
+            earlier.node == row.node,
+            "both {} and {} acknowledged rows in epoch {}",
+            earlier.node,
+            row.node,
+            row.epoch
+        );
+        if row.at < earlier.at {
+            *earlier = row;
+        }
+    }
+    for row in acknowledged {
+        let later = first.range(row.epoch + 1..).map(|(_, later)| later);
+        if let Some(later) = later
+            .filter(|later| later.at < row.sent)
+            .min_by_key(|later| later.at)
+        {
+            bail!(
+                "{} acknowledged row {} in epoch {}, which was sent {} ms after {} had acknowledged row {} in epoch {}",
+                row.node,
+                row.id,
+                row.epoch,
+                (row.sent - later.at).as_millis(),
+                later.node,
+                later.id,
+                later.epoch
+            );
+        }
+    }
+    Ok(())
+}
+
+/// `bytes`: how much of the end of an epoch's WAL may be lost.
+fn nothing_missing(acknowledged: &[Acknowledgement], there: &BTreeSet<i64>, bytes: i64) -> Result<()> {
+    let missing: Vec<&Acknowledgement> = acknowledged
+        .iter()
+        .filter(|row| !there.contains(&row.id))
+        .collect();
+    let mut epochs: BTreeMap<i64, (i64, i64)> = BTreeMap::new();
+    for row in &missing {
+        let (from, to) = epochs.entry(row.epoch).or_insert((row.position, row.position));
+        (*from, *to) = ((*from).min(row.position), (*to).max(row.position));
+    }
+    let most = epochs.values().map(|(from, to)| to - from).max().unwrap_or(0);
+    let allowed = missing.is_empty() || (bytes > 0 && most <= bytes);
+    if let (false, Some(first), Some(last)) = (allowed, missing.first(), missing.last()) {
+        bail!(
+            "{} of {} acknowledged rows are missing, from {} of {} in epoch {} to {} of {} in epoch {}, over {most} bytes of WAL",
+            missing.len(),
+            acknowledged.len(),
+            first.id,
+            first.node,
+            first.epoch,
+            last.id,
+            last.node,
+            last.epoch,
+        );
+    }
+    Ok(())
+}
+
+/// Who writes, and to whom.
+#[derive(Debug, Clone)]
+struct Client {
+    /// They are tried in turn.
+    connection_strings: Vec<String>,
+    knows_all: bool,
+    pause: Duration,
+}
+
+fn one_member(cluster: &Cluster, node: &Node) -> String {
+    format!(
+        "host={} port={} dbname={} user=postgres application_name=writer_of_one",
+        node.directory.display(),
+        node.port,
+        cluster.database
+    )
+}
+
+/// The same members, each time with another one first.
+fn all_members(cluster: &Cluster) -> Vec<String> {
+    let count = cluster.nodes.len();
+    let rotated = |first: usize| {
+        let members = || cluster.nodes.iter().cycle().skip(first).take(count);
+        let hosts: Vec<String> = members()
+            .map(|node| node.directory.display().to_string())
+            .collect();
+        let ports: Vec<String> = members().map(|node| node.port.to_string()).collect();
+        format!(
+            "host={} port={} dbname={} user=postgres application_name=writer target_session_attrs=read-write",
+            hosts.join(","),
+            ports.join(","),
+            cluster.database
+        )
+    };
+    (0..count).map(rotated).collect()
+}
+
+/// Connects and writes, again and again. A session that does not answer in time is left to itself; the next one begins
+/// with another member, since the first may be one that accepts connections and says nothing.
+fn run(shared: &Arc<Shared>, client: &Client) {
+    let mut last_session = Instant::now();
+    for connection_string in client.connection_strings.iter().cycle() {
+        if shared.stop.load(Ordering::Relaxed) {
+            return;
+        }
+        let (alive, signs) = mpsc::channel();
+        let (writer, connection_string) = (Arc::clone(shared), connection_string.clone());
+        let of = client.clone();
+        thread::spawn(move || {
+            // The server refused, or is gone: whoever waits for signs sees the end of them.
+            let _ended = write_through(&writer, &of, &connection_string, &alive);
+        });
+        let connected = signs.recv_timeout(PATIENCE_OF_CLIENT).is_ok();
+        while connected && signs.recv_timeout(PATIENCE_OF_CLIENT).is_ok() {}
+        wait::pause(if connected {
+            last_session = Instant::now();
+            client.pause
+        } else if client.knows_all {
+            // Each try costs every member a process. Whoever accepts writes meanwhile has its own client.
+            PAUSE_OF_REFUSED.max(last_session.elapsed() / 10)
+        } else {
+            PAUSE_OF_ONE
+        });
+    }
+}
+
+/// Writes until the session fails, or nobody waits for its signs of life any more.
+fn write_through(
+    shared: &Shared,
+    client: &Client,
+    connection_string: &str,
+    alive: &Sender<()>,
+) -> Result<()> {
+    let mut session = connection_string.parse::<Config>()?.connect(NoTls)?;
+    alive.send(())?;
+    let statement = session.prepare(INSERT)?;
+    while !shared.stop.load(Ordering::Relaxed) {
+        let acknowledgement = match write(shared, &mut session, &statement) {
+            // Who knows no other member asks this one again. A new session for each try would cost it more than the answer.
+            Err(error) if !client.knows_all && is_read_only(&error) => {
+                alive.send(())?;
+                wait::pause(client.pause);
+                continue;
+            }
+            written => written?,
+        };
+        {
+            let mut seen = shared.seen.lock().unwrap_or_else(PoisonError::into_inner);
+            let now = acknowledgement.at;
+            if client.knows_all {
+                if let Some(last) = seen.last {
+                    seen.longest_gap = seen.longest_gap.max(now.saturating_duration_since(last));
+                }
+                seen.last = seen.last.max(Some(now));
+                seen.count += 1;
+            }
+            seen.acknowledged.push(acknowledgement);
+        }
+        alive.send(())?;
+        wait::pause(client.pause);
+    }
+    Ok(())
+}
+
+fn is_read_only(error: &anyhow::Error) -> bool {
+    sql::refusal(error).is_some_and(|refusal| refusal.sqlstate == "25006")
+}
+
+fn write(
+    shared: &Shared,
+    session: &mut postgres::Client,
+    statement: &postgres::Statement,
+) -> Result<Acknowledgement> {
+    let id = shared.next.fetch_add(1, Ordering::Relaxed).cast_signed();
+    let sent = Instant::now();
+    let row = session.query_one(statement, &[&id])?;
+    let at = Instant::now();
+    Ok(Acknowledgement {
+        id,
+        node: row.get(0),
+        epoch: row.get(1),
+        position: row.get(2),
+        sent,
+        at,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(id: i64, node: &str, epoch: i64) -> Acknowledgement {
+        Acknowledgement {
+            id,
+            node: node.to_owned(),
+            epoch,
+            position: id * 100,
+            sent: Instant::now(),
+            at: Instant::now(),
+        }
+    }
+
+    #[test]
+    fn two_primaries_at_once_are_found_out() {
+        let check = |rows: &[Acknowledgement]| one_after_the_other(rows).is_ok();
+        assert!(check(&[row(1, "a", 1), row(2, "b", 2), row(3, "a", 3)]));
+        assert!(!check(&[row(1, "a", 1), row(2, "b", 2), row(3, "a", 1)]));
+        assert!(!check(&[row(1, "a", 1), row(2, "b", 1)]));
+    }
+
+    #[test]
+    fn lost_rows_are_found_out_unless_they_are_few_and_allowed() {
+        let rows = [row(1, "a", 1), row(2, "a", 1), row(3, "a", 1), row(4, "b", 2)];
+        let check =
+            |there: &[i64], bytes| nothing_missing(&rows, &there.iter().copied().collect(), bytes).is_ok();
+        assert!(check(&[1, 2, 3, 4], 0));
+        assert!(!check(&[1, 2, 4], 0));
+        assert!(check(&[1, 4], 100));
+        assert!(!check(&[4], 100));
+    }
+}
