@@ -15,16 +15,18 @@ use anyhow::{Context, Result, bail};
 
 use crate::harness::install::Install;
 use crate::harness::{cleanup, wait};
-use crate::runner::scenario::{Need, Scenario};
+use crate::runner::scenario::{Need, Scenario, Tier};
 
 const USAGE: &str = "\
 usage: pg_ha_test list
-       pg_ha_test run [--only NAME]... [--brief] [--seed N] [--long] [--jobs N] [--keep]
+       pg_ha_test run [--only NAME]... [--quick | --full] [--brief] [--seed N] [--long] [--jobs N] [--keep]
 
 --only   a scenario's name, or the beginning of several names; may be given more than once
+--quick  only the smoke tests
+--full   every scenario, also those that a run without flags leaves out
 --brief  the first scenario of each family
 --seed   replays the random choices of an earlier run
---long   the full counts of repetitions
+--long   the full counts of repetitions; implies --full
 --jobs   scenarios at once (default: two for each core, since they wait a good part of the time)
 --keep   leaves the servers' directories behind
 
@@ -36,6 +38,7 @@ PG_HA_CHROOT    directory to chroot into for running the server's programs; PG_H
 
 struct Arguments {
     only: Vec<String>,
+    tier: Tier,
     brief: bool,
     seed: Option<u64>,
     long: bool,
@@ -67,6 +70,7 @@ fn main() -> ExitCode {
 fn parse(words: &[&str]) -> Result<Arguments> {
     let mut arguments = Arguments {
         only: Vec::new(),
+        tier: Tier::Default,
         brief: false,
         seed: None,
         long: false,
@@ -84,7 +88,9 @@ fn parse(words: &[&str]) -> Result<Arguments> {
             "--seed" => arguments.seed = Some(value()?.parse().context("--seed takes a number")?),
             "--jobs" => arguments.jobs = Some(value()?.parse().context("--jobs takes a number")?),
             "--brief" => arguments.brief = true,
-            "--long" => arguments.long = true,
+            "--quick" => arguments.tier = Tier::Smoke,
+            "--full" => arguments.tier = Tier::Full,
+            "--long" => (arguments.long, arguments.tier) = (true, Tier::Full),
             "--keep" => arguments.keep = true,
             other => bail!("unknown option {other}\n{USAGE}"),
         }
@@ -131,6 +137,9 @@ fn run(arguments: &Arguments) -> Result<bool> {
     } else {
         select(&arguments.only)?
     };
+    if arguments.only.is_empty() && !arguments.brief {
+        chosen.retain(|scenario| scenario.tier <= arguments.tier);
+    }
     clean_up_on_signal(arguments.keep)?;
     let install = Arc::new(Install::find(arguments.keep)?);
     if !install.is_packaged() && arguments.only.is_empty() {

@@ -54,6 +54,18 @@ impl Need {
     }
 }
 
+/// The smallest run that includes a scenario. Each tier contains the tiers before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    /// `--quick`: one or two short scenarios per subject.
+    Smoke,
+    /// A run without flags: at least one scenario of every family, and every regression test for lost data.
+    Default,
+    /// `--full`: long scenarios and further variants.
+    Full,
+}
+
+/// A test with real servers, for example `Scenario::new(name, story, run).needs(&[Need::Root]).full_only()`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
@@ -63,23 +75,51 @@ pub(crate) struct Scenario {
     pub(crate) needs: &'static [Need],
     /// Works on a server without pg_ha (checks of the harness itself).
     pub(crate) stock: bool,
-    /// How many jobs' worth of machine it takes.
+    /// How many of the run's job slots it occupies.
     pub(crate) weight: usize,
+    pub(crate) tier: Tier,
 }
 
-/// One that needs nothing of the machine, and no more of it than most.
-pub(crate) const fn scenario(
-    name: &'static str,
-    story: &'static str,
-    run: fn(&Stage) -> Result<()>,
-) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs: &[],
-        stock: false,
-        weight: 1,
+impl Scenario {
+    /// A scenario of the default tier that has no special needs and occupies one job slot.
+    pub(crate) const fn new(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Self {
+        Self {
+            name,
+            story,
+            run,
+            needs: &[],
+            stock: false,
+            weight: 1,
+            tier: Tier::Default,
+        }
+    }
+
+    pub(crate) const fn needs(self, needs: &'static [Need]) -> Self {
+        Self { needs, ..self }
+    }
+
+    pub(crate) const fn weight(self, weight: usize) -> Self {
+        Self { weight, ..self }
+    }
+
+    pub(crate) const fn stock(self) -> Self {
+        Self { stock: true, ..self }
+    }
+
+    /// Also runs with `--quick`.
+    pub(crate) const fn smoke(self) -> Self {
+        Self {
+            tier: Tier::Smoke,
+            ..self
+        }
+    }
+
+    /// Runs only with `--full`, or when `--only` names it.
+    pub(crate) const fn full_only(self) -> Self {
+        Self {
+            tier: Tier::Full,
+            ..self
+        }
     }
 }
 

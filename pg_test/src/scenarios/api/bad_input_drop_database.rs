@@ -10,26 +10,27 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{inventory, left_nothing, left_nothing_within, refused, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "bad_input_rollback",
         "a rolled back sub_create leaves a slot, a rolled back sub_drop a dead subscription",
         rollback,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_rollback_crash",
-        "a server that dies inside a transaction with sub_create leaves a slot on the provider, which keeps WAL for ever",
+        "a server that dies inside a transaction with sub_create leaves a slot on the provider, which \
+         keeps WAL for ever",
         crash,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_drop_database",
         "DROP DATABASE with subscriptions hangs, or leaves slots behind",
         drop_database,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_drop_extension",
         "DROP EXTENSION with subscriptions leaves slots behind and workers that fail for ever",
         drop_extension,

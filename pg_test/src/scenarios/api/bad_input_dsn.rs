@@ -11,14 +11,11 @@ use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{SECRET, inventory, left_nothing, no_secret_in_logs, refused};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "bad_input_dsn",
-    story: "a wrong connection string shows its password, hangs, or leaves half a node behind",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "bad_input_dsn",
+    "a wrong connection string shows its password, hangs, or leaves half a node behind",
     run,
-    needs: &[],
-    stock: false,
-    weight: 1,
-}];
+)];
 
 const HBA: &str = "local all all trust\nhost all link,bare,weak 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n";
 

@@ -9,36 +9,36 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{inventory, left_nothing, refused};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "bad_input_names",
         "two nodes bear one name or number, here or through a third node, and changes are mixed up",
         names,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_provider",
         "a provider without the extension, or with another version of it, is accepted",
         provider,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_relations",
         "a relation that cannot be replicated is accepted, and never is",
         relations,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_unlogged",
         "rows arrive in a table that a crash will empty, and never come again",
         unlogged,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_drops",
         "a misspelled name in a drop is taken for success",
         drops,
     ),
-    scenario(
+    Scenario::new(
         "bad_input_later",
         "an argument whose feature does not exist yet is accepted and ignored",
         not_yet,

@@ -9,14 +9,12 @@ use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{inventory, left_nothing, refused};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "bad_input_settings",
-    story: "a missing server setting shows up hours later in a log instead of at once in an error with the line to add",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "bad_input_settings",
+    "a missing server setting shows up hours later in a log instead of at once in an error with the \
+         line to add",
     run,
-    needs: &[],
-    stock: false,
-    weight: 1,
-}];
+)];
 
 /// object_not_in_prerequisite_state: the server is not set up for this.
 const NOT_READY: &[&str] = &["55000"];

@@ -7,34 +7,37 @@ use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::subscribe;
 use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "forged_messages",
         "a user without rights stops the replication of a table, or of everything, with a logical message",
         run,
     ),
-    scenario(
+    Scenario::new(
         "forged_messages_forwarded",
-        "a message that a trigger writes while changes are applied is forwarded as if it were their writer's",
+        "a message that a trigger writes while changes are applied is forwarded as if it were their \
+         writer's",
         forwarded,
     ),
-    scenario(
+    Scenario::new(
         "forged_catalogs",
         "a provider writes the subscriber's system catalogs, and is a superuser there",
         catalogs,
     ),
-    scenario(
+    Scenario::new(
         "forged_schema",
-        "a user of another database makes a table that is named like one of pg_ha's, and the server dies of writing to it",
+        "a user of another database makes a table that is named like one of pg_ha's, and the server \
+         dies of writing to it",
         schema,
     ),
-    scenario(
+    Scenario::new(
         "forged_copy",
-        "the owner of a table runs code as the superuser who copies it, by an index or by something else in the table's place",
+        "the owner of a table runs code as the superuser who copies it, by an index or by something \
+         else in the table's place",
         |stage| copy(stage, "a_view").and_then(|()| copy(stage, "with_cast")),
     ),
 ];

@@ -16,14 +16,13 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::{SECRET, add_everywhere, no_secret_in_logs, refused, wait_no_lag};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "least_privilege_tls",
-    story: "with SCRAM, TLS and a role that only has ha_replication, links fail, run in clear text, or leak the password",
-    run: scenario,
-    needs: &[Need::Openssl],
-    stock: false,
-    weight: 1,
-}];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "least_privilege_tls",
+    "with SCRAM, TLS and a role that only has ha_replication, links fail, run in clear text, or \
+         leak the password",
+    scenario,
+)
+.needs(&[Need::Openssl])];
 
 const HBA: &str =
     "local all postgres trust\nhostssl demo link 127.0.0.1/32 scram-sha-256\nhost all all 0.0.0.0/0 reject\n";

@@ -17,54 +17,46 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::tpcb::{self, Branches, Schema, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "self_check_servers",
-        story: "a kill that spares a process, or copies of one server that cannot be told apart, make crash tests pass for nothing",
-        run: servers,
-        needs: &[],
-        stock: true,
-        weight: 1,
-    },
-    Scenario {
-        name: "self_check_network",
-        story: "a cut that lets packets through makes every partition test pass for nothing",
-        run: network,
-        needs: &[Need::Root],
-        stock: true,
-        weight: 1,
-    },
-    Scenario {
-        name: "self_check_clock",
-        story: "a wrong clock that is right after all makes every clock test pass for nothing",
-        run: clock,
-        needs: &[Need::Compiler],
-        stock: true,
-        weight: 1,
-    },
-    Scenario {
-        name: "self_check_disk",
-        story: "a full disk that still has room makes every disk test pass for nothing",
-        run: disk,
-        needs: &[Need::Root],
-        stock: true,
-        weight: 1,
-    },
-    Scenario {
-        name: "self_check_slow_link",
-        story: "a slow link that is fast makes every latency test pass for nothing",
-        run: slow_link,
-        needs: &[],
-        stock: true,
-        weight: 1,
-    },
-    Scenario {
-        name: "self_check_audit",
-        story: "a comparison or an audit that overlooks a difference makes every scenario pass for nothing",
-        run: audit,
-        needs: &[],
-        stock: true,
-        weight: 1,
-    },
+    Scenario::new(
+        "self_check_servers",
+        "a kill that spares a process, or copies of one server that cannot be told apart, make crash \
+         tests pass for nothing",
+        servers,
+    )
+    .stock(),
+    Scenario::new(
+        "self_check_network",
+        "a cut that lets packets through makes every partition test pass for nothing",
+        network,
+    )
+    .needs(&[Need::Root])
+    .stock(),
+    Scenario::new(
+        "self_check_clock",
+        "a wrong clock that is right after all makes every clock test pass for nothing",
+        clock,
+    )
+    .needs(&[Need::Compiler])
+    .stock(),
+    Scenario::new(
+        "self_check_disk",
+        "a full disk that still has room makes every disk test pass for nothing",
+        disk,
+    )
+    .needs(&[Need::Root])
+    .stock(),
+    Scenario::new(
+        "self_check_slow_link",
+        "a slow link that is fast makes every latency test pass for nothing",
+        slow_link,
+    )
+    .stock(),
+    Scenario::new(
+        "self_check_audit",
+        "a comparison or an audit that overlooks a difference makes every scenario pass for nothing",
+        audit,
+    )
+    .stock(),
 ];
 
 fn identifier(node: &Node) -> Result<String> {

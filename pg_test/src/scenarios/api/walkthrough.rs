@@ -14,22 +14,20 @@ use crate::scenarios::support::{ROWS_APPLIED, counter, wait_no_lag};
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "walkthrough",
-        story: "three servers, pgbench tables, writers on all three: rows differ, changes loop, or status lies",
-        run: with_pgbench,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "walkthrough_without_pgbench",
-        story: "the same on a server that has no client programs, with single-row writers",
-        run: without_pgbench,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "walkthrough",
+        "three servers, pgbench tables, writers on all three: rows differ, changes loop, or status lies",
+        with_pgbench,
+    )
+    .weight(2)
+    .smoke(),
+    Scenario::new(
+        "walkthrough_without_pgbench",
+        "the same on a server that has no client programs, with single-row writers",
+        without_pgbench,
+    )
+    .weight(2)
+    .full_only(),
 ];
 
 fn with_pgbench(stage: &Stage) -> Result<()> {

@@ -16,14 +16,7 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, refused};
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs: &[Need::Compiler],
-        stock: false,
-        weight: 1,
-    }
+    Scenario::new(name, story, run).needs(&[Need::Compiler])
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

@@ -10,83 +10,88 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "converges_c2_delete_and_update",
         "an older delete takes a newer row away, or a newer delete leaves an older row",
         delete_and_update,
     ),
-    scenario(
+    Scenario::new(
         "converges_c3_insert_after_delete",
         "an insert that arrives after its row was deleted brings the row back",
         insert_after_delete,
     ),
-    scenario(
+    Scenario::new(
         "converges_c4_update_before_insert",
-        "an update that arrives before the insert of its row is lost, or the two are told of as a conflict",
+        "an update that arrives before the insert of its row is lost, or the two are told of as a \
+         conflict",
         update_before_insert,
     ),
-    scenario(
+    Scenario::new(
         "converges_unfinished",
-        "a commit waits for a subscriber, which asks for a row that it changed: each waits for the other, or the row ends as it was",
+        "a commit waits for a subscriber, which asks for a row that it changed: each waits for the \
+         other, or the row ends as it was",
         unfinished,
     ),
-    scenario(
+    Scenario::new(
         "converges_deleted_on_its_way",
-        "a row is given another key while a delete of that key comes by another stream, and stands on one node for ever",
+        "a row is given another key while a delete of that key comes by another stream, and stands on \
+         one node for ever",
         deleted_on_its_way,
     ),
-    scenario(
+    Scenario::new(
         "converges_c5_vacuum",
         "whether an old update brings a deleted row back depends on whether VACUUM ran",
         vacuum,
     ),
-    scenario(
+    Scenario::new(
         "converges_c6_frozen",
         "a frozen row has lost its version, and an older change wins over it",
         frozen,
     ),
-    scenario(
+    Scenario::new(
         "converges_c7_key_changes",
         "keys that change at once, onto each other or away from an update, leave the nodes different",
         key_changes,
     ),
-    scenario(
+    Scenario::new(
         "converges_c9_unchanged_values",
         "a large value that an update left alone is taken from a row that is older than the writer's",
         unchanged_values,
     ),
-    scenario(
+    Scenario::new(
         "converges_c10_truncate",
         "a TRUNCATE takes newer rows along, or lets older ones come back",
         truncate,
     ),
-    scenario(
+    Scenario::new(
         "converges_c14_partial_arrival",
         "a node dies when its change has reached one other node, and the nodes end up different",
         partial_arrival,
     ),
-    scenario(
+    Scenario::new(
         "converges_in_turn",
-        "three nodes that change rows in turn, each having seen the others' changes, are told of conflicts that are none",
+        "three nodes that change rows in turn, each having seen the others' changes, are told of \
+         conflicts that are none",
         in_turn,
     ),
-    scenario(
+    Scenario::new(
         "converges_joins",
         "a node that copies its tables gets rows back from another node's stream that were deleted before",
         joins,
     ),
-    scenario(
+    Scenario::new(
         "converges_crash",
         "servers that crash forget what they deleted, and an older change brings it back",
         crash,
     ),
-    scenario(
+    Scenario::new(
         "converges_forgets",
-        "deletes are remembered for ever, or so short that a node that was cut off brings deleted rows back",
+        "deletes are remembered for ever, or so short that a node that was cut off brings deleted rows \
+         back",
         forgets,
     ),
 ];

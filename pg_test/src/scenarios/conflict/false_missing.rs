@@ -11,22 +11,22 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::wait;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::{read, write};
 use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "converges_c11_false_missing",
-        story: "a row that is being updated locally is taken for missing, and the remote update of it is thrown away",
+    Scenario::new(
+        "converges_c11_false_missing",
+        "a row that is being updated locally is taken for missing, and the remote update of it is \
+         thrown away",
         run,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    scenario(
+    )
+    .weight(2),
+    Scenario::new(
         "false_place",
-        "a row is looked for where it was left, and another one stands there, or the table does not reach that far any more",
+        "a row is looked for where it was left, and another one stands there, or the table does not \
+         reach that far any more",
         place,
     ),
 ];

@@ -12,32 +12,32 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::{CONFLICTS, add_everywhere, counter, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "conflict_history_content",
         "the history of conflicts lacks one, has one twice, or shows other rows than there were",
         content,
     ),
-    scenario(
+    Scenario::new(
         "conflict_history_values",
         "a value that is hard to show as JSON stops the stream or is missing from the history",
         values,
     ),
-    scenario(
+    Scenario::new(
         "conflict_history_transactions",
         "a conflict of a repeated, streamed or prepared transaction is written twice, or not at all",
         transactions,
     ),
-    scenario(
+    Scenario::new(
         "conflict_history_burst",
         "many conflicts at once make the stream fall behind, or the history grow without end",
         burst,
     ),
-    scenario(
+    Scenario::new(
         "conflict_history_sustained",
         "conflicts that keep coming are lost while the oldest are taken out, or outrun that",
         sustained,

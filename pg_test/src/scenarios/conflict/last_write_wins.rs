@@ -12,30 +12,23 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{CONFLICTS, add_everywhere, counter, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "conflict_lww",
-        story: "concurrent inserts and updates of one row leave the nodes different, or the older change wins",
-        run: concurrent,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "conflict_lww_in_turn",
-        story: "nodes that change a row in turn, each having seen the other's change, are told of conflicts that are none",
-        run: in_turn,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "conflict_lww_three_nodes",
-        story: "with three nodes the order of arrival decides who wins",
-        run: three_nodes,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "conflict_lww",
+        "concurrent inserts and updates of one row leave the nodes different, or the older change wins",
+        concurrent,
+    ),
+    Scenario::new(
+        "conflict_lww_in_turn",
+        "nodes that change a row in turn, each having seen the other's change, are told of conflicts \
+         that are none",
+        in_turn,
+    ),
+    Scenario::new(
+        "conflict_lww_three_nodes",
+        "with three nodes the order of arrival decides who wins",
+        three_nodes,
+    )
+    .weight(2),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text, n int DEFAULT 0)";

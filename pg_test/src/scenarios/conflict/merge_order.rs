@@ -9,57 +9,62 @@ use anyhow::{Result, ensure};
 use super::merge_rules::expect;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::wait;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::write;
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "merge_order_null",
         "a counter in a partition is made NULL before its row has come, and shows 0",
         null,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_gone",
         "a row that is asked for has been deleted, and the next row with its key is taken for as dead",
         gone,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_left_out",
         "a row that was gone when it was asked for is reported as missing by the changes that follow",
         left_out,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_retried",
-        "a change waits in quarantine until everybody knows of a delete that its writer did not, and brings the row back",
+        "a change waits in quarantine until everybody knows of a delete that its writer did not, and \
+         brings the row back",
         retried,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_truncated",
-        "one transaction deletes a row and truncates its table, and the lives before and after the TRUNCATE are added up",
+        "one transaction deletes a row and truncates its table, and the lives before and after the \
+         TRUNCATE are added up",
         truncated,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_partition_emptied",
-        "a row moves to a key whose partition was emptied after its delete, and the stream stands still for good",
+        "a row moves to a key whose partition was emptied after its delete, and the stream stands still \
+         for good",
         partition_emptied,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_split",
-        "of a transaction that deletes a row and makes it anew only the insert is set aside, and counts as dead when it is retried",
+        "of a transaction that deletes a row and makes it anew only the insert is set aside, and counts \
+         as dead when it is retried",
         split,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_rival",
         "a retried change takes a unique value from a newer row of its own origin",
         rival,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_gaps",
-        "a node with changes in quarantine leaves a large value alone, and another one takes its own for the same",
+        "a node with changes in quarantine leaves a large value alone, and another one takes its own \
+         for the same",
         gaps,
     ),
-    scenario(
+    Scenario::new(
         "merge_order_successor",
         "a row gets another key, and the large value of the next row at its old one, which was asked for",
         successor,

@@ -12,62 +12,50 @@ use crate::scenarios::forwarding::basic::subscribe;
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "merge_sums",
-        story: "concurrent counts of some type, of NULLs, or of rows inserted twice do not add up to one sum everywhere",
-        run: sums,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "merge_bounds",
-        story: "a greatest or least value goes back, or differs between nodes",
-        run: bounds,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "merge_shapes",
-        story: "counts are lost in partitions, in large or prepared transactions, through other columns' order, or by a copy",
-        run: shapes,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "merge_refused",
-        story: "two nodes sell the last piece at once, and the nodes disagree for ever, or nobody is told",
-        run: refused,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "merge_two_ways",
-        story: "a counter comes from its writer and forwarded by another node, and counts twice",
-        run: two_ways,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "merge_switched_on",
-        story: "a column becomes a counter on one node after the other, and what the last one has written meanwhile is lost",
-        run: switched_on,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "merge_lives",
-        story: "a deleted counter comes back with what was counted before, or what is counted in a new row is lost",
-        run: lives,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "merge_sums",
+        "concurrent counts of some type, of NULLs, or of rows inserted twice do not add up to one sum \
+         everywhere",
+        sums,
+    )
+    .weight(2),
+    Scenario::new(
+        "merge_bounds",
+        "a greatest or least value goes back, or differs between nodes",
+        bounds,
+    )
+    .weight(2),
+    Scenario::new(
+        "merge_shapes",
+        "counts are lost in partitions, in large or prepared transactions, through other columns' \
+         order, or by a copy",
+        shapes,
+    )
+    .weight(2),
+    Scenario::new(
+        "merge_refused",
+        "two nodes sell the last piece at once, and the nodes disagree for ever, or nobody is told",
+        refused,
+    ),
+    Scenario::new(
+        "merge_two_ways",
+        "a counter comes from its writer and forwarded by another node, and counts twice",
+        two_ways,
+    )
+    .weight(2),
+    Scenario::new(
+        "merge_switched_on",
+        "a column becomes a counter on one node after the other, and what the last one has written \
+         meanwhile is lost",
+        switched_on,
+    ),
+    Scenario::new(
+        "merge_lives",
+        "a deleted counter comes back with what was counted before, or what is counted in a new row is \
+         lost",
+        lives,
+    )
+    .weight(2),
 ];
 
 /// Runs `work` while no change travels, then lets everything through, by the pairs in this order, and waits until it has

@@ -7,39 +7,33 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "merge_resolvers",
-        story: "a table's resolver is not asked, or asked about changes made in turn, or loses a change in silence",
-        run: resolvers,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    Scenario::new(
+        "merge_resolvers",
+        "a table's resolver is not asked, or asked about changes made in turn, or loses a change in \
+         silence",
+        resolvers,
+    ),
+    Scenario::new(
         "merge_resolvers_by_side",
-        "apply_remote, keep_local or skip go by the times after all, spare deletes, or merge what they should not",
+        "apply_remote, keep_local or skip go by the times after all, spare deletes, or merge what they \
+         should not",
         by_side,
     ),
-    Scenario {
-        name: "merge_default_resolver",
-        story: "ha.conflict_resolution is set, and conflicts of tables without a resolver are decided otherwise",
-        run: default_resolver,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "merge_rules_differ",
-        story: "two nodes merge by different rules, and nobody is told why their rows differ; or a dump loses the rules",
-        run: rules_differ,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "merge_default_resolver",
+        "ha.conflict_resolution is set, and conflicts of tables without a resolver are decided otherwise",
+        default_resolver,
+    ),
+    Scenario::new(
+        "merge_rules_differ",
+        "two nodes merge by different rules, and nobody is told why their rows differ; or a dump loses \
+         the rules",
+        rules_differ,
+    ),
 ];
 
 fn resolvers(stage: &Stage) -> Result<()> {

@@ -13,22 +13,20 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::tpcb::{self, Branches, Schema, TABLES};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "merge_tpcb_three_nodes",
-        story: "three nodes run TPC-B on the same rows at once, and balances no longer are what the histories say",
-        run: tpcb,
-        needs: &[],
-        stock: false,
-        weight: 3,
-    },
-    Scenario {
-        name: "merge_tpcb_in_turn",
-        story: "nodes that count in turn, each having seen what the others counted, are told of conflicts that are none",
-        run: in_turn,
-        needs: &[],
-        stock: false,
-        weight: 3,
-    },
+    Scenario::new(
+        "merge_tpcb_three_nodes",
+        "three nodes run TPC-B on the same rows at once, and balances no longer are what the histories \
+         say",
+        tpcb,
+    )
+    .weight(3),
+    Scenario::new(
+        "merge_tpcb_in_turn",
+        "nodes that count in turn, each having seen what the others counted, are told of conflicts that \
+         are none",
+        in_turn,
+    )
+    .weight(3),
 ];
 
 fn bank(stage: &Stage, schema: Schema) -> Result<Arc<Cluster>> {

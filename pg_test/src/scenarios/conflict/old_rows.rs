@@ -5,11 +5,11 @@ use anyhow::{Result, ensure};
 
 use super::merge_rules::{apart, expect};
 use crate::harness::cluster::Plan;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::{read, write};
 use crate::scenarios::support::add_everywhere;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[scenario(
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "conflict_old_rows",
     "rows that were written thousands of transactions ago are judged by the times of their neighbours",
     run,

@@ -8,26 +8,26 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{counter, disable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "converges_told_after_crash",
         "what is counted right after a crash is counted on this node only",
         after_crash,
     ),
-    scenario(
+    Scenario::new(
         "converges_told_while_deleted",
         "a row that is inserted while its delete is being applied stays on this node only",
         while_deleted,
     ),
-    scenario(
+    Scenario::new(
         "converges_told_same_statement",
         "a statement that frees a key and takes it again never ends, or fails",
         same_statement,
     ),
-    scenario(
+    Scenario::new(
         "converges_told_comes_again",
         "a stream that starts anew brings a row back that was deleted before it came",
         comes_again,

@@ -8,13 +8,14 @@ mod work;
 
 use anyhow::{Context, Result, anyhow};
 
-use crate::runner::scenario::{Need, Scenario, Stage, scenario};
+use crate::runner::scenario::{Need, Scenario, Stage};
 use sites::Sites;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     random(
         "converges_random",
-        "random writes on three nodes through partitions, crashes, a wrong clock and VACUUM FREEZE end differently",
+        "random writes on three nodes through partitions, crashes, a wrong clock and VACUUM FREEZE end \
+         differently",
         |stage| run(stage, Setup { counting: 0, ..PLAIN }),
     ),
     random(
@@ -96,7 +97,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     random(
         "converges_random_unfinished",
-        "both end differently where transactions come in progress or prepared, with parts that are rolled back",
+        "both end differently where transactions come in progress or prepared, with parts that are \
+         rolled back",
         |stage| {
             run(
                 stage,
@@ -248,11 +250,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const fn random(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
-    Scenario {
-        needs: &[Need::Root, Need::Compiler],
-        weight: 2,
-        ..scenario(name, story, run)
-    }
+    Scenario::new(name, story, run)
+        .needs(&[Need::Root, Need::Compiler])
+        .weight(2)
 }
 
 /// What was met of a clock that was ahead has to be past before anything is written.

@@ -20,14 +20,7 @@ const fn scenario(
     run: fn(&Stage) -> Result<()>,
     needs: &'static [Need],
 ) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs,
-        stock: false,
-        weight: 1,
-    }
+    Scenario::new(name, story, run).needs(needs)
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -39,7 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "converges_c13_prepared",
-        "a prepared transaction is judged by when it was prepared, on some nodes, and by its commit on others",
+        "a prepared transaction is judged by when it was prepared, on some nodes, and by its commit on \
+         others",
         prepared,
         &[],
     ),
@@ -57,19 +51,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "converges_refused",
-        "what a check, a trigger or a second unique column refuses on one node is missing there, and nobody is told",
+        "what a check, a trigger or a second unique column refuses on one node is missing there, and \
+         nobody is told",
         refused,
         &[],
     ),
     scenario(
         "converges_rewrite",
-        "a column gets another type on every node, and changes that were on their way then are lost on some",
+        "a column gets another type on every node, and changes that were on their way then are lost on \
+         some",
         rewrite,
         &[],
     ),
     scenario(
         "converges_after_forgetting",
-        "deletes were forgotten too early once, and every stream that starts again has its changes of counters refused",
+        "deletes were forgotten too early once, and every stream that starts again has its changes of \
+         counters refused",
         after_forgetting,
         &[],
     ),

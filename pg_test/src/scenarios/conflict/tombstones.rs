@@ -11,53 +11,62 @@ use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{alike_in_the_end, disable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "converges_busy_rows",
-        "a counter that all nodes change, or a key that is deleted again and again, costs more with each change",
+        "a counter that all nodes change, or a key that is deleted again and again, costs more with \
+         each change",
         busy_rows,
     ),
-    scenario(
+    Scenario::new(
         "converges_absent_node",
-        "a node is away for so long that deletes are forgotten, and the others refuse one another's changes",
+        "a node is away for so long that deletes are forgotten, and the others refuse one another's \
+         changes",
         absent_node,
     ),
-    scenario(
+    Scenario::new(
         "converges_lost_node",
-        "a node is lost for good, its last changes had reached some of the others, and these differ for ever",
+        "a node is lost for good, its last changes had reached some of the others, and these differ for \
+         ever",
         lost_node,
     ),
-    scenario(
+    Scenario::new(
         "converges_next_life",
-        "a node tells no more of a delete before it has said that it knows it, and the row that it inserts again is lost elsewhere",
+        "a node tells no more of a delete before it has said that it knows it, and the row that it \
+         inserts again is lost elsewhere",
         next_life,
     ),
-    scenario(
+    Scenario::new(
         "converges_second_direction",
-        "a node that sent its changes begins to get others', and a row that it was deleting at that moment comes back",
+        "a node that sent its changes begins to get others', and a row that it was deleting at that \
+         moment comes back",
         second_direction,
     ),
-    scenario(
+    Scenario::new(
         "converges_emptied",
-        "a TRUNCATE empties tables that were never sent, or takes rows along that its writer had not seen, in silence",
+        "a TRUNCATE empties tables that were never sent, or takes rows along that its writer had not \
+         seen, in silence",
         emptied,
     ),
-    scenario(
+    Scenario::new(
         "converges_emptied_twice",
-        "two nodes empty a table of counters at once, and what one of them counts afterwards is gone there",
+        "two nodes empty a table of counters at once, and what one of them counts afterwards is gone \
+         there",
         emptied_twice,
     ),
-    scenario(
+    Scenario::new(
         "converges_beside_quarantine",
-        "a change of one node waits in quarantine, and changes that others make in turn are reported as conflicts",
+        "a change of one node waits in quarantine, and changes that others make in turn are reported as \
+         conflicts",
         beside_quarantine,
     ),
-    scenario(
+    Scenario::new(
         "converges_old_life",
-        "a node that was restarted tells of a delete which another has long forgotten, and a counter begins anew there",
+        "a node that was restarted tells of a delete which another has long forgotten, and a counter \
+         begins anew there",
         old_life,
     ),
 ];

@@ -8,46 +8,47 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, alike_in_the_end, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "converges_unique_renamed",
         "a column is renamed while a row waits, and the row returns without its value, or never",
         renamed,
     ),
-    scenario(
+    Scenario::new(
         "converges_unique_altered",
         "a table is altered while the row that waits is deleted, and the row comes back on that node",
         altered,
     ),
-    scenario(
+    Scenario::new(
         "converges_c8_two_constraints",
         "one row wants values of two others, and each node keeps another one of the three",
         two_constraints,
     ),
-    scenario(
+    Scenario::new(
         "converges_unique_swaps",
         "values that rows pass on to each other end elsewhere on each node",
         swaps,
     ),
-    scenario(
+    Scenario::new(
         "converges_unique_kinds",
-        "exclusion constraints, partial and computed indexes, partitions and prepared transactions are forgotten",
+        "exclusion constraints, partial and computed indexes, partitions and prepared transactions are \
+         forgotten",
         kinds,
     ),
-    scenario(
+    Scenario::new(
         "converges_unique_truncated",
         "a row that has waited and returned outlives a TRUNCATE that comes late, on one node",
         truncated,
     ),
-    scenario(
+    Scenario::new(
         "converges_unique_bound",
         "more rows wait than ha.max_waiting_rows allows, or the one for which there is no room is lost",
         bound,
     ),
-    scenario(
+    Scenario::new(
         "converges_unique_crash",
         "rows that wait are lost with a crash, or missing in a copy",
         crash,

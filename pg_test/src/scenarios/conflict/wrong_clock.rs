@@ -9,14 +9,13 @@ use crate::harness::compare;
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "wrong_clock",
-    story: "with one clock 5 s ahead the nodes disagree on which change won",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "wrong_clock",
+    "with one clock 5 s ahead the nodes disagree on which change won",
     run,
-    needs: &[Need::Compiler],
-    stock: false,
-    weight: 2,
-}];
+)
+.needs(&[Need::Compiler])
+.weight(2)];
 
 fn run(stage: &Stage) -> Result<()> {
     let clock = Clock::off_by(&stage.install, 5.0)?;

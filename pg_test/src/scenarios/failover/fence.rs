@@ -14,38 +14,29 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_fence",
-        story: "a primary that reaches no quorum goes on acknowledging what nobody else has",
-        run: fence,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_fence_reads",
-        story: "where nobody may read old rows, a primary that reaches no quorum shows them, or hides what it tells of itself",
-        run: reads,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "group_fence_cancel",
-        story: "a cancel request, or synchronous_commit of the session, makes a success of a commit that no standby has",
-        run: cancel,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_fence_early_cancel",
-        story: "a cancel request that comes as a commit begins makes a success of one that no standby has",
-        run: early_cancel,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_fence",
+        "a primary that reaches no quorum goes on acknowledging what nobody else has",
+        fence,
+    ),
+    Scenario::new(
+        "group_fence_reads",
+        "where nobody may read old rows, a primary that reaches no quorum shows them, or hides what it \
+         tells of itself",
+        reads,
+    )
+    .weight(2),
+    Scenario::new(
+        "group_fence_cancel",
+        "a cancel request, or synchronous_commit of the session, makes a success of a commit that no \
+         standby has",
+        cancel,
+    ),
+    Scenario::new(
+        "group_fence_early_cancel",
+        "a cancel request that comes as a commit begins makes a success of one that no standby has",
+        early_cancel,
+    ),
 ];
 
 const COMMITTED: &str = "SELECT count(*) FROM acknowledged WHERE id < 0";

@@ -16,36 +16,30 @@ use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Need, Scenario, Stage, scenario};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_half_rewound",
-        story: "a rewind ends after it has begun to replace files, and the member never starts again",
-        run: half_rewound,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_half_rewound_full",
-        story: "the disk of a server that is half rewound has no room for a copy beside the data, and it never starts again",
-        run: without_room,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_copy_stopped",
-        story: "a server that is being copied anew, which takes hours, cannot be stopped",
-        run: copy_stopped,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    Scenario::new(
+        "group_half_rewound",
+        "a rewind ends after it has begun to replace files, and the member never starts again",
+        half_rewound,
+    ),
+    Scenario::new(
+        "group_half_rewound_full",
+        "the disk of a server that is half rewound has no room for a copy beside the data, and it never \
+         starts again",
+        without_room,
+    )
+    .needs(&[Need::Root]),
+    Scenario::new(
+        "group_copy_stopped",
+        "a server that is being copied anew, which takes hours, cannot be stopped",
+        copy_stopped,
+    ),
+    Scenario::new(
         "group_old_timeline",
-        "a member that streams the end of an earlier timeline, and will be rewound, is taken for one that commits can wait for",
+        "a member that streams the end of an earlier timeline, and will be rewound, is taken for one \
+         that commits can wait for",
         old_timeline,
     ),
 ];

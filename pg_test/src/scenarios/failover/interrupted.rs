@@ -18,30 +18,23 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_interrupted_promotion",
-        story: "the next primary dies as it takes over, and the one after it begins a history with the same number, or none does",
-        run: promotion,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_interrupted_rejoin",
-        story: "a deposed primary is killed while it is rewound or copied anew, and cannot start any more",
-        run: rejoin,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_switchover",
-        story: "a planned change of primary loses rows, takes long or leaves the old primary to be repaired; or one of the two dies in the middle of it, and nobody is primary",
-        run: switchover,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_interrupted_promotion",
+        "the next primary dies as it takes over, and the one after it begins a history with the same \
+         number, or none does",
+        promotion,
+    ),
+    Scenario::new(
+        "group_interrupted_rejoin",
+        "a deposed primary is killed while it is rewound or copied anew, and cannot start any more",
+        rejoin,
+    ),
+    Scenario::new(
+        "group_switchover",
+        "a planned change of primary loses rows, takes long or leaves the old primary to be repaired; \
+         or one of the two dies in the middle of it, and nobody is primary",
+        switchover,
+    ),
 ];
 
 /// Repetitions that did not meet the moment are tried again, so often at most.

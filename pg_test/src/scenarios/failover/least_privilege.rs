@@ -10,14 +10,13 @@ use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "group_least_privilege",
-    story: "members that reach each other by a password and a role that only has ha_replication do not replace a primary, do not take it back, or write the password to a log",
-    run: scenario,
-    needs: &[],
-    stock: false,
-    weight: 2,
-}];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "group_least_privilege",
+    "members that reach each other by a password and a role that only has ha_replication do not \
+         replace a primary, do not take it back, or write the password to a log",
+    scenario,
+)
+.weight(2)];
 
 /// The harness itself comes by the socket.
 const HBA: &str = "local all all trust\nlocal replication all trust\nhost demo link 127.0.0.1/32 scram-sha-256\n\

@@ -16,62 +16,47 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::client::Writer;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_witness",
-        story: "two members with data and a witness do not fail over by themselves, or stop when the witness is lost",
-        run: witness,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_forced",
-        story: "all but one member are lost and nobody can go on, or those that return take part as if nothing had happened",
-        run: forced,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_forced_primary",
-        story: "a primary that has lost its only standby for good accepts no writes until a new one is there",
-        run: forced_primary,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_state_lost",
-        story: "a member without its state directory votes a second time, goes on as a primary of its own, or stays out",
-        run: state_lost,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_state_damaged",
-        story: "a primary of which only the group's records are damaged or gone founds a group of its own, and there are two",
-        run: state_damaged,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_state_lost_crash",
-        story: "a primary that has lost its membership and whose processes are started anew takes itself for a server of its own",
-        run: state_lost_crash,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_forced_restart",
-        story: "the last member is restarted before its forced promotion is through, and never gets past its start again",
-        run: forced_restart,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_witness",
+        "two members with data and a witness do not fail over by themselves, or stop when the witness \
+         is lost",
+        witness,
+    ),
+    Scenario::new(
+        "group_forced",
+        "all but one member are lost and nobody can go on, or those that return take part as if nothing \
+         had happened",
+        forced,
+    ),
+    Scenario::new(
+        "group_forced_primary",
+        "a primary that has lost its only standby for good accepts no writes until a new one is there",
+        forced_primary,
+    ),
+    Scenario::new(
+        "group_state_lost",
+        "a member without its state directory votes a second time, goes on as a primary of its own, or \
+         stays out",
+        state_lost,
+    ),
+    Scenario::new(
+        "group_state_damaged",
+        "a primary of which only the group's records are damaged or gone founds a group of its own, and \
+         there are two",
+        state_damaged,
+    ),
+    Scenario::new(
+        "group_state_lost_crash",
+        "a primary that has lost its membership and whose processes are started anew takes itself for a \
+         server of its own",
+        state_lost_crash,
+    ),
+    Scenario::new(
+        "group_forced_restart",
+        "the last member is restarted before its forced promotion is through, and never gets past its \
+         start again",
+        forced_restart,
+    ),
 ];
 
 /// Waits until a member has heard of something.

@@ -18,62 +18,50 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_calm_standbys",
-        story: "standbys are lost, damaged or restarted, and clients of the primary notice, or it is replaced",
-        run: standbys,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_calm_clock",
-        story: "somebody sets the clock of a member, and leases, time-outs or another primary come of it",
-        run: clock,
-        needs: &[Need::Compiler],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_calm_idle_clock",
-        story: "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old time, and the group takes the disk for dead",
-        run: idle_clock,
-        needs: &[Need::Compiler],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_calm_load",
-        story: "the primary's machine is busy with everything it has, and the group takes that for death",
-        run: load,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "group_disk_full",
-        story: "the primary's disk is full: nobody takes over, or it stays out when there is room again",
-        run: disk_full,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_disk_hangs",
-        story: "the primary's disk hangs, or all of its processes but the controller, which goes on renewing the lease: nobody can write, and nobody takes over",
-        run: disk_hangs,
-        needs: &[Need::LoopDevice],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_isolated",
-        story: "a standby that is cut off from everybody says that it streams, and whoever looks there believes it",
-        run: isolated,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_calm_standbys",
+        "standbys are lost, damaged or restarted, and clients of the primary notice, or it is replaced",
+        standbys,
+    ),
+    Scenario::new(
+        "group_calm_clock",
+        "somebody sets the clock of a member, and leases, time-outs or another primary come of it",
+        clock,
+    )
+    .needs(&[Need::Compiler]),
+    Scenario::new(
+        "group_calm_idle_clock",
+        "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old \
+         time, and the group takes the disk for dead",
+        idle_clock,
+    )
+    .needs(&[Need::Compiler]),
+    Scenario::new(
+        "group_calm_load",
+        "the primary's machine is busy with everything it has, and the group takes that for death",
+        load,
+    )
+    .weight(2),
+    Scenario::new(
+        "group_disk_full",
+        "the primary's disk is full: nobody takes over, or it stays out when there is room again",
+        disk_full,
+    )
+    .needs(&[Need::Root]),
+    Scenario::new(
+        "group_disk_hangs",
+        "the primary's disk hangs, or all of its processes but the controller, which goes on renewing \
+         the lease: nobody can write, and nobody takes over",
+        disk_hangs,
+    )
+    .needs(&[Need::LoopDevice]),
+    Scenario::new(
+        "group_isolated",
+        "a standby that is cut off from everybody says that it streams, and whoever looks there \
+         believes it",
+        isolated,
+    )
+    .needs(&[Need::Root]),
 ];
 
 fn standbys(stage: &Stage) -> Result<()> {

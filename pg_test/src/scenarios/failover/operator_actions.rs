@@ -16,27 +16,31 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "group_snapshot_put_back",
-        "a member's disk is put back as it was yesterday, and it goes on with a history of its own, or never follows again",
+        "a member's disk is put back as it was yesterday, and it goes on with a history of its own, or \
+         never follows again",
         snapshot,
     ),
-    scenario(
+    Scenario::new(
         "group_disk_put_back",
-        "the whole disk of a primary is put back as it was yesterday, with all that it knew, and it goes on without the rows of today",
+        "the whole disk of a primary is put back as it was yesterday, with all that it knew, and it \
+         goes on without the rows of today",
         whole_disk,
     ),
-    scenario(
+    Scenario::new(
         "group_cloned_machine",
-        "a member's machine is cloned with all that is on it, and two servers vote, or stream, as one member",
+        "a member's machine is cloned with all that is on it, and two servers vote, or stream, as one \
+         member",
         clone,
     ),
-    scenario(
+    Scenario::new(
         "group_smart_stop",
-        "a server that is asked to stop when all sessions have ended waits for those of the other members for ever",
+        "a server that is asked to stop when all sessions have ended waits for those of the other \
+         members for ever",
         smart_stop,
     ),
 ];

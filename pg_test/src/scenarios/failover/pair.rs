@@ -10,14 +10,13 @@ use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "group_pair",
-    story: "two members do not fail over and nobody says so, or ha.doctor() finds nothing wrong with members that are",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "group_pair",
+    "two members do not fail over and nobody says so, or ha.doctor() finds nothing wrong with \
+         members that are",
     run,
-    needs: &[Need::Root],
-    stock: false,
-    weight: 1,
-}];
+)
+.needs(&[Need::Root])];
 
 /// What a standby must not be like.
 const UNFIT: &[(&str, &str)] = &[

@@ -13,14 +13,12 @@ use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "group_policy",
-    story: "a commit is acknowledged with fewer copies than asked for, or a member becomes primary that never should, or while failover is paused",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "group_policy",
+    "a commit is acknowledged with fewer copies than asked for, or a member becomes primary that \
+         never should, or while failover is paused",
     run,
-    needs: &[],
-    stock: false,
-    weight: 1,
-}];
+)];
 
 fn run(stage: &Stage) -> Result<()> {
     let trial = Trial::start(stage, group::plan(3))?;

@@ -18,38 +18,32 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_failover_processes",
-        story: "processes of the primary are killed or stopped, and acknowledged rows are gone, nobody takes over, or the old primary goes on when it wakes up",
-        run: processes,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_failover_network",
-        story: "the primary is cut off from its standbys but not from its clients, and goes on acknowledging for itself",
-        run: network,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_failover_async",
-        story: "under async a primary that was frozen acknowledges what the next one does not have, or more is lost than the setting allows",
-        run: asynchronous,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_failover_async_cut",
-        story: "under async a primary that is cut off from the others goes on for the clients that still reach it, beside the next one",
-        run: cut_off,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_failover_processes",
+        "processes of the primary are killed or stopped, and acknowledged rows are gone, nobody takes \
+         over, or the old primary goes on when it wakes up",
+        processes,
+    ),
+    Scenario::new(
+        "group_failover_network",
+        "the primary is cut off from its standbys but not from its clients, and goes on acknowledging \
+         for itself",
+        network,
+    )
+    .needs(&[Need::Root]),
+    Scenario::new(
+        "group_failover_async",
+        "under async a primary that was frozen acknowledges what the next one does not have, or more is \
+         lost than the setting allows",
+        asynchronous,
+    ),
+    Scenario::new(
+        "group_failover_async_cut",
+        "under async a primary that is cut off from the others goes on for the clients that still reach \
+         it, beside the next one",
+        cut_off,
+    )
+    .needs(&[Need::Root]),
 ];
 
 fn processes(stage: &Stage) -> Result<()> {

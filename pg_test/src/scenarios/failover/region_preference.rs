@@ -8,14 +8,12 @@ use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::client::Writer;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "group_regions",
-    story: "a failover leaves the region without need, or a scheduled change of primary does not happen at its time",
-    run: regions,
-    needs: &[],
-    stock: false,
-    weight: 1,
-}];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "group_regions",
+    "a failover leaves the region without need, or a scheduled change of primary does not happen at \
+         its time",
+    regions,
+)];
 
 fn regions(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;

@@ -16,54 +16,49 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "regions_subscriber_fails_over",
-        story: "the region that subscribes loses its primary, and the promoted standby does not go on where it was",
-        run: subscriber_fails_over,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "regions_copy_beyond",
-        story: "a table was copied from a primary that had more than its standbys, and the copy keeps what nobody else has",
-        run: copy_beyond,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "regions_new_string",
-        story: "the member that founded a provider's group is gone, and nobody can give the subscription a new password any more",
-        run: new_string,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "regions_fenced",
-        story: "the region that subscribes may not commit for a while, and what arrives meanwhile is set aside or lost",
-        run: fenced,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "regions_both_fail_over",
-        story: "two regions that both write lose their primaries one after the other, and changes are lost or applied twice",
-        run: both_fail_over,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "regions_clock",
-        story: "the promoted standby's clock is behind, and what is written there loses against the older rows that it was made from",
-        run: clock,
-        needs: &[Need::Compiler],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "regions_subscriber_fails_over",
+        "the region that subscribes loses its primary, and the promoted standby does not go on where it \
+         was",
+        subscriber_fails_over,
+    )
+    .weight(2),
+    Scenario::new(
+        "regions_copy_beyond",
+        "a table was copied from a primary that had more than its standbys, and the copy keeps what \
+         nobody else has",
+        copy_beyond,
+    )
+    .weight(2),
+    Scenario::new(
+        "regions_new_string",
+        "the member that founded a provider's group is gone, and nobody can give the subscription a new \
+         password any more",
+        new_string,
+    )
+    .weight(2),
+    Scenario::new(
+        "regions_fenced",
+        "the region that subscribes may not commit for a while, and what arrives meanwhile is set aside \
+         or lost",
+        fenced,
+    )
+    .weight(2),
+    Scenario::new(
+        "regions_both_fail_over",
+        "two regions that both write lose their primaries one after the other, and changes are lost or \
+         applied twice",
+        both_fail_over,
+    )
+    .weight(2),
+    Scenario::new(
+        "regions_clock",
+        "the promoted standby's clock is behind, and what is written there loses against the older rows \
+         that it was made from",
+        clock,
+    )
+    .needs(&[Need::Compiler])
+    .weight(2),
 ];
 
 /// Both regions have all that was acknowledged, once, and are equal.

@@ -11,22 +11,16 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_requests_prompt",
-        story: "a server without standbys takes a second for every question to its controller",
-        run: prompt,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_requests_ended",
-        story: "sessions that are ended while they wait for the group keep everybody after them from asking",
-        run: ended,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_requests_prompt",
+        "a server without standbys takes a second for every question to its controller",
+        prompt,
+    ),
+    Scenario::new(
+        "group_requests_ended",
+        "sessions that are ended while they wait for the group keep everybody after them from asking",
+        ended,
+    ),
 ];
 
 fn prompt(stage: &Stage) -> Result<()> {

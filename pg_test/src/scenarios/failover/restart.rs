@@ -20,62 +20,44 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_restart_pg_ctl",
-        story: "a server that pg_ctl started, with its configuration elsewhere as Debian has it, does not come back as a standby",
-        run: by_pg_ctl,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_restart_debian",
-        story: "Debian's pg_ctlcluster loses sight of the server it started when that becomes a standby",
-        run: by_pg_ctlcluster,
-        needs: &[Need::Debian],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_restart_supervisor",
-        story: "a supervisor that restarts what ends starts a second server, or none",
-        run: by_supervisor,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_restart_container",
-        story: "the server is the first process of its container, which ends with it",
-        run: by_container,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_restart_logger",
-        story: "each change of primary leaves a process behind that collects the log of a server that is no more",
-        run: with_logger,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_restart_systemd",
-        story: "systemd is told that the server stops, and kills the new one an hour later",
-        run: by_service_manager,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_restart_hung",
-        story: "an archive_command hangs, and a server that should become a standby stops for ever",
-        run: with_hung_archive,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_restart_pg_ctl",
+        "a server that pg_ctl started, with its configuration elsewhere as Debian has it, does not come \
+         back as a standby",
+        by_pg_ctl,
+    ),
+    Scenario::new(
+        "group_restart_debian",
+        "Debian's pg_ctlcluster loses sight of the server it started when that becomes a standby",
+        by_pg_ctlcluster,
+    )
+    .needs(&[Need::Debian]),
+    Scenario::new(
+        "group_restart_supervisor",
+        "a supervisor that restarts what ends starts a second server, or none",
+        by_supervisor,
+    ),
+    Scenario::new(
+        "group_restart_container",
+        "the server is the first process of its container, which ends with it",
+        by_container,
+    )
+    .needs(&[Need::Root]),
+    Scenario::new(
+        "group_restart_logger",
+        "each change of primary leaves a process behind that collects the log of a server that is no more",
+        with_logger,
+    ),
+    Scenario::new(
+        "group_restart_systemd",
+        "systemd is told that the server stops, and kills the new one an hour later",
+        by_service_manager,
+    ),
+    Scenario::new(
+        "group_restart_hung",
+        "an archive_command hangs, and a server that should become a standby stops for ever",
+        with_hung_archive,
+    ),
 ];
 
 /// A server that belongs to nobody, until this is dropped.

@@ -13,14 +13,12 @@ use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "group_silent_standby",
-    story: "the cable between the two members with data is cut, both reach the witness, and nobody can write",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "group_silent_standby",
+    "the cable between the two members with data is cut, both reach the witness, and nobody can write",
     run,
-    needs: &[Need::Root],
-    stock: false,
-    weight: 1,
-}];
+)
+.needs(&[Need::Root])];
 
 /// A lease, the choice of another leader, and a change of whom commits wait for.
 const LONGEST: Duration = Duration::from_secs(15);

@@ -15,30 +15,22 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_one_regains",
-        story: "a node whose state directory was lost has to be made anew, with all its subscriptions",
-        run: regains,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_one_recovers",
-        story: "a single server that recovers from its archive is cut off from it, and ends without its last commits",
-        run: recovers,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_one_grows",
-        story: "a server in use gets its first standbys, and refuses commits for a moment",
-        run: grows,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_one_regains",
+        "a node whose state directory was lost has to be made anew, with all its subscriptions",
+        regains,
+    ),
+    Scenario::new(
+        "group_one_recovers",
+        "a single server that recovers from its archive is cut off from it, and ends without its last \
+         commits",
+        recovers,
+    ),
+    Scenario::new(
+        "group_one_grows",
+        "a server in use gets its first standbys, and refuses commits for a moment",
+        grows,
+    ),
 ];
 
 fn grows(stage: &Stage) -> Result<()> {

@@ -12,61 +12,54 @@ use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::workload::client::Writer;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_slots_failover",
-        story: "after a change of primary a subscriber of another server has lost its slot, misses rows, or got some twice",
-        run: failover,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_slots_held",
-        story: "a subscriber gets a row that no standby has, and keeps it when the group has lost it",
-        run: held,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_slots_stopped",
-        story: "a primary without standbys cannot be stopped, since a subscriber waits for them",
-        run: stopped,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_slots_leftovers",
-        story: "standbys keep slots that were dropped on the primary, and with them WAL for ever",
-        run: leftovers,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    Scenario::new(
+        "group_slots_failover",
+        "after a change of primary a subscriber of another server has lost its slot, misses rows, or \
+         got some twice",
+        failover,
+    ),
+    Scenario::new(
+        "group_slots_held",
+        "a subscriber gets a row that no standby has, and keeps it when the group has lost it",
+        held,
+    ),
+    Scenario::new(
+        "group_slots_stopped",
+        "a primary without standbys cannot be stopped, since a subscriber waits for them",
+        stopped,
+    ),
+    Scenario::new(
+        "group_slots_leftovers",
+        "standbys keep slots that were dropped on the primary, and with them WAL for ever",
+        leftovers,
+    ),
+    Scenario::new(
         "group_slots_older",
-        "a new slot needs older catalog rows than the copies that a standby has, and is never copied to it",
+        "a new slot needs older catalog rows than the copies that a standby has, and is never copied to \
+         it",
         older,
     ),
-    scenario(
+    Scenario::new(
         "group_slots_young_standby",
-        "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has moved on",
+        "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has \
+         moved on",
         young_standby,
     ),
-    scenario(
+    Scenario::new(
         "group_slots_beyond_fork",
-        "a copy moves to where the dead primary's slot was, behind the fork, and passes over what the next one wrote there",
+        "a copy moves to where the dead primary's slot was, behind the fork, and passes over what the \
+         next one wrote there",
         beyond_fork,
     ),
-    scenario(
+    Scenario::new(
         "group_slots_members",
-        "copies stand still on a standby that lost its state or was dropped, and a lost standby holds catalog rows for ever",
+        "copies stand still on a standby that lost its state or was dropped, and a lost standby holds \
+         catalog rows for ever",
         members,
     ),
 ];

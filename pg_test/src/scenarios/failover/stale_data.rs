@@ -15,63 +15,51 @@ use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::client::Writer;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "group_restored",
-        story: "the primary's data are restored from an older backup, and it goes on as primary without what was acknowledged since",
-        run: restored,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_replays_late",
-        story: "all members lose power, the primary stays away, and the standby that has not yet replayed what it acknowledged counts as behind",
-        run: replays_late,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_wal_gone",
-        story: "a standby was away until its WAL was gone, and never comes back",
-        run: |stage| wal_gone(stage, 3),
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    Scenario::new(
+        "group_restored",
+        "the primary's data are restored from an older backup, and it goes on as primary without what \
+         was acknowledged since",
+        restored,
+    ),
+    Scenario::new(
+        "group_replays_late",
+        "all members lose power, the primary stays away, and the standby that has not yet replayed what \
+         it acknowledged counts as behind",
+        replays_late,
+    ),
+    Scenario::new(
+        "group_wal_gone",
+        "a standby was away until its WAL was gone, and never comes back",
+        |stage| wal_gone(stage, 3),
+    ),
+    Scenario::new(
         "group_wal_gone_rewound",
-        "a primary was away until the WAL from the fork on was gone, is rewound, and waits for that for ever",
+        "a primary was away until the WAL from the fork on was gone, is rewound, and waits for that for \
+         ever",
         |stage| wal_gone(stage, 1),
     ),
-    Scenario {
-        name: "group_copied_elsewhere",
-        story: "a member with tablespaces cannot be copied anew and restarts for ever, or its WAL leaves the disk that it has of its own",
-        run: elsewhere,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_recovery_target",
-        story: "a cluster was once recovered to a point in time, and its standbys stop there again and lose all that came since",
-        run: recovery_target,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "group_wrong_server",
-        story: "a server that cannot be the member that was registered is taken for it, or refused without a word",
-        run: wrong_server,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "group_copied_elsewhere",
+        "a member with tablespaces cannot be copied anew and restarts for ever, or its WAL leaves the \
+         disk that it has of its own",
+        elsewhere,
+    ),
+    Scenario::new(
+        "group_recovery_target",
+        "a cluster was once recovered to a point in time, and its standbys stop there again and lose \
+         all that came since",
+        recovery_target,
+    ),
+    Scenario::new(
+        "group_wrong_server",
+        "a server that cannot be the member that was registered is taken for it, or refused without a \
+         word",
+        wrong_server,
+    ),
 ];
 
 fn restored(stage: &Stage) -> Result<()> {

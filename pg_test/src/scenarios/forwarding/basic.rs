@@ -20,14 +20,7 @@ pub(crate) const fn scenario(
     story: &'static str,
     run: fn(&Stage) -> Result<()>,
 ) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    }
+    Scenario::new(name, story, run).weight(2)
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -48,7 +41,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "forwarding_unknown",
-        "a node gets changes of one that it has never heard of, or that was made anew, and loses them or takes old for new",
+        "a node gets changes of one that it has never heard of, or that was made anew, and loses them \
+         or takes old for new",
         unknown,
     ),
 ];

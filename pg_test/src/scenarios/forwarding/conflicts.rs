@@ -19,7 +19,8 @@ use crate::scenarios::support::{add_everywhere, alike_in_the_end, disable, enabl
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "forwarding_conflicts",
-        "counts, deletes of missing rows, rows that wait and a TRUNCATE that spares some do not get past the node in the middle",
+        "counts, deletes of missing rows, rows that wait and a TRUNCATE that spares some do not get \
+         past the node in the middle",
         conflicts,
     ),
     scenario(
@@ -29,17 +30,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "forwarding_turn_comes_late",
-        "one of two ways gets its turn just as it stops waiting for it, keeps it for ever, and the other one stands still",
+        "one of two ways gets its turn just as it stops waiting for it, keeps it for ever, and the \
+         other one stands still",
         turn_comes_late,
     ),
     scenario(
         "forwarding_set_aside",
-        "what follows a row that the forwarder sets aside is not forwarded, or a count that it retries is added twice",
+        "what follows a row that the forwarder sets aside is not forwarded, or a count that it retries \
+         is added twice",
         set_aside,
     ),
     scenario(
         "forwarding_whole_rows",
-        "a forwarder deletes another old row than the writer did, and that takes away the next row with its key",
+        "a forwarder deletes another old row than the writer did, and that takes away the next row with \
+         its key",
         whole_rows,
     ),
 ];

@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "forwarding_diamond_copy",
-        "a table that is copied from one of two providers never gets there under load, or lacks what the other one brought",
+        "a table that is copied from one of two providers never gets there under load, or lacks what \
+         the other one brought",
         diamond_copy,
     ),
     scenario(

@@ -11,37 +11,38 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::conflict::merge_rules::apart;
 use crate::scenarios::support::{add_everywhere, counter, refused, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "quarantine_transaction",
         "a transaction that cannot be applied stops the stream, or is gone, or is applied in part",
         transaction,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_row",
         "one bad row takes the healthy ones of its transaction with it, though it must not",
         row,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_schema",
         "changes of a table, a column or a sequence that is missing here are lost when it comes",
         schema,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_mended",
-        "a column was added on the provider first, and rows stay set aside for weeks since nobody knew of ha.exception_retry",
+        "a column was added on the provider first, and rows stay set aside for weeks since nobody knew \
+         of ha.exception_retry",
         mended,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_order",
         "a later change of a row overtakes the one in quarantine, or waits for ever",
         order,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_late",
         "what is retried late overwrites what has been changed since",
         late,

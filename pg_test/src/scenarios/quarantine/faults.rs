@@ -10,36 +10,36 @@ use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, disable, enable, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "quarantine_large",
         "a transaction that came in pieces, or was prepared, cannot be set aside",
         large,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_bound",
         "the quarantine fills the disk, or drops what it has no room for",
         bound,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_crash",
         "a crash loses what was set aside, or applies it twice",
         crash,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_forwarded",
         "what is retried on a node never comes to those that it forwards to",
         forwarded,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_deleted",
         "a row that was deleted since comes back when what waits for it is retried",
         deleted,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_many",
         "while many exceptions are retried the stream stands still",
         many,

@@ -6,15 +6,15 @@ use anyhow::Result;
 use super::basic::{NAME, RETRY_ALL, accept_large, await_value, each, expect, prepare, refuse_large};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "quarantine_counters",
         "a counter's difference is lost with its quarantine, or counts for another row",
         counters,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_frames",
         "a transaction that comes in pieces is set aside in part, or stops the stream for ever",
         frames,

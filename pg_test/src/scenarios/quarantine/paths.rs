@@ -8,59 +8,68 @@ use anyhow::Result;
 use super::basic::{RETRY_ALL, TABLES, accept_large, await_value, expect, refuse_large};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::{subscribe, sync_along, write};
 use crate::scenarios::support::{add_everywhere, disable, enable, refused};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "quarantine_ways",
         "a change that came on two ways, and was set aside, is there twice when it is retried",
         ways,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_counted",
-        "what waits behind a counter's change, or for a missing column, is set aside by each way and counts twice",
+        "what waits behind a counter's change, or for a missing column, is set aside by each way and \
+         counts twice",
         counted,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_overtaken",
-        "a counter's delete waits with one way, and the next row with its key comes by the other one and dies by it",
+        "a counter's delete waits with one way, and the next row with its key comes by the other one \
+         and dies by it",
         overtaken,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_forwarded",
-        "what a forwarder has set aside comes long after it came directly, and rows without a key are there twice",
+        "what a forwarder has set aside comes long after it came directly, and rows without a key are \
+         there twice",
         forwarded,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_dead",
-        "a forwarder brings a transaction's delete alone, and the change before it, set aside, brings the row back",
+        "a forwarder brings a transaction's delete alone, and the change before it, set aside, brings \
+         the row back",
         dead,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_dropped",
-        "one of two ways is dropped, and the other one brings again what that had, or leaves out what it had set aside",
+        "one of two ways is dropped, and the other one brings again what that had, or leaves out what \
+         it had set aside",
         dropped,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_apart",
-        "a subscription with changes in quarantine cannot be dropped, although no other one brings anything that it does",
+        "a subscription with changes in quarantine cannot be dropped, although no other one brings \
+         anything that it does",
         apart,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_not_merged",
-        "a forwarder without the rule for a counter comes first, and its useless change stands for the writer's",
+        "a forwarder without the rule for a counter comes first, and its useless change stands for the \
+         writer's",
         not_merged,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_ways_emptied_in_part",
-        "one way has emptied one of two tables, the other one sets the TRUNCATE aside, and its retry empties both",
+        "one way has emptied one of two tables, the other one sets the TRUNCATE aside, and its retry \
+         empties both",
         emptied_in_part,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_partition_emptied",
-        "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they stay for good",
+        "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they \
+         stay for good",
         partition_emptied,
     ),
 ];

@@ -6,22 +6,23 @@ use anyhow::Result;
 use super::basic::{NAME, RETRY_ALL, accept_large, await_value, expect, prepare, refuse_large};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "quarantine_two_retries",
         "two people retry at once, one of them finds failures that are none, and the server hangs",
         two_retries,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_copy",
         "a retry throws a change away for a copy that never comes, or applies what a copy has brought",
         copy,
     ),
-    scenario(
+    Scenario::new(
         "quarantine_copied_from",
-        "a table is copied from a node that has set changes of it aside, and they are missing for good where it went",
+        "a table is copied from a node that has set changes of it aside, and they are missing for good \
+         where it went",
         copied_from,
     ),
 ];

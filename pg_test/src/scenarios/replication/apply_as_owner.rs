@@ -10,28 +10,30 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change_options};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "apply_as_owner_code",
         "code of a table's owner, run while changes are applied, makes its owner a superuser",
         code,
     ),
-    scenario(
+    Scenario::new(
         "apply_as_owner_names",
-        "who may create functions in public has them run by a worker, as a superuser, in place of the server's own",
+        "who may create functions in public has them run by a worker, as a superuser, in place of the \
+         server's own",
         names,
     ),
-    scenario(
+    Scenario::new(
         "apply_as_owner_rights",
         "changes are applied past row security and past rights that were taken away",
         rights,
     ),
-    scenario(
+    Scenario::new(
         "apply_as_owner_deferred",
-        "deferred constraints and triggers of an ordinary owner stop the stream, are skipped, or run as the worker",
+        "deferred constraints and triggers of an ordinary owner stop the stream, are skipped, or run as \
+         the worker",
         deferred,
     ),
 ];

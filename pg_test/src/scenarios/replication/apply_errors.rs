@@ -11,26 +11,26 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, counter, local_users_are_fine, wait_no_lag, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "apply_stops_constraint",
         "a change that violates a local constraint is skipped, or fills the log",
         constraint,
     ),
-    scenario(
+    Scenario::new(
         "apply_stops_missing_table",
         "changes of a table that the subscriber lacks are thrown away",
         missing_table,
     ),
-    scenario(
+    Scenario::new(
         "apply_stops_lock",
         "an applier that waits for a lock is taken for a dead subscriber",
         lock,
     ),
-    scenario(
+    Scenario::new(
         "apply_stops_deadlock",
         "an applier that loses a deadlock against a local user drops its transaction",
         deadlock,

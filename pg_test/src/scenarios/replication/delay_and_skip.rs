@@ -12,31 +12,31 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change_options, disable, enable, refused, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "apply_held_skip",
         "skipping a transaction leaves out another one too, or it comes back after a crash",
         skip,
     ),
-    scenario(
+    Scenario::new(
         "apply_held_taken_back",
         "a transaction is left out although nobody wants that any more",
         taken_back,
     ),
-    scenario(
+    Scenario::new(
         "apply_held_delay",
         "a delayed subscriber applies too early, times out, or cannot be stopped",
         delay,
     ),
-    scenario(
+    Scenario::new(
         "apply_held_blocked",
         "a subscription stands still and nobody can see at what",
         blocked,
     ),
-    scenario(
+    Scenario::new(
         "apply_held_large",
         "a large or a prepared transaction is applied although it was to be skipped, or before its time",
         large,

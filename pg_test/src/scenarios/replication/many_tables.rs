@@ -13,14 +13,13 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 use crate::scenarios::tablesync::initial_copy::{NAME, subscribe_with_copy};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "many_tables",
-    story: "with ten times as many tables in a set, adding, changing, looking and removing cost more than ten times as much",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "many_tables",
+    "with ten times as many tables in a set, adding, changing, looking and removing cost more than \
+         ten times as much",
     run,
-    needs: &[],
-    stock: false,
-    weight: 2,
-}];
+)
+.weight(2)];
 
 /// What is linear costs ten times as much, and what is quadratic a hundred times. Caches that are too small for many
 /// tables account for the rest.

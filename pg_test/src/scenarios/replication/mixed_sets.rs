@@ -11,38 +11,28 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change, disable, enable, refused};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "mixed_sets",
-        story: "changing what a subscription receives while it streams loses rows, or sends what is no longer wanted",
-        run: sets,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "mixed_sets_mesh_at_once",
-        story: "nodes that subscribe to one another at the same moment wait for each other for ever",
-        run: mesh_at_once,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "mixed_sets_drops",
-        story: "a node or subscription is dropped half: others still need it, or its slot keeps WAL for ever",
-        run: drops,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "mixed_sets_rebuilt_node",
-        story: "a node made anew under an old id has the old server's WAL positions held against it: its rows are skipped",
-        run: rebuilt_node,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "mixed_sets",
+        "changing what a subscription receives while it streams loses rows, or sends what is no longer \
+         wanted",
+        sets,
+    ),
+    Scenario::new(
+        "mixed_sets_mesh_at_once",
+        "nodes that subscribe to one another at the same moment wait for each other for ever",
+        mesh_at_once,
+    ),
+    Scenario::new(
+        "mixed_sets_drops",
+        "a node or subscription is dropped half: others still need it, or its slot keeps WAL for ever",
+        drops,
+    ),
+    Scenario::new(
+        "mixed_sets_rebuilt_node",
+        "a node made anew under an old id has the old server's WAL positions held against it: its rows \
+         are skipped",
+        rebuilt_node,
+    ),
 ];
 
 const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v int); CREATE TABLE b (id int PRIMARY KEY, v int);

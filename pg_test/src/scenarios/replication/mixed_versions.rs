@@ -10,14 +10,14 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::refused;
 use crate::workload::random_schema::{self, Numbers, SETS, Writer};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "mixed_versions",
-    story: "servers of two major versions replicate both ways, with structure and rows copied from one to the other: something differs",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "mixed_versions",
+    "servers of two major versions replicate both ways, with structure and rows copied from one to \
+         the other: something differs",
     run,
-    needs: &[Need::OtherVersion],
-    stock: false,
-    weight: 2,
-}];
+)
+.needs(&[Need::OtherVersion])
+.weight(2)];
 
 /// Node 1 runs this run's version and is full, node 2 the other one and is empty; then both write.
 fn run(stage: &Stage) -> Result<()> {

@@ -4,42 +4,43 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::add_everywhere;
 use crate::workload::one_way_schema::{IDENTITY, ODD_NAMES, TYPES};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "one_way_types",
         "a value of some type changes on its way, or depends on a session's settings",
         types,
     ),
-    scenario(
+    Scenario::new(
         "one_way_toast",
         "an update that leaves a large value alone replaces it by something else",
         toast,
     ),
-    scenario(
+    Scenario::new(
         "one_way_keys",
-        "an update of the key, or of a table identified in another way than by a primary key, hits the wrong row",
+        "an update of the key, or of a table identified in another way than by a primary key, hits the \
+         wrong row",
         keys,
     ),
-    scenario(
+    Scenario::new(
         "one_way_names",
         "a name that needs quotes, or a column that sits elsewhere, breaks replication",
         names,
     ),
-    scenario(
+    Scenario::new(
         "one_way_no_key",
         "a table without a key is silently not replicated, or stops everything",
         no_key,
     ),
-    scenario(
+    Scenario::new(
         "one_way_transactions",
         "savepoints, prepared or large transactions arrive in part",
         transactions,
     ),
-    scenario(
+    Scenario::new(
         "one_way_truncate",
         "TRUNCATE is lost, or takes tables that it should not",
         truncate,

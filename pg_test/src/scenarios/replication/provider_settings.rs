@@ -11,14 +11,12 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "provider_settings",
-    story: "a row filter means other rows to who reads it, or a time limit ends every attempt to send a transaction",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "provider_settings",
+    "a row filter means other rows to who reads it, or a time limit ends every attempt to send a \
+         transaction",
     run,
-    needs: &[],
-    stock: false,
-    weight: 1,
-}];
+)];
 
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;

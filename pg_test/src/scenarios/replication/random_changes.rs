@@ -12,22 +12,19 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::random_schema::{self, Numbers, SETS, Table, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "random_changes_one_way",
-        story: "random changes and ALTERs of tables of every shape and type leave some row different on the subscriber",
-        run: one_way,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "random_changes_three_nodes",
-        story: "random changes on three nodes at once leave some row different on one of them, or run in circles",
-        run: three_nodes,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "random_changes_one_way",
+        "random changes and ALTERs of tables of every shape and type leave some row different on the \
+         subscriber",
+        one_way,
+    )
+    .weight(2),
+    Scenario::new(
+        "random_changes_three_nodes",
+        "random changes on three nodes at once leave some row different on one of them, or run in circles",
+        three_nodes,
+    )
+    .weight(2),
 ];
 
 /// Small enough that ordinary transactions pass through every way of decoding.

@@ -7,39 +7,32 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::await_value;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "replica_semantics",
-        story: "triggers, rules, foreign keys or deferrable constraints act otherwise than on a replica",
-        run: replica,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    Scenario::new(
+        "replica_semantics",
+        "triggers, rules, foreign keys or deferrable constraints act otherwise than on a replica",
+        replica,
+    ),
+    Scenario::new(
         "replica_rules",
-        "a rule that is enabled for replicas does not act, sees other rows than were written, or has the worker's rights",
+        "a rule that is enabled for replicas does not act, sees other rows than were written, or has \
+         the worker's rights",
         rules,
     ),
-    Scenario {
-        name: "replica_deferred_error",
-        story: "a deferred trigger catches one error and raises another, and the transaction that it ended counts as applied",
-        run: deferred_error,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "replica_domain_defaults",
-        story: "a column that the provider does not send stays null although its domain has a default",
-        run: domain_defaults,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "replica_deferred_error",
+        "a deferred trigger catches one error and raises another, and the transaction that it ended \
+         counts as applied",
+        deferred_error,
+    ),
+    Scenario::new(
+        "replica_domain_defaults",
+        "a column that the provider does not send stays null although its domain has a default",
+        domain_defaults,
+    ),
 ];
 
 const OURS: &str = "

@@ -6,23 +6,24 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::refused;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "sequences_take_over",
         "a subscriber that takes over gives numbers that the provider gave already",
         take_over,
     ),
-    scenario(
+    Scenario::new(
         "sequences_mended",
         "a sequence that a subscriber lacks is passed over without a word, or stops the stream for good",
         mended,
     ),
-    scenario(
+    Scenario::new(
         "sequences_late",
-        "a subscription that copies no rows, or gets a set later, gives numbers again that its provider has given",
+        "a subscription that copies no rows, or gets a set later, gives numbers again that its provider \
+         has given",
         late,
     ),
 ];

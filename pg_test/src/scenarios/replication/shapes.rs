@@ -10,38 +10,27 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{change, refused};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "shapes_partitions",
-        story: "a partitioned table meets one that is partitioned in another way, and rows are lost or doubled",
-        run: partitions,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "shapes_partitions_change",
-        story: "partitions come and go while changes stream, and rows are sent that should not be, or lost",
-        run: partitions_change,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "shapes_filters",
-        story: "a row that enters or leaves a filter stays where it should not be, or a column leaks that was not listed",
-        run: filters,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "shapes_columns",
-        story: "columns differ in order, type, default or existence, and values end in the wrong column",
-        run: columns,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "shapes_partitions",
+        "a partitioned table meets one that is partitioned in another way, and rows are lost or doubled",
+        partitions,
+    ),
+    Scenario::new(
+        "shapes_partitions_change",
+        "partitions come and go while changes stream, and rows are sent that should not be, or lost",
+        partitions_change,
+    ),
+    Scenario::new(
+        "shapes_filters",
+        "a row that enters or leaves a filter stays where it should not be, or a column leaks that was \
+         not listed",
+        filters,
+    ),
+    Scenario::new(
+        "shapes_columns",
+        "columns differ in order, type, default or existence, and values end in the wrong column",
+        columns,
+    ),
 ];
 
 /// The same query must give the same on both nodes.

@@ -10,38 +10,41 @@ use crate::harness::compare;
 use crate::harness::node::Stop;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "stream_and_ddl_locks",
         "a walsender that waits for its subscriber keeps a lock, and REINDEX or ALTER TABLE waits with it",
         locks,
     ),
-    scenario(
+    Scenario::new(
         "stream_and_ddl_schemas",
         "a renamed schema: changes go to the table that had the name before, or the stream never goes on",
         schemas,
     ),
-    scenario(
+    Scenario::new(
         "stream_and_ddl_subscriber",
-        "the applier writes on by what it knew of a table: an index lacks entries, a trigger or a check is passed over",
+        "the applier writes on by what it knew of a table: an index lacks entries, a trigger or a check \
+         is passed over",
         subscriber,
     ),
-    scenario(
+    Scenario::new(
         "stream_and_ddl_catalogs",
-        "somebody locks pg_ha's catalogs for a while: the supervisor stops, subscriptions are lost, or rows do not arrive",
+        "somebody locks pg_ha's catalogs for a while: the supervisor stops, subscriptions are lost, or \
+         rows do not arrive",
         catalogs,
     ),
-    scenario(
+    Scenario::new(
         "stream_and_ddl_statistics",
         "applied rows do not count in the statistics, so that autovacuum never looks at the tables",
         statistics,
     ),
-    scenario(
+    Scenario::new(
         "stream_and_ddl_restored",
-        "a provider restored to an earlier state goes on under old positions, and its new changes are passed over",
+        "a provider restored to an earlier state goes on under old positions, and its new changes are \
+         passed over",
         restored,
     ),
 ];

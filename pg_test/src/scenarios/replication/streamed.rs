@@ -14,62 +14,50 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change_options, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "streamed_memory",
-        story: "a transaction far larger than every limit grows the walsender, the receiver or the applier until the system kills it",
-        run: memory,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "streamed_ends",
-        story: "rows of a large transaction are seen before it commits or after it rolled back, or others wait for it, or it travels back to where it came from",
-        run: ends,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "streamed_savepoints",
-        story: "a rollback to a savepoint inside a large transaction drops other rows than its own, or takes forever with many savepoints",
-        run: savepoints,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "streamed_ddl",
-        story: "a large transaction that changes its tables, or that others overtake, has its rows read by the wrong definition",
-        run: ddl,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "streamed_crash",
-        story: "a process or server that dies in the middle of a large transaction loses it, repeats it or leaves half of it",
-        run: crash,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "streamed_forwarded",
-        story: "a large transaction that is passed on to a third node is lost there, comes twice or counts as the second node's",
-        run: forwarded,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "streamed_limits",
-        story: "a large transaction fills the subscriber's disk although that has a limit, or never arrives once there is room",
-        run: limits,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "streamed_memory",
+        "a transaction far larger than every limit grows the walsender, the receiver or the applier \
+         until the system kills it",
+        memory,
+    )
+    .weight(2),
+    Scenario::new(
+        "streamed_ends",
+        "rows of a large transaction are seen before it commits or after it rolled back, or others wait \
+         for it, or it travels back to where it came from",
+        ends,
+    ),
+    Scenario::new(
+        "streamed_savepoints",
+        "a rollback to a savepoint inside a large transaction drops other rows than its own, or takes \
+         forever with many savepoints",
+        savepoints,
+    ),
+    Scenario::new(
+        "streamed_ddl",
+        "a large transaction that changes its tables, or that others overtake, has its rows read by the \
+         wrong definition",
+        ddl,
+    ),
+    Scenario::new(
+        "streamed_crash",
+        "a process or server that dies in the middle of a large transaction loses it, repeats it or \
+         leaves half of it",
+        crash,
+    )
+    .weight(2),
+    Scenario::new(
+        "streamed_forwarded",
+        "a large transaction that is passed on to a third node is lost there, comes twice or counts as \
+         the second node's",
+        forwarded,
+    ),
+    Scenario::new(
+        "streamed_limits",
+        "a large transaction fills the subscriber's disk although that has a limit, or never arrives \
+         once there is room",
+        limits,
+    ),
 ];
 
 /// Everything beyond 64 kB is large: sent in progress by the provider, and kept on disk by the subscriber.

@@ -6,16 +6,16 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "toast_unchanged",
         "an update, a move or a delete of a row with large values loses them or does not find the row",
         unchanged,
     ),
-    scenario(
+    Scenario::new(
         "toast_entering",
         "a row that has to be inserted comes without a large value that did not change",
         entering,

@@ -13,86 +13,68 @@ use crate::scenarios::forwarding::basic::subscribe;
 use crate::scenarios::support::{add_everywhere, counter, disable, enable, refused, wait_no_lag};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "two_phase_ends",
-        story: "a prepared transaction shows before it commits, stays after it rolled back, or has another commit time here",
-        run: ends,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_conflicts",
-        story: "a conflict with a prepared transaction is settled by when it was prepared, so that nodes end up different",
-        run: conflicts,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_crash",
-        story: "a crash between PREPARE and COMMIT PREPARED, on either side, loses the transaction or applies it twice",
-        run: crash,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "two_phase_existing",
-        story: "two-phase is switched on, or a subscription dropped, while transactions are prepared, and those are lost or nobody is told",
-        run: existing,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_values",
-        story: "a row of a prepared transaction that has to be asked for from the provider, where it is not committed yet, is left out",
-        run: values,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_cannot",
-        story: "what this server cannot prepare, or not any more of, stops the stream before the end of what is prepared",
-        run: cannot,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_alike",
-        story: "of several equal rows a prepared transaction holds one, and the next change of another waits for it, and so does its own end",
-        run: alike,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_sums",
-        story: "a trigger of the subscriber's writes a row for every change, which a prepared transaction then holds against all others",
-        run: sums,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "two_phase_ways",
-        story: "after a PREPARE that may come by another subscription too, that one waits until more is prepared or committed",
-        run: ways,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "two_phase_copy",
-        story: "a transaction is prepared while its table is copied, and comes twice, or not at all",
-        run: copy,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "two_phase_ends",
+        "a prepared transaction shows before it commits, stays after it rolled back, or has another \
+         commit time here",
+        ends,
+    ),
+    Scenario::new(
+        "two_phase_conflicts",
+        "a conflict with a prepared transaction is settled by when it was prepared, so that nodes end \
+         up different",
+        conflicts,
+    ),
+    Scenario::new(
+        "two_phase_crash",
+        "a crash between PREPARE and COMMIT PREPARED, on either side, loses the transaction or applies \
+         it twice",
+        crash,
+    )
+    .weight(2),
+    Scenario::new(
+        "two_phase_existing",
+        "two-phase is switched on, or a subscription dropped, while transactions are prepared, and \
+         those are lost or nobody is told",
+        existing,
+    ),
+    Scenario::new(
+        "two_phase_values",
+        "a row of a prepared transaction that has to be asked for from the provider, where it is not \
+         committed yet, is left out",
+        values,
+    ),
+    Scenario::new(
+        "two_phase_cannot",
+        "what this server cannot prepare, or not any more of, stops the stream before the end of what \
+         is prepared",
+        cannot,
+    ),
+    Scenario::new(
+        "two_phase_alike",
+        "of several equal rows a prepared transaction holds one, and the next change of another waits \
+         for it, and so does its own end",
+        alike,
+    ),
+    Scenario::new(
+        "two_phase_sums",
+        "a trigger of the subscriber's writes a row for every change, which a prepared transaction then \
+         holds against all others",
+        sums,
+    ),
+    Scenario::new(
+        "two_phase_ways",
+        "after a PREPARE that may come by another subscription too, that one waits until more is \
+         prepared or committed",
+        ways,
+    )
+    .weight(2),
+    Scenario::new(
+        "two_phase_copy",
+        "a transaction is prepared while its table is copied, and comes twice, or not at all",
+        copy,
+    )
+    .weight(2),
 ];
 
 const TABLES: &str =

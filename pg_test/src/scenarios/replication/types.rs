@@ -10,37 +10,34 @@ use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Need, Scenario, Stage, scenario};
+use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::all_types;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "types_every",
-        "a value of some type arrives changed, or its row is not found again, under other settings on either side",
+        "a value of some type arrives changed, or its row is not found again, under other settings on \
+         either side",
         every,
     ),
-    Scenario {
-        name: "types_every_version",
-        story: "a value of some type arrives changed at a server of another major version, or from one",
-        run: every_version,
-        needs: &[Need::OtherVersion],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "types_locales",
-        story: "money arrives a hundred times as much, or cannot be read, where the servers have other locales",
-        run: locales,
-        needs: &[Need::Locales],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    Scenario::new(
+        "types_every_version",
+        "a value of some type arrives changed at a server of another major version, or from one",
+        every_version,
+    )
+    .needs(&[Need::OtherVersion]),
+    Scenario::new(
+        "types_locales",
+        "money arrives a hundred times as much, or cannot be read, where the servers have other locales",
+        locales,
+    )
+    .needs(&[Need::Locales]),
+    Scenario::new(
         "types_convert",
         "columns of other types lose or mistake values, or a value that does not convert is not named",
         convert,
     ),
-    scenario(
+    Scenario::new(
         "types_enum",
         "labels of an enum that come later, or that the subscriber lacks, end as other ones",
         labels,

@@ -13,14 +13,13 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, wait_no_lag};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "backlog",
-    story: "a subscriber that was down for 1 GB of WAL does not catch up, or a process's memory grows with the backlog",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "backlog",
+    "a subscriber that was down for 1 GB of WAL does not catch up, or a process's memory grows with \
+         the backlog",
     run,
-    needs: &[],
-    stock: false,
-    weight: 2,
-}];
+)
+.weight(2)];
 
 const BACKLOG: i64 = 1 << 30;
 /// Kilobytes that a process of the replication may hold for itself, whatever waits.

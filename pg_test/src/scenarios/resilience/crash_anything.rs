@@ -17,22 +17,20 @@ use crate::scenarios::support::wait_no_lag;
 use crate::workload::random_schema::{self, Numbers, Table, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "crash_anything_streaming",
-        story: "a process of either server dies while changes stream, and afterwards the tables differ or nothing streams",
-        run: streaming,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "crash_anything_copying",
-        story: "a process of either server dies while tables are copied, and afterwards rows are doubled or missing, or a slot is left",
-        run: copying,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "crash_anything_streaming",
+        "a process of either server dies while changes stream, and afterwards the tables differ or \
+         nothing streams",
+        streaming,
+    )
+    .weight(2),
+    Scenario::new(
+        "crash_anything_copying",
+        "a process of either server dies while tables are copied, and afterwards rows are doubled or \
+         missing, or a slot is left",
+        copying,
+    )
+    .weight(2),
 ];
 
 #[derive(Debug, Clone, Copy)]

@@ -14,30 +14,26 @@ use crate::scenarios::support::wait_no_lag;
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "crash_apply_worker",
-        story: "kill -9 of an applier or receiver under load loses rows, repeats them, or replication never comes back",
-        run: kill_workers,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "crash_apply_terminate",
-        story: "a worker ended by pg_terminate_backend does not come back, or takes the whole instance with it",
-        run: terminate_workers,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
-    Scenario {
-        name: "crash_apply_server",
-        story: "kill -9 of whole servers under load loses acknowledged commits, repeats changes, or nodes end up different",
-        run: kill_servers,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    },
+    Scenario::new(
+        "crash_apply_worker",
+        "kill -9 of an applier or receiver under load loses rows, repeats them, or replication never \
+         comes back",
+        kill_workers,
+    )
+    .weight(2),
+    Scenario::new(
+        "crash_apply_terminate",
+        "a worker ended by pg_terminate_backend does not come back, or takes the whole instance with it",
+        terminate_workers,
+    )
+    .weight(2),
+    Scenario::new(
+        "crash_apply_server",
+        "kill -9 of whole servers under load loses acknowledged commits, repeats changes, or nodes end \
+         up different",
+        kill_servers,
+    )
+    .weight(2),
 ];
 
 const SCHEMA: (u64, usize) = (3, 3);

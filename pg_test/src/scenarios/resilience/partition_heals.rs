@@ -13,14 +13,14 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "partition_heals",
-    story: "after a network partition under load, whole or one-way, changes are missing or a dead connection is waited on",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "partition_heals",
+    "after a network partition under load, whole or one-way, changes are missing or a dead \
+         connection is waited on",
     run,
-    needs: &[Need::Root],
-    stock: false,
-    weight: 2,
-}];
+)
+.needs(&[Need::Root])
+.weight(2)];
 
 fn run(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3)

@@ -12,40 +12,42 @@ use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{
     add_everywhere, disable, enable, local_users_are_fine, slot_name, wait_no_lag, worker_lines,
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "provider_gone",
         "a provider that is down fills its subscribers' logs, or they do not come back to it",
         down,
     ),
-    scenario(
+    Scenario::new(
         "provider_gone_frozen",
         "a provider that is frozen, connections open, is taken for a quiet one",
         frozen,
     ),
-    scenario(
+    Scenario::new(
         "provider_gone_slot",
         "a slot dropped by hand is silently made again (rows are lost), or retried for ever",
         slot,
     ),
-    scenario(
+    Scenario::new(
         "provider_gone_at_start",
         "a server that starts while its providers are away does not serve its own users",
         at_start,
     ),
-    scenario(
+    Scenario::new(
         "provider_gone_back_in_time",
-        "a provider that was restored to an earlier state sends new changes, and its subscriber takes them for old ones",
+        "a provider that was restored to an earlier state sends new changes, and its subscriber takes \
+         them for old ones",
         back_in_time,
     ),
-    scenario(
+    Scenario::new(
         "provider_gone_replaced",
-        "a subscription gets another provider, and its slot on the one that was away fills that one's disk for ever",
+        "a subscription gets another provider, and its slot on the one that was away fills that one's \
+         disk for ever",
         replaced,
     ),
 ];

@@ -13,33 +13,34 @@ use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{
     add_everywhere, counter, disable, enable, slot_name, wait_no_lag, worker_lines,
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "slots_idle",
         "a provider that writes nothing for its subscribers keeps all its WAL for them",
         idle,
     ),
-    scenario(
+    Scenario::new(
         "slots_restored",
         "a subscriber restored to an older state goes on as if nothing were missing",
         restored,
     ),
-    scenario(
+    Scenario::new(
         "slots_origin_dropped",
-        "somebody drops a subscription's replication origin, and it goes on by the progress of the next one with that number",
+        "somebody drops a subscription's replication origin, and it goes on by the progress of the next \
+         one with that number",
         origin_dropped,
     ),
-    scenario(
+    Scenario::new(
         "slots_retained",
         "the slot of a dead subscriber fills the provider's disk, or is ended without a word",
         retained,
     ),
-    scenario(
+    Scenario::new(
         "slots_synchronous",
         "a commit is acknowledged as replicated and is lost with the subscriber, or waits for a clock",
         synchronous,

@@ -10,20 +10,18 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "slots_readable",
-        story: "a subscription that begins while transactions empty tables can never be read",
+    Scenario::new(
+        "slots_readable",
+        "a subscription that begins while transactions empty tables can never be read",
         run,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    scenario(
+    ),
+    Scenario::new(
         "slots_page_header",
-        "the controller has the WAL flushed up to the middle of a record, just behind a page's header, and the walsender never gets past",
+        "the controller has the WAL flushed up to the middle of a record, just behind a page's header, \
+         and the walsender never gets past",
         page_header,
     ),
 ];

@@ -15,38 +15,31 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, wait_no_lag, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "slow_link",
-        story: "over a link with 100 ms and little bandwidth every transaction waits for a round trip, or the stream times out",
-        run: slow_link,
-        needs: &[],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "disk_full",
-        story: "a subscriber whose disk is full drops changes, or never goes on once there is room",
-        run: disk_full,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "disk_full_whole_server",
-        story: "a subscriber that went down with a full disk comes back with changes missing or applied twice",
-        run: whole_disk,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
-    Scenario {
-        name: "disk_full_spool",
-        story: "there is no room for a large transaction in progress, and it is lost, or its subscription with it",
-        run: spool,
-        needs: &[Need::Root],
-        stock: false,
-        weight: 1,
-    },
+    Scenario::new(
+        "slow_link",
+        "over a link with 100 ms and little bandwidth every transaction waits for a round trip, or the \
+         stream times out",
+        slow_link,
+    ),
+    Scenario::new(
+        "disk_full",
+        "a subscriber whose disk is full drops changes, or never goes on once there is room",
+        disk_full,
+    )
+    .needs(&[Need::Root]),
+    Scenario::new(
+        "disk_full_whole_server",
+        "a subscriber that went down with a full disk comes back with changes missing or applied twice",
+        whole_disk,
+    )
+    .needs(&[Need::Root]),
+    Scenario::new(
+        "disk_full_spool",
+        "there is no room for a large transaction in progress, and it is lost, or its subscription with \
+         it",
+        spool,
+    )
+    .needs(&[Need::Root]),
 ];
 
 fn slow_link(stage: &Stage) -> Result<()> {

@@ -6,12 +6,12 @@ use anyhow::Result;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::write;
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "copies_meanwhile_deleted",
         "a row that was deleted during a copy comes back with an older change",
         |stage| {
@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             )
         },
     ),
-    scenario("copies_meanwhile_emptied", "the same after a TRUNCATE", |stage| {
+    Scenario::new("copies_meanwhile_emptied", "the same after a TRUNCATE", |stage| {
         run(
             stage,
             PLAIN,
@@ -31,7 +31,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             &[(3, "UPDATE t SET big = NULL"), (1, "TRUNCATE t")],
         )
     }),
-    scenario(
+    Scenario::new(
         "copies_meanwhile_partition",
         "the same where a partition was emptied before the copy",
         |stage| {
@@ -47,7 +47,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             )
         },
     ),
-    scenario(
+    Scenario::new(
         "copies_meanwhile_unchanged",
         "a large value that an update left alone is taken from the copy, which has an older one",
         |stage| {
@@ -59,7 +59,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             )
         },
     ),
-    scenario(
+    Scenario::new(
         "copies_meanwhile_reborn",
         "a counter is made anew during a copy, and what was counted in its new life is lost",
         |stage| {
@@ -77,7 +77,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             )
         },
     ),
-    scenario(
+    Scenario::new(
         "copies_meanwhile_restart",
         "the subscriber dies right after a copy, and the stream brings once more what that had brought",
         restart,

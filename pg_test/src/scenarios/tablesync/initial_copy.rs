@@ -19,14 +19,7 @@ use crate::scenarios::support::{
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    }
+    Scenario::new(name, story, run).weight(2)
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -37,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_crash",
-        "a copier, the process that feeds it or a whole server dies during a copy, and rows are lost or doubled",
+        "a copier, the process that feeds it or a whole server dies during a copy, and rows are lost or \
+         doubled",
         crash,
     ),
     scenario(
@@ -47,17 +41,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_structure",
-        "a copied structure is half there, takes hidden parts along, or tells the password of the connection string",
+        "a copied structure is half there, takes hidden parts along, or tells the password of the \
+         connection string",
         structure,
     ),
     scenario(
         "copies_under_load",
-        "rows that change while their table is copied are lost, doubled, or sent back to where they came from",
+        "rows that change while their table is copied are lost, doubled, or sent back to where they \
+         came from",
         under_load,
     ),
     scenario(
         "copies_refused",
-        "a table that cannot be copied stops the others or the stream, does not say why, or never recovers",
+        "a table that cannot be copied stops the others or the stream, does not say why, or never \
+         recovers",
         cannot,
     ),
 ];

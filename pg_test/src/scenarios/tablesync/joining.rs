@@ -11,35 +11,38 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql::literal;
 use crate::harness::wait;
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::write;
 use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::scenarios::support::{change, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "copies_joining_behind",
         "a new node lacks for good what its provider had not got of a third one",
         behind,
     ),
-    scenario(
+    Scenario::new(
         "copies_joining_unheard",
-        "a node that only subscribes mixes up the lives of a counter whose delete the others have long had",
+        "a node that only subscribes mixes up the lives of a counter whose delete the others have long \
+         had",
         unheard,
     ),
-    scenario(
+    Scenario::new(
         "copies_joining_passed",
-        "a table is copied from a node that lacks what a disabled subscription here has brought, or one without its set has passed",
+        "a table is copied from a node that lacks what a disabled subscription here has brought, or one \
+         without its set has passed",
         passed,
     ),
-    scenario(
+    Scenario::new(
         "copies_joining_due_there",
         "a table is replaced by that of a node which leaves its changes out, since it has yet to copy it",
         due_there,
     ),
-    scenario(
+    Scenario::new(
         "copies_joining_dropped",
-        "the subscription that made a copy is dropped, and what came with it counts again when it comes from its writer",
+        "the subscription that made a copy is dropped, and what came with it counts again when it comes \
+         from its writer",
         dropped,
     ),
 ];

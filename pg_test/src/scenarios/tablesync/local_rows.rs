@@ -11,31 +11,34 @@ use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
-use crate::runner::scenario::{Scenario, Stage, scenario};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::change_options;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario(
+    Scenario::new(
         "copies_meet_a_writer",
-        "a copy empties a table that looked empty, and with it goes what somebody wrote in a transaction that was open",
+        "a copy empties a table that looked empty, and with it goes what somebody wrote in a \
+         transaction that was open",
         meet_a_writer,
     ),
-    scenario(
+    Scenario::new(
         "copies_meet_own_changes",
-        "a table is copied anew from a node that lags behind, and what was written here is on that node alone in the end",
+        "a table is copied anew from a node that lags behind, and what was written here is on that node \
+         alone in the end",
         meet_own_changes,
     ),
-    scenario(
+    Scenario::new(
         "copies_rewritten",
         "the provider alters a table between a copy's snapshot and its rows, and the copy is empty",
         rewritten,
     ),
-    scenario(
+    Scenario::new(
         "copies_beside_rows",
-        "rows stay beside those of a copy, and two of them have one value of a deferrable constraint, or nobody can read them",
+        "rows stay beside those of a copy, and two of them have one value of a deferrable constraint, \
+         or nobody can read them",
         beside_rows,
     ),
-    scenario(
+    Scenario::new(
         "copies_both_ways",
         "two nodes copy from each other, and each waits for ever until the other's copy is through",
         both_ways,

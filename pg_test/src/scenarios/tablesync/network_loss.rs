@@ -11,14 +11,13 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "copies_cut_off",
-    story: "the network is cut both ways during a copy: it hangs, doubles rows, never ends, or leaves a slot on the provider",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "copies_cut_off",
+    "the network is cut both ways during a copy: it hangs, doubles rows, never ends, or leaves a \
+         slot on the provider",
     run,
-    needs: &[Need::Root],
-    stock: false,
-    weight: 1,
-}];
+)
+.needs(&[Need::Root])];
 
 const NAME: &str = "sub_n2_n1";
 

@@ -15,14 +15,7 @@ use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::refused;
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs: &[],
-        stock: false,
-        weight: 2,
-    }
+    Scenario::new(name, story, run).weight(2)
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -43,7 +36,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_killed",
-        "a copier dies while it builds indexes or brings many tables, and leaves indexes that lack rows, or half of them",
+        "a copier dies while it builds indexes or brings many tables, and leaves indexes that lack \
+         rows, or half of them",
         killed,
     ),
     scenario(

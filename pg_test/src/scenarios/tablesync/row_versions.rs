@@ -12,14 +12,7 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
-    Scenario {
-        name,
-        story,
-        run,
-        needs: &[],
-        stock: false,
-        weight: 3,
-    }
+    Scenario::new(name, story, run).weight(3)
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -30,12 +23,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_third_node",
-        "a copy replaces what a third node has changed here with what its provider has not got from it yet",
+        "a copy replaces what a third node has changed here with what its provider has not got from it \
+         yet",
         third_node,
     ),
     scenario(
         "copies_deleted",
-        "a row that the provider had deleted before the copy comes back with an older change of a third node",
+        "a row that the provider had deleted before the copy comes back with an older change of a third \
+         node",
         deleted,
     ),
     scenario(
@@ -45,7 +40,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_counters",
-        "what a third node has counted comes with the copy, and is added once more when it comes from that node",
+        "what a third node has counted comes with the copy, and is added once more when it comes from \
+         that node",
         counters,
     ),
 ];

@@ -14,14 +14,13 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{SECRET, inventory, left_nothing_within};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "copies_structure_cut",
-    story: "a subscriber dies while it reads the provider's structure, and something is left behind on either side",
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "copies_structure_cut",
+    "a subscriber dies while it reads the provider's structure, and something is left behind on \
+         either side",
     run,
-    needs: &[],
-    stock: false,
-    weight: 2,
-}];
+)
+.weight(2)];
 
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
