@@ -1,14 +1,15 @@
 //! pg_ha: PostgreSQL high availability and multi-master replication inside the server.
 #![deny(unsafe_code)]
 
-mod catalog;
-mod decoding;
-mod durable;
-mod network;
+mod api;
+mod group;
+mod guc;
 #[allow(unsafe_code)]
-mod postgres;
-mod rejoin;
-mod settings;
-mod shared_state;
-mod sql_api;
+mod hooks;
+mod init;
+mod logical;
+mod node;
+#[allow(unsafe_code)]
+mod pg;
+mod shmem;
 mod workers;

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use pg_ha_model::group::{Command, GroupState, MemberId, Reign, SyncRule, WalEnd};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
-use crate::choice::{Explanation, Field, Heard};
+use crate::candidate::{Explanation, Field, Heard};
 use crate::event::{Action, FenceReason, Input, Order};
-use crate::handover::Stage;
 use crate::health::{Sight, Watch};
 use crate::lease::{Grantor, Holder, grants};
 use crate::message::{Message, ServerRole, ServerStatus, Standby, Status, Upstream};
 use crate::rejoin::{is_part, mend};
-use crate::set_back::Proof;
-use crate::table::{Condition, Duty, Word, duty};
+use crate::stale_data::Proof;
+use crate::state_table::{Condition, Duty, Word, duty};
+use crate::switchover::Stage;
 
 /// The policy of one member.
 #[derive(Debug)]

@@ -3,13 +3,13 @@
 use pg_ha_model::group::{Command, GroupState, Handover, MemberKind, Reign, Standing};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
-use crate::choice::Obstacle;
+use crate::candidate::Obstacle;
 use crate::controller::Controller;
 use crate::event::Action;
-use crate::handover::{COPIES_PATIENCE, PREPARATION, Stage, Start};
 use crate::health::Sight;
 use crate::message::Status;
-use crate::table::Condition;
+use crate::state_table::Condition;
+use crate::switchover::{COPIES_PATIENCE, PREPARATION, Stage, Start};
 
 /// A planned stop that takes longer than this many lease durations is given up.
 const HANDOVER_LEASES: u64 = 5;
@@ -339,7 +339,7 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::choice::tests::{look, member, node};
+    use crate::candidate::tests::{look, member, node};
     use pg_ha_model::group::{Schedule, Standing, SyncPolicy, SyncRule};
     use pg_ha_model::{PgTimestamp, Timeline};
 

@@ -6,7 +6,7 @@ use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::health::Sight;
 use crate::rejoin::Timelines;
-use crate::table::Condition;
+use crate::state_table::Condition;
 
 const VERSION: u8 = 1;
 

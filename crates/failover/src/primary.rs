@@ -7,11 +7,11 @@ use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::controller::Controller;
 use crate::event::{Action, FenceReason, Order};
-use crate::handover::PREPARATION;
 use crate::message::Message;
-use crate::set_back::Proof;
+use crate::stale_data::Proof;
+use crate::state_table::{Duty, Word};
+use crate::switchover::PREPARATION;
 use crate::sync_set::{SyncStep, desired, step, strict_enough};
-use crate::table::{Duty, Word};
 
 impl Controller {
     /// Whether commits may be accepted, and until when.
@@ -279,7 +279,7 @@ fn is_sole_voter(state: &GroupState, node: NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::choice::tests::{look, member, node};
+    use crate::candidate::tests::{look, member, node};
     use crate::event::Input;
     use crate::message::{ServerRole, ServerStatus, Standby};
     use pg_ha_model::Timeline;

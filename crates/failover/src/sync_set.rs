@@ -105,7 +105,7 @@ pub fn step(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::choice::tests::{look, member};
+    use crate::candidate::tests::{look, member};
     use pg_ha_model::group::SyncPolicy;
 
     fn node(number: u32) -> NodeId {

@@ -5,24 +5,12 @@
 //! Nothing here knows PostgreSQL, sockets or clocks, and nothing here panics on any input.
 #![forbid(unsafe_code)]
 
-pub mod came;
-pub mod clock_floor;
-pub mod codec;
+pub mod apply;
 pub mod conflict;
-pub mod convergence;
-pub mod forwarding;
-pub mod lineage;
-pub mod once;
-pub mod options;
-pub mod origin_name;
+pub mod origin;
 pub mod pattern;
-pub mod progress;
-pub mod quarantine;
+pub mod protocol;
 pub mod retention;
 pub mod sequence;
-pub mod skip;
 pub mod snapshot;
-pub mod spool;
-pub mod stream;
 pub mod subscription_options;
-pub mod writers;

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use pg_ha_replication::codec::{Decoder, Encoder};
+use pg_ha_replication::protocol::codec::{Decoder, Encoder};
 
 fn path(name: &str, extension: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))

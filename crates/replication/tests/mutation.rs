@@ -13,8 +13,8 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-use pg_ha_replication::codec::{Decoder, Encoder, Message, Tuple};
-use pg_ha_replication::stream::StreamCheck;
+use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Tuple};
+use pg_ha_replication::protocol::validate::StreamCheck;
 
 /// A small generator (splitmix64): the same mutations for the same seed on every machine.
 struct Sequence(u64);

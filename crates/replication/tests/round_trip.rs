@@ -5,14 +5,14 @@
 )]
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::codec::Seen;
-use pg_ha_replication::codec::{
+use pg_ha_replication::conflict::Death;
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::protocol::codec::Seen;
+use pg_ha_replication::protocol::codec::{
     Begin, Column, Commit, Decoder, EncodeError, Encoder, Fault, Hello, List, Logical, MAX_COLUMNS, Message,
     OldKind, Relation, RelationColumn, ReplicaIdentity, RollbackPrepared, StreamAbort, StreamAbortSub,
     StreamCommit, StreamStart, Truncate,
 };
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::Death;
 use proptest::prelude::*;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -117,7 +117,7 @@ proptest! {
             encoder.finish_message().unwrap();
         }
         let mut decoder = Decoder::new(encoder.as_bytes());
-        let same = |tuple: pg_ha_replication::codec::Tuple<'_>, values: &[Value]| {
+        let same = |tuple: pg_ha_replication::protocol::codec::Tuple<'_>, values: &[Value]| {
             tuple.columns().len() == values.len() && tuple.columns().eq(values.iter().map(Value::borrowed))
         };
         for row in &rows {

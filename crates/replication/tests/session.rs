@@ -5,11 +5,11 @@
 )]
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::codec::{
+use pg_ha_replication::protocol::codec::{
     Begin, Commit, Decoder, EncodeError, Encoder, Hello, List, Logical, OldKind, Relation, RelationColumn,
     ReplicaIdentity, Truncate,
 };
-use pg_ha_replication::stream::{StreamCheck, StreamError};
+use pg_ha_replication::protocol::validate::{StreamCheck, StreamError};
 
 const HELLO: Hello<'_> = Hello {
     protocol: 1,

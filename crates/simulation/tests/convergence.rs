@@ -3,7 +3,7 @@
 //! `PG_HA_SEED=N` replays one, `PG_HA_HISTORIES=N` says how many.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
-use pg_ha_replication::conflict::ConflictType;
+use pg_ha_replication::conflict::types::ConflictType;
 use pg_ha_simulation::convergence::{Breakage, Summary, run};
 
 fn number(name: &str) -> Option<u64> {

@@ -1,14 +1,14 @@
 //! Frames that the golden and mutation tests share. What they hold must not change within protocol version 1.
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::codec::Seen;
-use pg_ha_replication::codec::{
+use pg_ha_replication::conflict::Death;
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::protocol::codec::Seen;
+use pg_ha_replication::protocol::codec::{
     Begin, Commit, CommitPrepared, EncodeError, Encoder, Hello, List, Logical, OldKind, Prepare, Relation,
     RelationColumn, ReplicaIdentity, RollbackPrepared, StreamAbort, StreamAbortSub, StreamCommit,
     StreamStart, Truncate,
 };
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::Death;
 
 const COMMIT: Commit = Commit {
     commit_lsn: Lsn(0x1_0000_0100),

@@ -1,8 +1,8 @@
 //! What arrives from other nodes: knowledge gathered, the rule asked, its plan carried out.
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::{
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{
     Change, Death, Kind, Knowledge, MergeRule, Outcome, Plan, RowVersion, Rules, Standing, Take, Whose,
     Write, greater, lesser, resolve, shown_sum,
 };

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::{Death, Kind, MergeRule, greater, lesser};
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{Death, Kind, MergeRule, greater, lesser};
 
 use super::{Key, Row, RowStep, Settings, Step, Transaction};
 

@@ -1,7 +1,7 @@
 //! The course of a history.
 
-use pg_ha_replication::conflict::{ConflictType, Resolution};
-use pg_ha_replication::convergence::RowVersion;
+use pg_ha_replication::conflict::RowVersion;
+use pg_ha_replication::conflict::types::{ConflictType, Resolution};
 
 use super::expect::expect;
 use super::node::{self, Node};

@@ -13,8 +13,8 @@ mod settings;
 mod write;
 
 use pg_ha_model::{NodeId, PgTimestamp};
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::{Death, Kind};
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{Death, Kind};
 
 pub use breakage::Breakage;
 pub use history::{Summary, World, run};

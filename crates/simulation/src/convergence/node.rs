@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::{NodeId, PgTimestamp};
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::{Death, Placement, RowVersion, Standing, place, ranked};
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{Death, Placement, RowVersion, Standing, place, ranked};
 
 use super::breakage::Breakage;
 use super::{Key, Row, place_of, version};

@@ -1,6 +1,6 @@
 //! What a history is like.
 
-use pg_ha_replication::convergence::MergeRule;
+use pg_ha_replication::conflict::MergeRule;
 
 use crate::random::Random;
 

@@ -1,7 +1,7 @@
 //! Transactions of the users of one node: plain SQL, of which nothing of ours knows more than a trigger or the WAL does.
 
-use pg_ha_replication::conflict::Version;
-use pg_ha_replication::convergence::{Death, Kind, MergeRule, RowVersion, greater, lesser};
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{Death, Kind, MergeRule, RowVersion, greater, lesser};
 
 use super::history::World;
 use super::node::Candidate;

@@ -1,0 +1,546 @@
+//! Who becomes primary, and why.
+
+use std::collections::BTreeMap;
+
+use pg_ha_model::group::{Command, GroupState, Member, MemberKind, Reign, SyncRule, WalEnd};
+use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
+
+use crate::lease::with_margin;
+use crate::message::{Report, Status};
+use crate::rejoin::is_part;
+use crate::state_table::Condition;
+use crate::sync_set;
+
+/// To replay so many bytes takes seconds; less makes no difference.
+const LONG_REPLAY: u64 = 256 << 20;
+
+/// A status, and when it came.
+#[derive(Debug, Clone)]
+pub struct Heard {
+    /// When, by the local clock.
+    pub at: Millis,
+    /// What.
+    pub status: Status,
+    /// Nothing has listened at its port since: there is no point in waiting for its report.
+    pub refused: bool,
+}
+
+/// Why nobody can be chosen yet, or ever.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Obstacle {
+    /// Acknowledged commits may be on members that have not reported.
+    NotCovered {
+        /// Those of whom some must report.
+        missing: Vec<NodeId>,
+    },
+    /// Nobody who reported has all commits that were acknowledged under an earlier sync policy.
+    BelowFloor,
+    /// Fewer than a majority of the voters have reported.
+    NoMajority,
+    /// The old primary's lease may still run.
+    Lease {
+        /// Until then.
+        until: Millis,
+    },
+    /// Others that are about to report are waited for.
+    Grace {
+        /// Until then.
+        until: Millis,
+    },
+    /// Nobody who reported may be primary.
+    NobodyEligible,
+}
+
+/// A member, as `ha.explain_failover()` shows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Explanation {
+    /// Who.
+    pub node: NodeId,
+    /// Whether it could become primary now.
+    pub eligible: bool,
+    /// Why, or why not.
+    pub reason: String,
+    /// Its timeline, where it is known.
+    pub timeline: Option<Timeline>,
+    /// How far its WAL reaches.
+    pub flush: Option<Lsn>,
+    /// How much it is known to lack.
+    pub bytes_behind: Option<u64>,
+    /// Its priority.
+    pub priority: u32,
+}
+
+/// What the choice is made from.
+pub(crate) struct Field<'a> {
+    pub(crate) state: &'a GroupState,
+    pub(crate) heard: &'a BTreeMap<NodeId, Heard>,
+    pub(crate) now: Millis,
+    /// Since when the epoch has been vacant, as this member has seen it.
+    pub(crate) since: Millis,
+    /// How often a node was chosen and did not become primary.
+    pub(crate) failures: &'a BTreeMap<NodeId, u32>,
+}
+
+impl Field<'_> {
+    fn report(&self, node: NodeId) -> Option<&Report> {
+        self.heard
+            .get(&node)?
+            .status
+            .report
+            .as_ref()
+            .filter(|report| report.epoch == self.state.epoch)
+    }
+
+    /// Where the WAL of a member with data ends that has reported. Witnesses never count.
+    fn end(&self, member: &Member) -> Option<WalEnd> {
+        if member.kind == MemberKind::Witness {
+            return None;
+        }
+        self.report(member.id.node)?.end
+    }
+
+    fn reported(&self, node: NodeId) -> bool {
+        self.state
+            .members
+            .get(&node)
+            .is_some_and(|member| self.end(member).is_some())
+    }
+
+    /// Whether the primary of a rule is known to have stopped for good, with all it ever wrote among the reports.
+    fn ended(&self, rule: &SyncRule) -> bool {
+        let Reign::Vacant { clean, .. } = self.state.reign else {
+            return self.reported(rule.primary);
+        };
+        self.reported(rule.primary)
+            || clean.is_some_and(|stopped| {
+                self.state
+                    .members
+                    .values()
+                    .any(|member| self.drained(member, stopped))
+            })
+    }
+
+    /// It has the record with which the primary ended that had stopped accepting commits at `stopped`. An older
+    /// shutdown of the same primary is before that.
+    fn drained(&self, member: &Member, stopped: WalEnd) -> bool {
+        self.end(member)
+            .is_some_and(|end| end.timeline == stopped.timeline && end.lsn >= stopped.lsn)
+            && self.report(member.id.node).is_some_and(|report| report.drained)
+    }
+
+    pub(crate) fn fresh(&self, node: NodeId) -> bool {
+        let lease = self.state.settings.lease_duration;
+        self.heard
+            .get(&node)
+            .is_some_and(|heard| self.now.since(heard.at) < lease)
+    }
+
+    fn refuses(&self, node: NodeId) -> bool {
+        self.heard.get(&node).is_some_and(|heard| heard.refused)
+    }
+
+    /// Nobody of whom commits may be lost is missing.
+    fn covered(&self) -> Result<(), Obstacle> {
+        let mut missing: Vec<NodeId> = Vec::new();
+        for rule in &self.state.coverage {
+            let enough = rule.covered_by(|node| self.reported(node), self.ended(rule));
+            if !enough {
+                missing.extend(rule.standbys.iter().filter(|node| !self.reported(**node)));
+                missing.push(rule.primary);
+            }
+        }
+        missing.sort_unstable();
+        missing.dedup();
+        let best = self
+            .state
+            .members
+            .values()
+            .filter_map(|member| self.end(member))
+            .max();
+        if best.is_some_and(|best| best < self.state.floor) {
+            return Err(Obstacle::BelowFloor);
+        }
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(Obstacle::NotCovered { missing })
+        }
+    }
+
+    /// Whether commits may still be acknowledged that nobody here will ever see. Under a sync policy the cut is the
+    /// guard; else time is.
+    fn guarded(&self) -> Result<(), Obstacle> {
+        let unguarded = |rule: &&SyncRule| rule.is_async() && !self.ended(rule);
+        if !self.state.coverage.iter().any(|rule| unguarded(&rule)) {
+            return Ok(());
+        }
+        // Every one of these has stopped granting before it reported, and a majority that granted has one of them.
+        let mut voters: Vec<Millis> = self
+            .state
+            .voters()
+            .filter(|member| self.report(member.id.node).is_some())
+            .filter_map(|member| self.heard.get(&member.id.node))
+            .map(|heard| heard.at.saturating_add(with_margin(heard.status.lease_left)))
+            .collect();
+        voters.sort_unstable();
+        if voters.len() < self.state.majority() {
+            return Err(Obstacle::NoMajority);
+        }
+        // Any majority of them will do: the earliest ends are enough.
+        let until = voters
+            .get(self.state.majority() - 1)
+            .copied()
+            .unwrap_or(Millis(u64::MAX));
+        if self.now < until {
+            return Err(Obstacle::Lease { until });
+        }
+        Ok(())
+    }
+
+    /// The furthest position that anybody has heard of.
+    pub(crate) fn known_end(&self) -> WalEnd {
+        self.heard
+            .values()
+            .map(|heard| heard.status.primary_end)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// The choice, as a command for the log.
+    pub(crate) fn choose(&self) -> Result<Command, Obstacle> {
+        let Reign::Vacant { wanted, .. } = self.state.reign else {
+            return Err(Obstacle::NobodyEligible);
+        };
+        self.covered()?;
+        self.guarded()?;
+        let all = |member: &&Member| self.end(member);
+        let best = self
+            .state
+            .members
+            .values()
+            .filter_map(|member| all(&member))
+            .max()
+            .ok_or(Obstacle::NobodyEligible)?;
+        let mut candidates: Vec<(&Member, WalEnd)> = self
+            .state
+            .members
+            .values()
+            .filter(|member| self.may_be(member, wanted))
+            .filter_map(|member| Some((member, self.end(member)?)))
+            .filter(|(_, end)| self.lag_allowed(*end, best))
+            .filter(|(_, end)| self.can_reach(*end, best))
+            .collect();
+        let rank = |member: &Member, end: WalEnd| {
+            (
+                self.failures.get(&member.id.node).copied().unwrap_or(0),
+                wanted != Some(member.id.node),
+                // It would have to switch timelines on its way.
+                end.timeline != best.timeline,
+                // Subscribers would have to be made again.
+                !self.has_copies(member.id.node),
+                std::cmp::Reverse(member.priority),
+                self.is_away(member),
+                // Nobody can write before it has replayed all.
+                best.lsn.bytes_since(self.replayed(member.id.node)) / LONG_REPLAY,
+                std::cmp::Reverse(end),
+                member.id.node,
+            )
+        };
+        candidates.sort_by_key(|(member, end)| rank(member, *end));
+        self.grace(wanted)?;
+        let (member, end) = *candidates.first().ok_or(Obstacle::NobodyEligible)?;
+        let node = member.id.node;
+        let holder = self
+            .state
+            .members
+            .values()
+            .find(|other| self.end(other) == Some(best) && other.id.node != node)
+            .map(|other| other.id.node);
+        Ok(Command::Choose {
+            epoch: self.state.epoch,
+            node,
+            at_least: best,
+            source: holder.filter(|_| end < best),
+            rule: self.first_rule(node),
+        })
+    }
+
+    /// Whether WAL that ends at `end` is a part of what the most advanced members have, so that the rest of it can be
+    /// fetched.
+    fn can_reach(&self, end: WalEnd, best: WalEnd) -> bool {
+        end == best
+            || self.state.members.values().any(|member| {
+                self.end(member) == Some(best)
+                    && self
+                        .heard
+                        .get(&member.id.node)
+                        .is_some_and(|heard| is_part(end, best.timeline, &heard.status.timelines))
+            })
+    }
+
+    fn replayed(&self, node: NodeId) -> Lsn {
+        self.heard
+            .get(&node)
+            .map_or(Lsn(0), |heard| heard.status.replayed)
+    }
+
+    pub(crate) fn has_copies(&self, node: NodeId) -> bool {
+        self.heard.get(&node).is_some_and(|heard| heard.status.copies)
+    }
+
+    /// Whether a member is in another region than the last primary, and so far from its clients.
+    fn is_away(&self, member: &Member) -> bool {
+        let last = self.state.history.last();
+        last.and_then(|reign| self.state.members.get(&reign.node))
+            .is_some_and(|old| !old.region.is_empty() && old.region != member.region)
+    }
+
+    fn may_be(&self, member: &Member, wanted: Option<NodeId>) -> bool {
+        member.electable() || (member.data_voter() && wanted == Some(member.id.node))
+    }
+
+    /// Under async a standby must not be known to lack more than is allowed, even after it has got what others have.
+    fn lag_allowed(&self, end: WalEnd, best: WalEnd) -> bool {
+        let unsafe_rule = self
+            .state
+            .coverage
+            .iter()
+            .any(|rule| rule.is_async() && !self.ended(rule));
+        if !unsafe_rule {
+            return true;
+        }
+        let known = self.known_end();
+        let reached = end.max(best);
+        if known.timeline < reached.timeline {
+            return true;
+        }
+        // Of a later timeline it has nothing: all that was written there is missing.
+        let later = self
+            .state
+            .history
+            .iter()
+            .filter(|reign| reign.timeline > reached.timeline)
+            .map(|reign| reign.start)
+            .min();
+        let common = later.map_or(reached.lsn, |fork| fork.min(reached.lsn));
+        known.lsn.bytes_since(common) <= self.state.settings.maximum_lag
+    }
+
+    /// Members that are alive and about to report may be better.
+    fn grace(&self, wanted: Option<NodeId>) -> Result<(), Obstacle> {
+        let heartbeat = self.state.settings.heartbeat_interval;
+        let patience = |node: NodeId| {
+            let beats = if wanted == Some(node) { 40 } else { 4 };
+            self.since.saturating_add(Millis(heartbeat.0 * beats))
+        };
+        self.state
+            .members
+            .values()
+            .filter(|member| {
+                member.data_voter()
+                    && self.fresh(member.id.node)
+                    && !self.refuses(member.id.node)
+                    && self.report(member.id.node).is_none()
+            })
+            .map(|member| patience(member.id.node))
+            .filter(|until| *until > self.now)
+            .max()
+            .map_or(Ok(()), |until| Err(Obstacle::Grace { until }))
+    }
+
+    /// Whom the chosen node's commits will wait for: those that have reported, since they are the ones that are there.
+    pub(crate) fn first_rule(&self, node: NodeId) -> SyncRule {
+        let there = self
+            .state
+            .members
+            .values()
+            .filter(|member| self.end(member).is_some() && self.fresh(member.id.node))
+            .map(|member| member.id.node)
+            .collect();
+        sync_set::desired(self.state, node, &there)
+    }
+
+    /// Whether a failover that began now could end, judged by what was heard last: without that, deposing a primary
+    /// would only do harm.
+    pub(crate) fn could_end(&self, without: NodeId) -> Result<(), String> {
+        let there = |node: NodeId| node != without && self.fresh(node);
+        let votes = self.state.voters().filter(|member| there(member.id.node)).count();
+        let voters = self.state.voters().count();
+        if votes < self.state.majority() {
+            return Err(if voters == 2 {
+                "a group of two voters has no majority without its primary: add a witness or a third member, or, if the \
+                 primary does not come back, call ha.promote(force => true) on the standby"
+                    .to_owned()
+            } else {
+                format!(
+                    "only {votes} of {voters} voters are there: if the others do not come back, call \
+                     ha.promote(force => true) on one that is to go on"
+                )
+            });
+        }
+        let data = |node: NodeId| {
+            there(node)
+                && self
+                    .heard
+                    .get(&node)
+                    .is_some_and(|heard| heard.status.end.is_some())
+        };
+        for rule in &self.state.coverage {
+            if !rule.covered_by(data, false) {
+                return Err(format!(
+                    "acknowledged commits may be on members that are not there: {} of {} must be",
+                    rule.standbys.len() + 1 - rule.required as usize,
+                    names(self.state, &rule.standbys)
+                ));
+            }
+        }
+        if !self
+            .state
+            .members
+            .values()
+            .any(|member| member.electable() && data(member.id.node))
+        {
+            return Err("no member that is there may be primary".to_owned());
+        }
+        let reaches_floor = self
+            .heard
+            .iter()
+            .filter(|(node, _)| data(**node))
+            .any(|(_, heard)| heard.status.end >= Some(self.state.floor));
+        if !reaches_floor {
+            return Err(Obstacle::BelowFloor.sentence(self.state));
+        }
+        Ok(())
+    }
+
+    /// Every member and why it could become primary, or not.
+    pub(crate) fn explain(&self) -> Vec<Explanation> {
+        let primary = self.state.primary();
+        let known = self.known_end();
+        self.state
+            .members
+            .values()
+            .map(|member| {
+                let node = member.id.node;
+                let end = self.heard.get(&node).and_then(|heard| heard.status.end);
+                let judged = self.judge(member, primary);
+                Explanation {
+                    node,
+                    eligible: judged.is_ok(),
+                    reason: judged.unwrap_or_else(|why| why),
+                    timeline: end.map(|end| end.timeline),
+                    flush: end.map(|end| end.lsn),
+                    bytes_behind: end.map(|end| known.lsn.bytes_since(end.lsn)),
+                    priority: member.priority,
+                }
+            })
+            .collect()
+    }
+
+    /// What is in the way, for people, and what helps where waiting does not.
+    pub(crate) fn sentence(&self, obstacle: &Obstacle) -> String {
+        let sentence = obstacle.sentence(self.state);
+        let Obstacle::NotCovered { missing } = obstacle else {
+            return sentence;
+        };
+        // It has reported, and does not have any more what it had.
+        let has_lost = |node: &&NodeId| {
+            self.report(**node).is_some_and(|report| report.end.is_none())
+                && self
+                    .heard
+                    .get(node)
+                    .is_some_and(|heard| heard.status.condition != Condition::Recovering)
+        };
+        let lost: Vec<NodeId> = missing.iter().filter(has_lost).copied().collect();
+        if lost.is_empty() {
+            return sentence;
+        }
+        format!(
+            "{sentence}. {} cannot tell any more: if nobody else comes back, call ha.promote(force => true) on the member that \
+             is to go on",
+            names(self.state, &lost)
+        )
+    }
+
+    fn judge(&self, member: &Member, primary: Option<NodeId>) -> Result<String, String> {
+        let node = member.id.node;
+        let because = |why: &str| Err(why.to_owned());
+        if member.kind == MemberKind::Witness {
+            return because("it is a witness and has no data");
+        }
+        if primary == Some(node) {
+            return because("it is the primary");
+        }
+        if !member.data_voter() {
+            return because("it has no vote yet");
+        }
+        if member.priority == 0 {
+            return because("its priority is 0");
+        }
+        if member.nofailover {
+            return because("its tag nofailover is set");
+        }
+        if !self.fresh(node) {
+            return because("nothing has been heard of it for a lease's duration");
+        }
+        let status = self.heard.get(&node).map(|heard| &heard.status);
+        let Some(end) = status.and_then(|status| status.end) else {
+            return because(match status.map(|status| status.condition) {
+                Some(Condition::Attached | Condition::Stray | Condition::Cut) => {
+                    "its data are older than they were, or a copy, and it has not caught up with the primary since"
+                }
+                Some(Condition::Diverged) => "its data are to be copied anew",
+                _ => "its server is not consistent",
+            });
+        };
+        if !self.lag_allowed(end, end) {
+            return because("it is known to lack more than maximum_lag_on_failover");
+        }
+        if self.state.paused {
+            return because("automatic failover is paused");
+        }
+        match primary {
+            Some(primary) => self.could_end(primary)?,
+            None => self.covered().map_err(|obstacle| self.sentence(&obstacle))?,
+        }
+        Ok("it could become primary".to_owned())
+    }
+}
+
+pub(crate) fn names(state: &GroupState, nodes: &[NodeId]) -> String {
+    let name = |node: &NodeId| {
+        state
+            .members
+            .get(node)
+            .map_or_else(|| node.to_string(), |member| member.name.clone())
+    };
+    let names: Vec<String> = nodes.iter().map(name).collect();
+    if names.is_empty() {
+        "the old primary".to_owned()
+    } else {
+        names.join(", ")
+    }
+}
+
+impl Obstacle {
+    /// For people.
+    pub fn sentence(&self, state: &GroupState) -> String {
+        match self {
+            Obstacle::NotCovered { missing } => format!(
+                "acknowledged commits may be on members that have not reported: {}",
+                names(state, missing)
+            ),
+            Obstacle::BelowFloor => {
+                "nobody who reported has all commits that were acknowledged under an earlier sync policy"
+                    .to_owned()
+            }
+            Obstacle::NoMajority => "a majority of the voters has not reported yet".to_owned(),
+            Obstacle::Lease { .. } => "the old primary's lease may still run".to_owned(),
+            Obstacle::Grace { .. } => "members that are alive are about to report".to_owned(),
+            Obstacle::NobodyEligible => "nobody who reported may be primary".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

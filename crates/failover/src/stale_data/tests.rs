@@ -1,0 +1,311 @@
+//! Primaries and standbys whose data are those of an earlier time.
+
+use pg_ha_model::group::{Command, SyncPolicy, SyncRule};
+use pg_ha_model::{Lsn, NodeId, Timeline};
+
+use super::*;
+use crate::candidate::Obstacle;
+use crate::candidate::tests::{look, member, node};
+use crate::event::{Action, Input, Order};
+use crate::force_promote::Loss;
+use crate::message::{Message, ServerStatus, Status, Upstream};
+
+const VACANT: Reign = Reign::Vacant {
+    clean: None,
+    wanted: None,
+};
+
+fn reign_of(number: u32) -> Reign {
+    Reign::Confirmed {
+        node: node(number),
+        timeline: Timeline(1),
+    }
+}
+
+fn at(lsn: u64) -> WalEnd {
+    WalEnd {
+        timeline: Timeline(1),
+        lsn: Lsn(lsn),
+    }
+}
+
+fn group(size: u32) -> Vec<(NodeId, Member)> {
+    (1..=size).map(|number| member(number, "", 100)).collect()
+}
+
+/// What becomes of a primary that has started with WAL up to 500.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Restarted {
+    opened: Option<u64>,
+    demoted: Option<u64>,
+    planned: Option<u64>,
+}
+
+/// A standby that grants the lease from the beginning, tells where its WAL ends, and from when on.
+type Told = (u32, u64, u64);
+
+fn restart(size: u32, standbys: &[Told]) -> Restarted {
+    restart_in(Lsn(0), size, standbys)
+}
+
+fn restart_in(segment: Lsn, size: u32, standbys: &[Told]) -> Restarted {
+    look(&group(size), reign_of(1), &[], |field| {
+        let mut primary = Controller::new(node(1), 7, Millis(0));
+        let state = Box::new(field.state.clone());
+        let mut actions = primary.step(
+            Millis(0),
+            Input::Group {
+                state,
+                leading: false,
+            },
+        );
+        let mut seen = Restarted::default();
+        for now in (0..5000).step_by(50) {
+            let server = ServerStatus {
+                done: u64::MAX,
+                role: ServerRole::Primary,
+                end: at(500),
+                segment,
+                names: Some(field.state.coverage[0].clone()),
+                working: true,
+                ..ServerStatus::unknown()
+            };
+            let mut inputs = vec![Input::Server(Box::new(server))];
+            for (number, end, from) in standbys {
+                let from_it = |message| Input::Message {
+                    from: node(*number),
+                    message,
+                };
+                inputs.extend(actions.iter().filter_map(|action| match action {
+                    Action::Send {
+                        to,
+                        message:
+                            Message::Renew {
+                                epoch,
+                                instance,
+                                sequence,
+                                ..
+                            },
+                    } if *to == node(*number) => Some(from_it(Message::Grant {
+                        epoch: *epoch,
+                        instance: *instance,
+                        sequence: *sequence,
+                    })),
+                    _ => None,
+                }));
+                if now >= *from {
+                    let status = Status {
+                        end: Some(at(*end)),
+                        ..field.heard[&node(*number)].status.clone()
+                    };
+                    inputs.push(from_it(Message::Status(Box::new(status))));
+                }
+            }
+            actions = inputs
+                .into_iter()
+                .flat_map(|input| primary.step(Millis(now), input))
+                .collect();
+            for action in &actions {
+                let noted = match action {
+                    Action::Open { .. } => &mut seen.opened,
+                    Action::Order {
+                        order: Order::Demote, ..
+                    } => &mut seen.demoted,
+                    Action::Propose(Command::PlanSync { .. }) => &mut seen.planned,
+                    _ => continue,
+                };
+                noted.get_or_insert(now);
+            }
+        }
+        assert_eq!(primary.is_set_back(), seen.demoted.is_some());
+        seen
+    })
+}
+
+#[test]
+fn a_primary_that_was_set_back_accepts_nothing_and_steps_down() {
+    let set_back = Restarted {
+        demoted: Some(350),
+        ..Restarted::default()
+    };
+    assert_eq!(restart(2, &[(2, 900, 300)]), set_back);
+    // One has no more than it, and another one, which is slower to answer, has.
+    assert_eq!(restart(3, &[(2, 500, 0), (3, 900, 300)]), set_back);
+}
+
+#[test]
+fn a_standby_that_has_replayed_a_switch_of_segments_is_not_ahead() {
+    let demoted = |end| restart_in(Lsn(1024), 2, &[(2, end, 300)]).demoted;
+    assert_eq!(demoted(1024), None);
+    assert_eq!(demoted(1032), Some(350));
+}
+
+#[test]
+fn a_primary_that_restarts_goes_on_once_its_standbys_were_heard() {
+    let goes_on = |size, standbys: &[Told], opened: std::ops::Range<u64>| {
+        let seen = restart(size, standbys);
+        assert!(seen.opened.is_some_and(|at| opened.contains(&at)), "{seen:?}");
+        assert!(seen.planned >= seen.opened, "{seen:?}");
+        assert_eq!(seen.demoted, None);
+    };
+    goes_on(2, &[(2, 500, 300)], 300..400);
+    goes_on(3, &[(2, 400, 0), (3, 500, 300)], 300..400);
+    // One of them is gone.
+    goes_on(3, &[(2, 500, 300)], 300 + 800..300 + 1000);
+    // What comes too late is told; by then both have commits of their own.
+    goes_on(3, &[(2, 500, 0), (3, 900, 3000)], 800..1000);
+}
+
+/// A standby as it is after a while with this server, and what it tells the others then.
+fn told(reign: Reign, server: &ServerStatus, size: u32) -> (Controller, Status) {
+    look(&group(size), reign, &[], |field| {
+        let mut standby = Controller::new(node(1), 7, Millis(0));
+        let state = Box::new(field.state.clone());
+        standby.step(
+            Millis(0),
+            Input::Group {
+                state,
+                leading: false,
+            },
+        );
+        standby.step(Millis(500), Input::Server(Box::new(server.clone())));
+        let status = standby.heard[&node(1)].status.clone();
+        (standby, status)
+    })
+}
+
+fn cut_standby() -> ServerStatus {
+    ServerStatus {
+        done: u64::MAX,
+        role: ServerRole::Standby,
+        end: at(500),
+        upstream: Upstream::Nobody,
+        ..ServerStatus::unknown()
+    }
+}
+
+#[test]
+fn who_may_lack_what_it_acknowledged_reports_without_a_position() {
+    let reported = |server: &ServerStatus| told(VACANT, server, 3).1.report.map(|report| report.end);
+    let whole = cut_standby();
+    assert_eq!(reported(&whole), Some(Some(at(500))));
+    let incomplete = ServerStatus {
+        incomplete: true,
+        ..whole.clone()
+    };
+    assert_eq!(reported(&incomplete), Some(None));
+    let parted = ServerStatus {
+        comparable: false,
+        ..whole.clone()
+    };
+    assert_eq!(reported(&parted), Some(None));
+    let stuck = ServerStatus {
+        wal_gone: Some(node(2)),
+        ..whole
+    };
+    assert_eq!(reported(&stuck), Some(None));
+}
+
+/// n1 was primary, and its data are yesterday's. n2 is late, and n3, which is away, has the commits of today.
+#[test]
+fn an_old_primary_that_was_set_back_does_not_stand_for_its_commits() {
+    look(&group(3), VACANT, &[], |field| {
+        let mut leader = Controller::new(node(2), 1, Millis(0));
+        leader.state = Some(field.state.clone());
+        leader.heard = field.heard.clone();
+        leader.now = field.now;
+        let mut old = leader.heard[&node(2)].clone();
+        leader.heard.remove(&node(3));
+        leader.heard.insert(node(1), old.clone());
+        let choice = leader.field().map(|field| field.choose());
+        assert!(matches!(choice, Some(Ok(Command::Choose { .. }))), "it has all");
+
+        old.status.end = None;
+        if let Some(report) = &mut old.status.report {
+            report.end = None;
+        }
+        leader.heard.insert(node(1), old);
+        let field = leader.field().unwrap();
+        let obstacle = field.choose().unwrap_err();
+        let missing = vec![node(1), node(3)];
+        assert_eq!(obstacle, Obstacle::NotCovered { missing });
+        let sentence = field.sentence(&obstacle);
+        assert!(
+            sentence.contains("n1 cannot tell") && sentence.contains("force => true"),
+            "{sentence}"
+        );
+    });
+}
+
+#[test]
+fn it_counts_again_when_it_has_what_the_primary_had_since() {
+    let incomplete = ServerStatus {
+        incomplete: true,
+        upstream: Upstream::Node(node(2)),
+        ..cut_standby()
+    };
+    let (mut standby, status) = told(reign_of(2), &incomplete, 3);
+    assert_eq!(status.end, None);
+    assert!(!standby.is_complete(), "nothing was heard of the primary");
+    (standby.primary_end, standby.first_primary_end) = (at(501), Some(at(501)));
+    assert!(!standby.is_complete());
+    // What the primary writes from then on was not acknowledged before.
+    (standby.primary_end, standby.first_primary_end) = (at(9000), Some(at(500)));
+    assert!(standby.is_complete());
+    standby.server.comparable = false;
+    assert!(!standby.is_complete(), "it has gone on by itself");
+}
+
+#[test]
+fn who_lacks_wal_of_one_primary_may_get_it_from_the_next_or_go_on_alone() {
+    let stuck = ServerStatus {
+        wal_gone: Some(node(2)),
+        ..cut_standby()
+    };
+    let condition = |reign, size| told(reign, &stuck, size).0.condition();
+    assert_eq!(condition(reign_of(2), 3), Condition::Diverged);
+    assert_eq!(condition(VACANT, 3), Condition::Diverged);
+    assert_eq!(condition(reign_of(3), 3), Condition::Cut);
+    let rewound = ServerStatus {
+        role: ServerRole::Recovering,
+        ..stuck.clone()
+    };
+    assert_eq!(told(reign_of(2), &rewound, 3).0.condition(), Condition::Diverged);
+    assert_eq!(
+        told(reign_of(3), &rewound, 3).0.condition(),
+        Condition::Recovering
+    );
+    // By force: it is to be primary as it is.
+    let chosen = Reign::Chosen {
+        node: node(1),
+        timeline: Timeline(17),
+        at_least: at(500),
+        source: None,
+        rule: SyncRule::alone(SyncPolicy::Quorum, node(1)),
+    };
+    let parted = ServerStatus {
+        comparable: false,
+        incomplete: true,
+        ..stuck.clone()
+    };
+    let (forced, _) = told(chosen, &parted, 1);
+    assert_eq!(forced.duty(), crate::state_table::Duty::Promote);
+}
+
+#[test]
+fn whoever_forces_a_member_that_was_set_back_is_told_of_the_loss() {
+    // The commits of n1 may be on n1 alone.
+    let loss = |incomplete| {
+        let server = ServerStatus {
+            incomplete,
+            ..cut_standby()
+        };
+        let (mut old, _) = told(VACANT, &server, 3);
+        if let Some(state) = &mut old.state {
+            state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(1))];
+        }
+        old.loss()
+    };
+    assert_eq!(loss(false), Loss::Nothing);
+    assert!(matches!(loss(true), Loss::Possible { .. }));
+}

@@ -1,0 +1,7 @@
+//! Policy of the applier: feedback, spooling, quarantine, skipping and timeline checks.
+
+pub mod feedback;
+pub mod quarantine;
+pub mod skip;
+pub mod spool;
+pub mod timeline_history;

@@ -1,0 +1,168 @@
+//! What a table's trigger writes into the WAL before a change, for the output plugin of the same server: the content of
+//! a logical message of the same transaction. The plugin makes a [`super::Prior`] of it.
+//!
+//! `kind u8 (b'I' insert, b'U' update), relation u32, after u8 (0, 1), if 1: timestamp i64, origin u16, step u32; varint
+//! count, and for each old value: column u16, null u8 (0, 1), unless null: byte string`. Numbers are little-endian.
+//!
+//! A value is as the server has it in memory: what its type's length says, or the content of a variable-length value,
+//! neither compressed nor out of line. Nothing but the same server reads it.
+
+use pg_ha_model::PgTimestamp;
+
+use super::error::{EncodeError, Fault};
+use super::wire::{Reader, put_bytes, put_count};
+use crate::conflict::Death;
+use crate::conflict::types::Version;
+
+/// Which change follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoteKind {
+    /// An insert.
+    Insert,
+    /// An update.
+    Update,
+}
+
+/// A note, borrowed from the message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Note<'a> {
+    /// Which change follows. A note that another change follows means nothing: the row was not written after all.
+    pub kind: NoteKind,
+    /// The table that has the row, by oid.
+    pub relation: u32,
+    /// The newest delete of the row's key that is known.
+    pub after: Option<Death>,
+    /// Columns that are merged by difference and that an update changes: their number in the table, from 1, and their
+    /// value before, None for NULL.
+    pub old: Vec<(u16, Option<&'a [u8]>)>,
+}
+
+impl<'a> Note<'a> {
+    /// Appends it.
+    pub fn write(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        out.push(match self.kind {
+            NoteKind::Insert => b'I',
+            NoteKind::Update => b'U',
+        });
+        out.extend_from_slice(&self.relation.to_le_bytes());
+        out.push(u8::from(self.after.is_some()));
+        if let Some(Death { version, step }) = self.after {
+            out.extend_from_slice(&version.timestamp.0.to_le_bytes());
+            out.extend_from_slice(&version.origin.get().to_le_bytes());
+            out.extend_from_slice(&step.to_le_bytes());
+        }
+        put_count(out, self.old.len())?;
+        for (column, value) in &self.old {
+            out.extend_from_slice(&column.to_le_bytes());
+            out.push(u8::from(value.is_none()));
+            if let Some(value) = value {
+                put_bytes(out, value)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a whole message.
+    pub fn read(content: &'a [u8]) -> Result<Note<'a>, Fault> {
+        let mut reader = Reader::new(content);
+        let r = &mut reader;
+        let kind = match r.u8()? {
+            b'I' => NoteKind::Insert,
+            b'U' => NoteKind::Update,
+            found => {
+                return Err(Fault::UnknownCode {
+                    field: "kind of note",
+                    found,
+                });
+            }
+        };
+        let relation = r.u32()?;
+        let after = match flag(r)? {
+            true => Some(Death {
+                version: Version {
+                    timestamp: PgTimestamp(r.i64()?),
+                    origin: r.node_id()?,
+                },
+                step: r.u32()?,
+            }),
+            false => None,
+        };
+        let count = r.varint()?;
+        let mut old = Vec::new();
+        for _ in 0..count {
+            let column = r.u16()?;
+            let null = flag(r)?;
+            old.push((column, if null { None } else { Some(r.bytes()?) }));
+        }
+        match reader.rest().len() {
+            0 => Ok(Note {
+                kind,
+                relation,
+                after,
+                old,
+            }),
+            count => Err(Fault::LeftOver { count }),
+        }
+    }
+}
+
+fn flag(r: &mut Reader<'_>) -> Result<bool, Fault> {
+    match r.u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        found => Err(Fault::UnknownCode {
+            field: "flag of a note",
+            found,
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_ha_model::NodeId;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn deaths() -> impl Strategy<Value = Option<Death>> {
+        prop::option::of((any::<i64>(), 1..=1023u32, any::<u32>())).prop_map(|death| {
+            death.map(|(timestamp, origin, step)| Death {
+                version: Version {
+                    timestamp: PgTimestamp(timestamp),
+                    origin: NodeId::new(origin).unwrap(),
+                },
+                step,
+            })
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_note_comes_back(
+            insert in any::<bool>(),
+            relation in any::<u32>(),
+            after in deaths(),
+            old in prop::collection::vec(
+                (any::<u16>(), prop::option::of(prop::collection::vec(any::<u8>(), 0..200))), 0..5),
+            cut in any::<prop::sample::Index>(),
+        ) {
+            let note = Note {
+                kind: if insert { NoteKind::Insert } else { NoteKind::Update },
+                relation,
+                after,
+                old: old.iter().map(|(column, value)| (*column, value.as_deref())).collect(),
+            };
+            let mut bytes = Vec::new();
+            note.write(&mut bytes).unwrap();
+            prop_assert_eq!(Note::read(&bytes), Ok(note));
+            prop_assert!(Note::read(&bytes[..cut.index(bytes.len())]).is_err());
+        }
+
+        #[test]
+        fn any_bytes_are_judged(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+            let _ = Note::read(&bytes);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! What an applier writes into the WAL for the output plugin of the same server, where what it does to a table does not
+//! tell what had come: subscribers to whom the transaction is forwarded need the change, not its effect here.
+//!
+//! `origin u16, tag u8`, then by the tag: `N` a [`Note`]; `I`, `U`, `D` relation u32 and two byte strings, the old and the
+//! new row, empty where there is none; `T` subtransaction u32, partial u8, varint count and the relations u32; `E` nothing; `R` position u64. Numbers are
+//! little-endian. Rows are as the server has them in memory, without values out of line.
+
+use super::Note;
+use super::error::{EncodeError, Fault};
+use super::wire::{Reader, put_bytes, put_count};
+use crate::conflict::types::Operation;
+
+/// One such message, borrowed from its bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Relay<'a> {
+    /// Belongs to the next change of its table, as a trigger's does.
+    Note(Note<'a>),
+    /// A change that is not written to its table: a delete that found no row, a row that waits.
+    Row {
+        /// What it does.
+        operation: Operation,
+        /// The table, by oid.
+        relation: u32,
+        /// The row before, where the server would have logged its identity; else empty.
+        old: &'a [u8],
+        /// The row after; empty for a delete.
+        new: &'a [u8],
+    },
+    /// A TRUNCATE that is carried out row by row: the deletes of these tables that follow stand for it.
+    Emptying {
+        /// The subtransaction that does it, or the transaction.
+        subtransaction: u32,
+        /// Rows that are newer stay.
+        partial: bool,
+        /// The table and all below it, by oid.
+        relations: Vec<u32>,
+    },
+    /// The end of these deletes.
+    Emptied,
+    /// The transaction had been set aside here, and is out of its origin's order.
+    Retried {
+        /// Where it ends at its origin; the position that it commits with may have been raised.
+        position: u64,
+    },
+}
+
+impl<'a> Relay<'a> {
+    /// Appends it. `origin`: the server's number for the replication origin that the transaction's changes bear.
+    pub fn write(&self, origin: u16, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        out.extend_from_slice(&origin.to_le_bytes());
+        match self {
+            Relay::Note(note) => {
+                out.push(b'N');
+                note.write(out)?;
+            }
+            Relay::Row {
+                operation,
+                relation,
+                old,
+                new,
+            } => {
+                out.push(match operation {
+                    Operation::Insert => b'I',
+                    Operation::Update => b'U',
+                    Operation::Delete => b'D',
+                });
+                out.extend_from_slice(&relation.to_le_bytes());
+                put_bytes(out, old)?;
+                put_bytes(out, new)?;
+            }
+            Relay::Emptying {
+                subtransaction,
+                partial,
+                relations,
+            } => {
+                out.push(b'T');
+                out.extend_from_slice(&subtransaction.to_le_bytes());
+                out.push(u8::from(*partial));
+                put_count(out, relations.len())?;
+                out.extend(relations.iter().flat_map(|relation| relation.to_le_bytes()));
+            }
+            Relay::Emptied => out.push(b'E'),
+            Relay::Retried { position } => {
+                out.push(b'R');
+                out.extend_from_slice(&position.to_le_bytes());
+            }
+        }
+        Ok(())
+    }
+
+    /// The origin of a message, without reading the rest: most streams want nothing of it.
+    pub fn origin(content: &[u8]) -> Option<u16> {
+        Reader::new(content).u16().ok()
+    }
+
+    /// Reads a whole message.
+    pub fn read(content: &'a [u8]) -> Result<Relay<'a>, Fault> {
+        let mut reader = Reader::new(content);
+        let row = |operation, reader: &mut Reader<'a>| -> Result<_, Fault> {
+            Ok(Relay::Row {
+                operation,
+                relation: reader.u32()?,
+                old: reader.bytes()?,
+                new: reader.bytes()?,
+            })
+        };
+        reader.u16()?;
+        let relay = match reader.u8()? {
+            b'N' => return Note::read(reader.rest()).map(Relay::Note),
+            b'I' => row(Operation::Insert, &mut reader)?,
+            b'U' => row(Operation::Update, &mut reader)?,
+            b'D' => row(Operation::Delete, &mut reader)?,
+            b'T' => Relay::Emptying {
+                subtransaction: reader.u32()?,
+                partial: reader.u8()? != 0,
+                relations: (0..reader.varint()?)
+                    .map(|_| reader.u32())
+                    .collect::<Result<_, _>>()?,
+            },
+            b'E' => Relay::Emptied,
+            b'R' => Relay::Retried {
+                position: reader.u64()?,
+            },
+            found => {
+                return Err(Fault::UnknownCode {
+                    field: "kind of relay",
+                    found,
+                });
+            }
+        };
+        match reader.rest().len() {
+            0 => Ok(relay),
+            count => Err(Fault::LeftOver { count }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::codec::NoteKind;
+
+    #[test]
+    fn each_kind_comes_back_and_no_part_of_it_does() {
+        let row = |operation, old, new| Relay::Row {
+            operation,
+            relation: 16384,
+            old,
+            new,
+        };
+        let note = Note {
+            kind: NoteKind::Update,
+            relation: 7,
+            after: None,
+            old: vec![(2, None)],
+        };
+        for relay in [
+            Relay::Note(note),
+            row(Operation::Insert, b"", b"new"),
+            row(Operation::Update, b"old", b"new"),
+            row(Operation::Delete, b"old", b""),
+            Relay::Emptying {
+                subtransaction: 9,
+                partial: true,
+                relations: vec![1, u32::MAX],
+            },
+            Relay::Emptied,
+            Relay::Retried { position: 1 << 40 },
+        ] {
+            let mut bytes = Vec::new();
+            relay.write(513, &mut bytes).unwrap();
+            assert_eq!(Relay::origin(&bytes), Some(513));
+            assert_eq!(Relay::read(&bytes), Ok(relay));
+            assert!((0..bytes.len()).all(|cut| Relay::read(&bytes[..cut]).is_err()));
+        }
+    }
+}

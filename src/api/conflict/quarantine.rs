@@ -1,0 +1,124 @@
+//! `ha.exception_retry`, `ha.exception_discard`: what becomes of changes that were set aside.
+
+use std::sync::atomic::Ordering::AcqRel;
+use std::time::Duration;
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::json;
+
+use crate::api::arguments::required;
+use crate::api::{refuse_in_recovery, require_local_node};
+use crate::logical::apply::exec;
+use crate::logical::apply::quarantine::file as files;
+use crate::logical::catalog::exceptions as catalog;
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Answer, Report};
+use crate::pg::{bgworker, latch, xact};
+use crate::shmem::subscription;
+
+/// Longest pause between two looks at the retrier; its end wakes this process.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What became of one transaction.
+pub(crate) struct Retried {
+    pub(crate) exception_id: i64,
+    pub(crate) ok: bool,
+    pub(crate) message: String,
+}
+
+/// Retries the transaction that an exception belongs to, or all.
+pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>> {
+    refuse_in_recovery("retry exceptions")?;
+    require_local_node()?;
+    let one = exception_id.map(transaction_of).transpose()?;
+    let wanted = match one {
+        Some(id) => vec![id],
+        None => catalog::pending(None)?,
+    };
+    let tried = |outcome: &catalog::Outcome, before: &[Option<i64>], place: usize| {
+        before.get(place).is_none_or(|before| *before != outcome.tried_at)
+    };
+    let mut before = Vec::with_capacity(wanted.len());
+    for id in &wanted {
+        before.push(catalog::outcome(*id)?.and_then(|outcome| outcome.tried_at));
+    }
+    let waits = one.is_none() || !catalog::pending(one)?.is_empty();
+    if waits && !wanted.is_empty() {
+        let running = bgworker::start_retrier(one.unwrap_or(0)).ok_or_else(|| {
+            Report::new(
+                Code::ERRCODE_INSUFFICIENT_RESOURCES,
+                "cannot start the worker that retries exceptions",
+            )
+            .detail("All max_worker_processes are in use.")
+            .hint("Raise max_worker_processes, or try again when a worker has ended.")
+        })?;
+        while running.is_running() {
+            latch::pause(PAUSE);
+        }
+    }
+    let mut answers = Vec::with_capacity(wanted.len());
+    for (place, id) in wanted.into_iter().enumerate() {
+        // What others have committed meanwhile, whatever this transaction began with.
+        let Some(outcome) = bgworker::with_latest_snapshot(|| catalog::outcome(id))? else {
+            continue;
+        };
+        let was_tried = tried(&outcome, &before, place);
+        let (ok, message) = match (outcome.state.as_str(), outcome.message.filter(|_| was_tried)) {
+            ("applied", _) if waits => (true, "applied".to_owned()),
+            ("applied", _) => (true, "it was applied before".to_owned()),
+            ("discarded", _) => (false, "it was discarded".to_owned()),
+            (_, Some(message)) => (false, message),
+            (_, None) => (
+                false,
+                "it was not tried; the server's log may tell why".to_owned(),
+            ),
+        };
+        answers.push(Retried {
+            exception_id: exception_id.unwrap_or(outcome.exception_id),
+            ok,
+            message,
+        });
+    }
+    Ok(answers)
+}
+
+/// Gives up the transaction that an exception belongs to.
+pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
+    let exception_id = required("exception_id", exception_id)?;
+    refuse_in_recovery("discard exceptions")?;
+    let id = transaction_of(exception_id)?;
+    if let Some(pending) = catalog::find(id)? {
+        // Until this commits, no later change may find that nothing waits, or that something does.
+        exec::lock_quarantine(pending.subscription_id);
+    }
+    let Some((subscription_id, spooled)) = bgworker::with_latest_snapshot(|| catalog::discard(id))? else {
+        return Ok(false);
+    };
+    xact::after_commit(move || {
+        if let Some(place) = subscription::find(subscription_id) {
+            place.exceptions_generation.fetch_add(1, AcqRel);
+        }
+        if spooled {
+            // What cannot be removed now is when the applier starts again.
+            let _ = files::forget(subscription_id, id);
+        }
+        events::record(
+            "exception_discarded",
+            Severity::Warning,
+            &format!("exception {exception_id} was discarded, with its transaction"),
+            json!({"exception_id": exception_id, "transaction_id": id}),
+        );
+    });
+    Ok(true)
+}
+
+fn transaction_of(exception_id: i64) -> Answer<i64> {
+    catalog::transaction_of(exception_id)?.ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_UNDEFINED_OBJECT,
+            format!("exception {exception_id} does not exist"),
+        )
+        .detail("There is no such row in ha.exceptions.")
+        .hint("ha.exceptions lists them; finished ones are removed after ha.exception_retention.")
+    })
+}

@@ -1,0 +1,586 @@
+//! `ha.column_set_merge`, `ha.table_set_conflict`, the same by DDL, and whether two nodes have the same rules.
+
+use pg_ha_replication::conflict::types::ConflictType;
+use pg_ha_replication::conflict::{MergeRule, Resolver};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use pgrx::pg_sys::{self, Oid};
+
+use crate::api::doctor::server::Check;
+use crate::api::repset::tables::{require_relation, unsuitable};
+use crate::api::{arguments, quoted_list, refuse_in_recovery};
+use crate::guc;
+use crate::logical::catalog::conflict_rules::{self as rules, Column, Described, Function};
+use crate::node::peer::connection::Peer;
+use crate::pg::error::{Answer, Report, rephrasing};
+use crate::pg::relation::{self, Relation};
+
+/// Sets the rule of a column.
+pub(crate) fn column_set_merge(
+    relation: Option<Oid>,
+    column: Option<String>,
+    rule: Option<String>,
+) -> Answer<()> {
+    let relation = require_relation(relation)?;
+    let column = arguments::required_name("column_name", column)?;
+    let name = arguments::required("rule", rule)?;
+    let rule = MergeRule::from_name(&name).ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("\"{name}\" is not a merge rule"),
+        )
+        .detail("Columns can take the newest change's value, add up differences, or keep the greatest or least value.")
+        .hint(format!(
+            "Use one of {}.",
+            quoted_list(MergeRule::ALL.iter().map(|rule| rule.as_str()))
+        ))
+    })?;
+    set(&relation, &column, rule)
+}
+
+/// What `ALTER TABLE … ALTER COLUMN … SET (LOG_OLD_VALUE = …)` does, once the rest of the statement is done.
+pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> Answer<()> {
+    let relation = require_relation(Some(relation))?;
+    if !on {
+        // Only what this option sets: max and min are not its own.
+        let known = rules::merge_rules(relation.oid)?;
+        if !known
+            .iter()
+            .any(|(name, rule)| name == column && *rule == MergeRule::Delta)
+        {
+            return require_column(&relation, column).map(drop);
+        }
+    }
+    let rule = if on {
+        MergeRule::Delta
+    } else {
+        MergeRule::LastUpdate
+    };
+    set(&relation, column, rule)
+}
+
+fn set(relation: &Relation, column: &str, rule: MergeRule) -> Answer<()> {
+    refuse_in_recovery("change a merge rule")?;
+    if let Some(refusal) = unsuitable(relation) {
+        return Err(refusal);
+    }
+    refuse_partition(relation, "Rules")?;
+    let table = relation.quoted();
+    let found = require_column(relation, column)?;
+    let known = rules::merge_rules(relation.oid)?;
+    let had = known
+        .iter()
+        .find(|(name, _)| name == column)
+        .map(|(_, rule)| *rule);
+    if rule != MergeRule::LastUpdate {
+        check(relation, column, &found, rule)?;
+    }
+    rules::lock(&table)?;
+    let trigger = rules::trigger(relation.oid)?;
+    let left = known.iter().filter(|(name, _)| name != column).count();
+    let changes = had.unwrap_or_default() != rule;
+    if changes {
+        rules::set_merge_rule(relation.oid, column, found.number, rule)?;
+    }
+    if rule == MergeRule::LastUpdate && left == 0 {
+        if trigger.is_some() {
+            rules::set_trigger(&table, None)?;
+        }
+    } else if trigger != Some(true) || changes {
+        rules::set_trigger(&table, Some(&rules::counted(relation.oid)?))?;
+    }
+    if rule == MergeRule::Delta && matches!(found.type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID) {
+        Report::new(
+            Code::ERRCODE_SUCCESSFUL_COMPLETION,
+            format!("nodes may differ in the last digits of column \"{column}\" of table {table}"),
+        )
+        .detail(format!(
+            "Sums of type {} depend on the order of adding, which differs from node to node.",
+            found.type_name
+        ))
+        .hint("Use numeric where all nodes shall show the same.")
+        .warn();
+    }
+    Ok(())
+}
+
+fn refuse_partition(relation: &Relation, what: &str) -> Answer<()> {
+    let Some(root) = relation.partition_root else {
+        return Ok(());
+    };
+    let root = relation::by_oid(root)?.map_or_else(String::new, |root| root.quoted());
+    Err(Report::new(
+        Code::ERRCODE_WRONG_OBJECT_TYPE,
+        format!("{} is a partition of table {root}", relation.quoted()),
+    )
+    .detail(format!("{what} are those of the whole table."))
+    .hint(format!("Set it for {root}.")))
+}
+
+fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
+    rules::column(relation.oid, column)?
+        .ok_or_else(|| {
+            let table = relation.quoted();
+            let known = relation::columns(relation.oid).unwrap_or_default();
+            Report::new(
+                Code::ERRCODE_UNDEFINED_COLUMN,
+                format!("table {table} has no column \"{column}\""),
+            )
+            .detail(format!(
+                "It has {}.",
+                quoted_list(known.iter().map(String::as_str))
+            ))
+            .hint("Check the spelling; names in quotes keep their upper case letters.")
+        })
+        .and_then(|found| {
+            if found.number > 0 {
+                return Ok(found);
+            }
+            Err(Report::new(
+                Code::ERRCODE_INVALID_COLUMN_REFERENCE,
+                format!("\"{column}\" is a system column and cannot be merged"),
+            )
+            .detail("Each server has its own values of it.")
+            .hint("Name a column of the table's own."))
+        })
+}
+
+/// Types whose differences can be added up.
+const SUMMED: [Oid; 8] = [
+    pg_sys::INT2OID,
+    pg_sys::INT4OID,
+    pg_sys::INT8OID,
+    pg_sys::NUMERICOID,
+    pg_sys::FLOAT4OID,
+    pg_sys::FLOAT8OID,
+    pg_sys::MONEYOID,
+    pg_sys::INTERVALOID,
+];
+
+/// Types with an order that is the same on every server, whatever its locale.
+const ORDERED: [Oid; 5] = [
+    pg_sys::DATEOID,
+    pg_sys::TIMEOID,
+    pg_sys::TIMETZOID,
+    pg_sys::TIMESTAMPOID,
+    pg_sys::TIMESTAMPTZOID,
+];
+
+/// Whether a rule means something for a column.
+fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> Answer<()> {
+    let table = relation.quoted();
+    if !rules::has_key_index(relation.oid)? {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("table {table} has no key by which its rows could be merged"),
+        )
+        .detail("Rows of two nodes are merged if they have the same key; a deferrable one does not count, nor do whole rows.")
+        .hint("Add a primary key to it."));
+    }
+    if found.key {
+        return Err(Report::new(
+            Code::ERRCODE_INVALID_COLUMN_REFERENCE,
+            format!("column \"{column}\" belongs to the key of table {table} and cannot be merged"),
+        )
+        .detail("Rows with different keys are different rows.")
+        .hint("Name a column outside the key."));
+    }
+    if found.generated {
+        return Err(Report::new(
+            Code::ERRCODE_INVALID_COLUMN_REFERENCE,
+            format!("column \"{column}\" of table {table} is generated and cannot be merged"),
+        )
+        .detail("Each node computes it from the row's other columns.")
+        .hint("Set the rule for the columns that it is computed from."));
+    }
+    let sums = SUMMED.contains(&found.type_oid);
+    let (fits, wanted) = match rule {
+        MergeRule::Delta => (
+            sums,
+            "Differences can be added up of smallint, integer, bigint, numeric, real, double precision, money and interval.",
+        ),
+        _ => (
+            sums || ORDERED.contains(&found.type_oid),
+            "Numbers, money, intervals, dates and times have an order that is the same on every server.",
+        ),
+    };
+    if fits {
+        return Ok(());
+    }
+    let hint = if found.type_kind == 'd' {
+        "A sum could leave the domain: give the column the domain's base type, and the table a CHECK constraint."
+    } else {
+        "Give the column another type, or leave it to the newest change (last_update)."
+    };
+    Err(Report::new(
+        Code::ERRCODE_DATATYPE_MISMATCH,
+        format!(
+            "column \"{column}\" of table {table} is of type {} and cannot be merged by {}",
+            found.type_name,
+            rule.as_str()
+        ),
+    )
+    .detail(wanted)
+    .hint(hint))
+}
+
+/// Refuses a change of a table's definition after which one of its rules would mean nothing.
+pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
+    let Some(oid) = relation else { return Ok(()) };
+    let Some(relation) = relation::by_oid(oid)? else {
+        return Ok(());
+    };
+    for (column, rule) in rules::merge_rules(oid)? {
+        let Some(found) = rules::column(oid, &column)? else {
+            continue;
+        };
+        let refusal = match unsuitable(&relation) {
+            Some(refusal) => refusal,
+            None => match refuse_partition(&relation, "Rules")
+                .and_then(|()| check(&relation, &column, &found, rule))
+            {
+                Ok(()) => continue,
+                Err(refusal) => refusal,
+            },
+        };
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!(
+                "the merge rule {} of column \"{column}\" of table {} would mean nothing any more",
+                rule.as_str(),
+                relation.quoted()
+            ),
+        )
+        .detail(format!(
+            "After this, {}. {}",
+            refusal.message(),
+            refusal.detail_text().unwrap_or_default()
+        ))
+        .hint(format!(
+            "Take the rule away first: SELECT ha.column_set_merge({}, {}, 'last_update')",
+            pgrx::spi::quote_literal(relation.quoted()),
+            pgrx::spi::quote_literal(&column)
+        )));
+    }
+    Ok(())
+}
+
+/// The conflicts that a resolver is asked about: those of a change with a row of its key.
+const DECIDED: [ConflictType; 4] = [
+    ConflictType::InsertExists,
+    ConflictType::UpdateOriginDiffers,
+    ConflictType::UpdateExists,
+    ConflictType::DeleteOriginDiffers,
+];
+
+/// Sets who decides conflicts of a type.
+pub(crate) fn table_set_conflict(
+    relation: Option<Oid>,
+    conflict_type: Option<String>,
+    resolver: Option<String>,
+) -> Answer<()> {
+    let relation = require_relation(relation)?;
+    let kind = conflict_type_named(&arguments::required("conflict_type", conflict_type)?)?;
+    refuse_in_recovery("change a resolver")?;
+    if let Some(refusal) = unsuitable(&relation) {
+        return Err(refusal);
+    }
+    refuse_partition(&relation, "Resolvers")?;
+    let Some(name) = resolver else {
+        return Ok(rules::set_resolver(relation.oid, kind.as_str(), None)?);
+    };
+    let (resolver, function) = match Resolver::from_name(&name) {
+        Some(resolver) => (resolver, None),
+        None => (Resolver::Function, Some(function_named(&name, &relation)?)),
+    };
+    let oid = function.as_ref().map(|function| function.oid);
+    rules::set_resolver(relation.oid, kind.as_str(), Some((resolver.as_str(), oid)))?;
+    name_divergence(&relation, kind, resolver, function.as_ref());
+    Ok(())
+}
+
+fn conflict_type_named(name: &str) -> Answer<ConflictType> {
+    let known = quoted_list(DECIDED.iter().map(|kind| kind.as_str()));
+    match ConflictType::ALL.into_iter().find(|kind| kind.as_str() == name) {
+        None => Err(Report::new(
+            Code::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("\"{name}\" is not a type of conflict"),
+        )
+        .detail("Conflicts have the names that PostgreSQL 18 gives them.")
+        .hint(format!("Use one of {known}."))),
+        Some(kind) if !DECIDED.contains(&kind) => Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("conflicts of type {name} have no resolver"),
+        )
+        .detail("They are decided by the versions of rows and deletes alone, or nodes would not end alike.")
+        .hint(format!("Resolvers can be set for {known}."))),
+        Some(kind) => Ok(kind),
+    }
+}
+
+fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
+    let signature = format!("({}) RETURNS text", rules::RESOLVER_ARGUMENTS);
+    let builtin = "last_update_wins, first_update_wins, apply_remote, keep_local, skip, error";
+    let hint = format!(
+        "Use one of {builtin}, or a function with these arguments and result, named with its schema: {signature}."
+    );
+    let unknown = |detail: String| {
+        Report::new(
+            Code::ERRCODE_UNDEFINED_FUNCTION,
+            format!("\"{name}\" is neither a resolver nor a function"),
+        )
+        .detail(detail)
+        .hint(hint.clone())
+    };
+    let malformed = unknown("It is not a name of the form schema.function.".to_owned());
+    let parts = rephrasing(Code::ERRCODE_INVALID_PARAMETER_VALUE, &malformed, || {
+        rules::parse_name(name)
+    })?;
+    let [schema, function] = parts.as_slice() else {
+        return Err(malformed);
+    };
+    let mut found = rules::functions(schema, function, relation.oid)?;
+    if found.is_empty() {
+        return Err(unknown(format!(
+            "There is no function \"{function}\" in schema \"{schema}\"."
+        )));
+    }
+    let function = found.swap_remove(0);
+    let fits = function.fits && function.kind == 'f' && !function.returns_set && function.returns == "text";
+    if !fits {
+        return Err(Report::new(
+            Code::ERRCODE_INVALID_FUNCTION_DEFINITION,
+            format!("function {} cannot be a resolver", function.signature),
+        )
+        .detail(match function.kind {
+            'p' => "It is a procedure.".to_owned(),
+            'a' => "It is an aggregate.".to_owned(),
+            'w' => "It is a window function.".to_owned(),
+            _ if function.fits => format!("It returns {}.", function.returns),
+            _ => "It has other arguments.".to_owned(),
+        })
+        .hint(format!("A resolver has these arguments and result: {signature}.")));
+    }
+    if !function.callable {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!(
+                "the owner of table {} may not call function {}",
+                relation.quoted(),
+                function.signature
+            ),
+        )
+        .detail("A resolver runs as the table's owner.")
+        .hint("GRANT the owner EXECUTE on it, and USAGE of its schema."));
+    }
+    Ok(function)
+}
+
+/// Names what does not make all nodes end alike.
+fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, function: Option<&Function>) {
+    let table = relation.quoted();
+    let name = function.map_or(resolver.as_str(), |function| &function.signature);
+    let may = Report::new(
+        Code::ERRCODE_SUCCESSFUL_COMPLETION,
+        format!(
+            "with resolver {name} for {}, nodes may end with different rows of table {table}",
+            kind.as_str()
+        ),
+    );
+    match resolver.converges(kind) {
+        Some(true) => {}
+        _ if resolver == Resolver::Error => {
+            Report::new(
+                Code::ERRCODE_SUCCESSFUL_COMPLETION,
+                format!("changes of table {table} that meet {} are set aside", kind.as_str()),
+            )
+            .detail("Nodes differ until each of them has been dealt with.")
+            .hint("ha.exceptions shows them.")
+            .notice();
+        }
+        Some(false) => may
+            .detail("It converges only where each row is written by one node alone, so that there are no conflicts.")
+            .hint("See docs/convergence.md, Resolvers; last_update_wins converges always.")
+            .warn(),
+        None => match function {
+            Some(function) => may
+                .detail(if function.volatile {
+                    "The function is VOLATILE: two calls with the same rows may answer differently."
+                } else {
+                    "It converges if the function's answer is the same whichever of two rows is the local one."
+                })
+                .hint("See docs/convergence.md, Resolvers.")
+                .warn(),
+            None => may
+                .detail("It converges in tables whose rows are inserted and never changed.")
+                .hint("See docs/convergence.md, Resolvers.")
+                .notice(),
+        },
+    }
+}
+
+/// The rules of another node.
+pub(crate) struct Theirs {
+    described: Vec<Described>,
+    setting: String,
+    columns: Vec<[String; 4]>,
+    resolvers: Vec<[String; 4]>,
+}
+
+/// Asks a peer for its rules: of all its tables that have any, and of those that have any here.
+pub(crate) fn ask(peer: &mut Peer) -> Answer<Theirs> {
+    let names: Vec<String> = names(&rules::describe(&[])?);
+    let quoted = names
+        .iter()
+        .map(|name| format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"")));
+    let asked = format!("{{{}}}", quoted.collect::<Vec<_>>().join(","));
+    let described = four(peer.query(rules::DESCRIBE, &[&asked])?)
+        .into_iter()
+        .map(|[schema, name, columns, resolvers]| Described {
+            schema,
+            name,
+            columns,
+            resolvers,
+        })
+        .collect();
+    let setting = peer.query("SELECT pg_catalog.current_setting('ha.conflict_resolution')", &[])?;
+    Ok(Theirs {
+        described,
+        setting: setting.into_iter().flatten().flatten().next().unwrap_or_default(),
+        columns: four(peer.query(rules::COLUMNS, &[])?),
+        resolvers: four(peer.query(rules::RESOLVERS, &[])?),
+    })
+}
+
+fn four(rows: Vec<Vec<Option<String>>>) -> Vec<[String; 4]> {
+    rows.into_iter()
+        .map(|row| {
+            let mut texts = row.into_iter().map(Option::unwrap_or_default);
+            std::array::from_fn(|_| texts.next().unwrap_or_default())
+        })
+        .collect()
+}
+
+fn names(tables: &[Described]) -> Vec<String> {
+    tables
+        .iter()
+        .map(|table| pgrx::spi::quote_qualified_identifier(&table.schema, &table.name))
+        .collect()
+}
+
+/// Takes over a provider's rules, for tables that have none here: those whose structure came from it.
+pub(crate) fn adopt(theirs: &Theirs) -> Answer<()> {
+    let known = rules::describe(&[])?;
+    let oid_of = |schema: &str, name: &str| -> Answer<Option<Oid>> {
+        if known
+            .iter()
+            .any(|ours| ours.schema == schema && ours.name == name)
+        {
+            return Ok(None);
+        }
+        Ok(rules::relation_named(schema, name)?)
+    };
+    for [schema, table, column, rule] in &theirs.columns {
+        if let Some(oid) = oid_of(schema, table)? {
+            column_set_merge(Some(oid), Some(column.clone()), Some(rule.clone()))?;
+        }
+    }
+    for [schema, table, kind, resolver] in &theirs.resolvers {
+        if let Some(oid) = oid_of(schema, table)? {
+            table_set_conflict(Some(oid), Some(kind.clone()), Some(resolver.clone()))?;
+        }
+    }
+    Ok(())
+}
+
+/// What differs between the rules here and another node's: one sentence for each table, and for the setting.
+fn differences(theirs: &Theirs, theirs_name: &str) -> Answer<Vec<String>> {
+    let here = rules::describe(&names(&theirs.described))?;
+    let mut found = compare(&here, &theirs.described, theirs_name);
+    let setting = guc::conflict_resolution().as_str();
+    if theirs.setting != setting {
+        found.push(format!(
+            "ha.conflict_resolution is {setting} here and {} on {theirs_name}",
+            theirs.setting
+        ));
+    }
+    Ok(found)
+}
+
+/// Pure. Tables that only one side has do not count.
+fn compare(here: &[Described], there: &[Described], theirs_name: &str) -> Vec<String> {
+    let shown = |rules: &str| {
+        if rules.is_empty() {
+            "none".to_owned()
+        } else {
+            rules.to_owned()
+        }
+    };
+    let mut found = Vec::new();
+    for ours in here {
+        let Some(theirs) = there
+            .iter()
+            .find(|theirs| theirs.schema == ours.schema && theirs.name == ours.name)
+        else {
+            continue;
+        };
+        let table = pgrx::spi::quote_qualified_identifier(&ours.schema, &ours.name);
+        for (what, ours, theirs) in [
+            ("merge rules", &ours.columns, &theirs.columns),
+            ("resolvers", &ours.resolvers, &theirs.resolvers),
+        ] {
+            if ours != theirs {
+                found.push(format!(
+                    "{what} of table {table}: {} here, {} on {theirs_name}",
+                    shown(ours),
+                    shown(theirs)
+                ));
+            }
+        }
+    }
+    found
+}
+
+/// For `ha.sub_create`: goes on, but says so.
+pub(crate) fn warn_of_differences(theirs: &Theirs, theirs_name: &str) -> Answer<()> {
+    let found = differences(theirs, theirs_name)?;
+    if !found.is_empty() {
+        Report::new(
+            Code::ERRCODE_WARNING,
+            format!(
+                "this node and {theirs_name} settle conflicts differently: they will end with different rows"
+            ),
+        )
+        .detail(format!("{}.", found.join("; ")))
+        .hint(SAME)
+        .warn();
+    }
+    Ok(())
+}
+
+const SAME: &str = "Give all nodes the same rules, with ha.column_set_merge, ha.table_set_conflict and ha.conflict_resolution.";
+
+/// For `ha.doctor`.
+pub(crate) fn check_against(peer: &mut Peer, theirs_name: &str, name: String) -> Check {
+    const WANTED: &str = "the same rules on both nodes";
+    match ask(peer).and_then(|theirs| differences(&theirs, theirs_name)) {
+        Err(report) => Check::failed(name, WANTED, &report),
+        Ok(found) if found.is_empty() => Check::new(name, true, "the same", WANTED, ""),
+        Ok(found) => Check::new(name, false, found.join("; "), WANTED, SAME),
+    }
+}
+
+/// For `ha.doctor`: rules that are not carried out on this server.
+pub(crate) fn check_triggers() -> Answer<Check> {
+    let without = rules::without_trigger()?;
+    Ok(Check::new(
+        "merge columns: triggers",
+        without.is_empty(),
+        match without.as_slice() {
+            [] => "all there".to_owned(),
+            tables => format!("missing, disabled or outdated: {}", tables.join(", ")),
+        },
+        format!("trigger \"{}\" on each table with merge columns", rules::TRIGGER),
+        "What is written meanwhile is not merged elsewhere. ALTER TABLE ... ENABLE TRIGGER, or set the rule again with \
+         ha.column_set_merge, which makes the trigger.",
+    ))
+}

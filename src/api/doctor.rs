@@ -1,0 +1,333 @@
+//! `ha.doctor`: everything that stands in the way, on this server and towards each peer. It refuses nothing: what it
+//! finds is its answer.
+
+pub(crate) mod connection;
+mod member;
+pub(crate) mod server;
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use pg_ha_model::PgTimestamp;
+use pg_ha_replication::origin::forwarding;
+use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
+
+use super::conflict::rules;
+use super::node::recover_identity;
+use super::{local_node, status};
+use crate::guc;
+use crate::logical::catalog::subscriptions::{self, Subscription};
+use crate::logical::catalog::{origins, tombstones};
+use crate::logical::clock;
+use crate::node::catalog::{self, Node};
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::node::peer::handshake::{self, Request};
+use crate::pg::error::Answer;
+use crate::pg::libpq::Patience;
+use crate::pg::{self, server as pg_server};
+use crate::shmem::{self, watermarks};
+use server::{Check, Load};
+
+/// All checks.
+pub(crate) fn doctor() -> Answer<Vec<Check>> {
+    let subscriptions = subscriptions::all()?;
+    let mut checks = server::server_checks(Load {
+        subscriptions: subscriptions.len(),
+        subscribers: catalog::provider_slots()?.len(),
+        origins: origins::count()?.max(forwarded(&subscriptions)?),
+    });
+    if subscriptions.iter().any(|known| known.options.two_phase()) {
+        checks.push(server::can_prepare());
+    }
+    let local = match local_node() {
+        Ok(local) => local,
+        Err(report) => {
+            checks.push(Check::failed("local node", "a node", &report));
+            return Ok(checks);
+        }
+    };
+    checks.push(match &local {
+        Some(node) => Check::new(
+            "local node",
+            true,
+            format!("\"{}\" with id {}", node.node_name, node.node_id),
+            "a node",
+            "",
+        ),
+        None if pg_server::in_recovery() => {
+            Check::new("local node", true, "a server in recovery", "a node", "")
+        }
+        None => no_node()?,
+    });
+    let Some(local) = local else {
+        return Ok(checks);
+    };
+    checks.push(rules::check_triggers()?);
+    checks.push(own_dsn(&local));
+    checks.push(own_clock());
+    let known = catalog::all()?;
+    for peer in known
+        .iter()
+        .filter(|node| node.node_uid != local.node_uid && node.kind != "former")
+    {
+        // Members of the own group are watched all the time, and answer no questions as nodes while they are standbys.
+        if peer.group_name == local.group_name {
+            let there = member(peer);
+            let can_be_asked = there.ok && peer.has_data();
+            checks.push(there);
+            if can_be_asked {
+                checks.push(member::alike(peer));
+            }
+        } else if peer.has_data() {
+            checks.extend(towards(peer));
+        }
+    }
+    if shmem::is_group_of_several() {
+        let members = known
+            .iter()
+            .filter(|node| node.group_name == local.group_name)
+            .count();
+        checks.extend(member::all(&local, members)?);
+    }
+    for subscription in &subscriptions {
+        checks.push(provided(subscription));
+    }
+    if !subscriptions.is_empty() {
+        checks.extend(memory()?);
+    }
+    Ok(checks)
+}
+
+/// There is no node; perhaps there was one.
+fn no_node() -> Answer<Check> {
+    let (found, hint) = match recover_identity::former(None)? {
+        Some(node) => (
+            format!(
+                "none, though the catalog has node \"{}\" of this server: its state directory was lost",
+                node.node_name
+            ),
+            format!(
+                "If this server is that node, and no copy of it: SELECT ha.rejoin({})",
+                pgrx::spi::quote_literal(&node.node_name)
+            ),
+        ),
+        None => (
+            "none".to_owned(),
+            "Create it: SELECT ha.node_create('<name>', '<connection string that leads here>')".to_owned(),
+        ),
+    };
+    Ok(Check::new("local node", false, found, "a node", hint))
+}
+
+/// How many replication origins subscriptions take at least, with those of the nodes whose changes are forwarded to them.
+fn forwarded(subscriptions: &[Subscription]) -> Answer<usize> {
+    let others = catalog::all()?.len().saturating_sub(2);
+    let of_one = |subscription: &Subscription| match subscription.forward_origins.as_slice() {
+        names if names.iter().any(|name| name == forwarding::ALL) => 1 + others,
+        names => 1 + names.len(),
+    };
+    Ok(subscriptions.iter().map(of_one).sum())
+}
+
+/// What the controller knows of another member.
+fn member(node: &Node) -> Check {
+    let row = status::nodes()
+        .into_iter()
+        .find(|row| row.node_name == node.node_name);
+    let state = row.as_ref().map_or("unknown", |row| row.state);
+    let found = match row.and_then(|row| row.trouble) {
+        Some(trouble) => format!("{state}: {trouble}"),
+        None => state.to_owned(),
+    };
+    Check::new(
+        format!("member \"{}\"", node.node_name),
+        matches!(state, "streaming" | "running"),
+        found,
+        "a standby that streams, the primary, or a witness",
+        "Look into its log, and at ha.status there. It needs its own ha.node_name, a base backup of this group (but for a \
+         witness), and connections in both directions.",
+    )
+}
+
+/// Whether what has to be remembered of deletes is, and is forgotten in time.
+fn memory() -> Answer<Vec<Check>> {
+    let acknowledged = watermarks::acknowledged();
+    let behind = match acknowledged {
+        PgTimestamp::BEGIN => None,
+        time => u64::try_from(pg::now().saturating_sub(time.0)).ok(),
+    };
+    let retention = guc::dead_row_retention();
+    let far = behind.is_none_or(|behind| Duration::from_micros(behind) > retention / 4);
+    let waits = far && tombstones::any()?;
+    let mut checks = vec![Check::new(
+        "deletes: remembered",
+        !waits,
+        match behind {
+            None if watermarks::any_held().is_some() => "changes wait in quarantine".to_owned(),
+            None => "not every provider has told how far it is".to_owned(),
+            Some(_) => format!(
+                "every node has what was changed up to {}",
+                pg::time_text(acknowledged.0)
+            ),
+        },
+        "every node has all changes before ha.dead_row_retention",
+        "Until then deletes are kept in ha.dead_rows: see in ha.status_subscriptions, here and on the others, who is \
+         behind, and in ha.exceptions what waits. Drop the subscriptions of a node that does not come back.",
+    )];
+    let forgotten = tombstones::forgotten()?;
+    if let Some(forgotten) = forgotten.iter().map(|forgotten| forgotten.up_to).max() {
+        checks.push(Check::new(
+            "deletes: forgotten",
+            false,
+            format!("those up to {}", pg::time_text(forgotten)),
+            "none before every node had all older changes",
+            "A change as old as these is refused where it would make a row: drop the subscription that brings it, make it \
+             again, and copy its tables with ha.sub_resync_table. Raise ha.dead_row_retention or ha.max_dead_rows. Once no such change can come: DELETE FROM \
+             ha.forgotten_deletes, and restart the server.",
+        ));
+    }
+    Ok(checks)
+}
+
+/// Whether commits have to wait for this server's clock.
+fn own_clock() -> Check {
+    let limit = guc::max_clock_skew();
+    let behind = Duration::from_micros(u64::try_from(clock::floor() - crate::pg::now()).unwrap_or(0));
+    Check::new(
+        "local node: clock",
+        behind <= limit,
+        match behind.as_millis() {
+            0 => "past all commits that this node has".to_owned(),
+            behind => format!("{behind} ms behind the newest commit that this node has"),
+        },
+        format!("at most {} ms behind (ha.max_clock_skew)", limit.as_millis()),
+        "Commits are refused until it has caught up (ha.clock_skew_action). Set the clock right, here or on the node that is \
+         ahead: clock_skew in ha.status tells which.",
+    )
+}
+
+fn own_dsn(local: &Node) -> Check {
+    const NAME: &str = "local node: dsn";
+    const WANTED: &str = "a connection string that leads back here";
+    match connection::leads_here(&local.dsn) {
+        Ok(()) => Check::new(NAME, true, "it does", WANTED, ""),
+        Err(report) => Check::failed(NAME, WANTED, &report),
+    }
+}
+
+fn towards(node: &Node) -> Vec<Check> {
+    let name = |what: &str| format!("node {}: {what}", node.node_name);
+    let mut checks = Vec::new();
+    let mut peer = match Peer::connect(&node.dsn, Purpose::Sql, Patience::Interruptible) {
+        Ok(peer) => peer,
+        Err(error) => return vec![Check::failed(name("connection"), "a connection", &error.into())],
+    };
+    checks.push(Check::new(
+        name("connection"),
+        true,
+        "connected",
+        "a connection",
+        "",
+    ));
+    checks.push(match connection::require_role(&mut peer) {
+        Ok(()) => Check::new(
+            name("role"),
+            true,
+            "sufficient",
+            "REPLICATION and ha_replication",
+            "",
+        ),
+        Err(report) => Check::failed(name("role"), "REPLICATION and ha_replication", &report),
+    });
+    match handshake::ask(&mut peer, &Request::default()) {
+        Err(report) => checks.push(Check::failed(name("identity"), "the node itself", &report)),
+        Ok(answer) => {
+            let found = answer.node.as_ref();
+            checks.push(Check::new(
+                name("identity"),
+                found.is_some_and(|found| found.node_uid == node.node_uid),
+                found.map_or("no node".to_owned(), |found| {
+                    format!("\"{}\" (uid {})", found.node_name, found.node_uid)
+                }),
+                format!("\"{}\" (uid {})", node.node_name, node.node_uid),
+                format!(
+                    "Correct the DSN with ha.node_set, or, if the node was dropped or made anew, forget it: \
+                     SELECT ha.node_drop({})",
+                    pgrx::spi::quote_literal(&node.node_name)
+                ),
+            ));
+            checks.push(Check::new(
+                name("protocol"),
+                answer.protocol_min <= PROTOCOL_MAX && answer.protocol_max >= PROTOCOL_MIN,
+                format!(
+                    "{} to {} (pg_ha {})",
+                    answer.protocol_min, answer.protocol_max, answer.extension_version
+                ),
+                format!("{PROTOCOL_MIN} to {PROTOCOL_MAX}"),
+                "Upgrade the older node; versions one release apart work together.",
+            ));
+        }
+    }
+    checks.push(rules::check_against(
+        &mut peer,
+        &format!("node \"{}\"", node.node_name),
+        name("merge rules and resolvers"),
+    ));
+    checks.extend(clock(&mut peer, name("clock")));
+    checks
+}
+
+/// The other clock, assuming that it was read half way through the round trip.
+fn clock(peer: &mut Peer, name: String) -> Option<Check> {
+    let sent = Instant::now();
+    let rows = peer
+        .query(
+            "SELECT (EXTRACT(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint::text",
+            &[],
+        )
+        .ok()?;
+    let round_trip = i64::try_from(sent.elapsed().as_millis()).ok()?;
+    let theirs: i64 = rows.into_iter().flatten().flatten().next()?.parse().ok()?;
+    let ours = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?;
+    let skew = theirs - (ours - round_trip / 2);
+    let limit = i64::try_from(guc::max_clock_skew().as_millis()).ok()?;
+    Some(Check::new(
+        name,
+        skew.abs() <= limit + round_trip / 2,
+        format!("{skew} ms off, measured over a round trip of {round_trip} ms"),
+        format!("within {limit} ms"),
+        "Run a time service (NTP, chrony) on both servers: the later change wins, by the clock, and a node refuses commits \
+         whose time would be behind what came from others by more than ha.max_clock_skew.",
+    ))
+}
+
+/// What the provider of a subscription has for it.
+fn provided(subscription: &Subscription) -> Check {
+    let slot = format!("subscription {}: slot", subscription.name);
+    let wanted = format!("slot \"{}\" on the provider", subscription.slot_name);
+    match Peer::connect(&subscription.provider_dsn, Purpose::Sql, Patience::Interruptible) {
+        Err(error) => Check::failed(slot, wanted, &error.into()),
+        Ok(mut peer) => slot_of(subscription, &mut peer, slot, wanted),
+    }
+}
+
+fn slot_of(subscription: &Subscription, peer: &mut Peer, name: String, wanted: String) -> Check {
+    let found = peer.query(
+        "SELECT CASE WHEN active THEN 'in use' ELSE 'not in use' END \
+           FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND plugin = 'pg_ha'",
+        &[&subscription.slot_name],
+    );
+    match found {
+        Err(error) => Check::failed(name, wanted, &error.into()),
+        Ok(rows) => match rows.into_iter().flatten().flatten().next() {
+            Some(state) => Check::new(name, true, state, wanted, ""),
+            None => Check::new(
+                name,
+                false,
+                "no such slot",
+                wanted,
+                "Somebody dropped it, and the changes since then are lost to this subscription: drop it with \
+                 ha.sub_drop, create it again, and copy its tables with ha.sub_resync_table.",
+            ),
+        },
+    }
+}

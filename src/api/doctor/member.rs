@@ -1,0 +1,176 @@
+//! What `ha.doctor` looks at on a member of a group of several, besides what every node needs.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::server::Check;
+use crate::guc;
+use crate::node::catalog::Node;
+use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
+use crate::node::{session_limits, state_dir};
+use crate::pg::error::Answer;
+use crate::pg::libpq::Patience;
+use crate::pg::server;
+
+/// All of them.
+pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
+    let mut checks = super::server::member_checks();
+    checks.push(survives());
+    if guc::lacks_restart_command() {
+        checks.push(Check::new(
+            "ha.restart_command",
+            false,
+            "empty",
+            "a command, since ha.restart_method is command",
+            "Set it in postgresql.conf and reload the configuration. Until then the server restarts from inside.",
+        ));
+    }
+    checks.extend(sessions(local, members)?);
+    Ok(checks)
+}
+
+/// A member whose state directory is lost while its data are kept has to be taken in anew. That is what happens where
+/// only the data directory is on a volume.
+fn survives() -> Check {
+    let (data, state) = (server::data_directory(), state_dir::directory());
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    let kind = file_system(&state).unwrap_or_default();
+    let passing = ["overlay", "aufs", "tmpfs", "ramfs"].contains(&kind.as_str());
+    let together = device(&data).is_some() && device(&data) == device(&state);
+    // Another disk that lasts may be what somebody wanted.
+    let chosen = guc::state_directory().is_some() && !passing;
+    Check::new(
+        "state directory: survives",
+        together || chosen,
+        if together {
+            "on the data directory's file system".to_owned()
+        } else {
+            format!(
+                "\"{}\" is on another file system ({kind}) than the data",
+                state.display()
+            )
+        },
+        "what the data directory survives, it survives too",
+        "Set ha.state_directory to a directory on the volume that holds the data, beside the data directory, and move the \
+         files there while the server is stopped. In a container, mount the volume one level above the data directory.",
+    )
+}
+
+/// The kind of file system that a path is on.
+fn file_system(path: &Path) -> Option<String> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    mounts
+        .lines()
+        .filter_map(|line| {
+            let (place, kind) = line.split_once(" - ")?;
+            let point = Path::new(place.split(' ').nth(4)?);
+            let kind = kind.split(' ').next()?;
+            path.starts_with(point)
+                .then(|| (point.as_os_str().len(), kind.to_owned()))
+        })
+        .max_by_key(|(length, _)| *length)
+        .map(|(_, kind)| kind)
+}
+
+/// What carries replication, on whichever member is primary.
+const ALIKE: [&str; 4] = [
+    "max_replication_slots",
+    "max_wal_senders",
+    "max_worker_processes",
+    "max_active_replication_origins",
+];
+
+/// Whether another member can carry what this one can.
+pub(super) fn alike(node: &Node) -> Check {
+    const WANTED: &str = "the same room for replication as here";
+    let name = format!("member \"{}\": settings", node.node_name);
+    let names = format!("{{{}}}", ALIKE.join(","));
+    let found = Peer::connect(&node.dsn, Purpose::Sql, Patience::Interruptible).and_then(|mut peer| {
+        peer.query(
+            "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY ($1::text[]) ORDER BY name",
+            &[&names],
+        )
+    });
+    let rows = match found {
+        Ok(rows) => rows,
+        Err(error) => return Check::failed(name, WANTED, &error.into()),
+    };
+    let mut others = Vec::new();
+    for row in rows {
+        if let [Some(name), Some(there)] = row.as_slice()
+            && let Some(here) = server::setting(name).filter(|here| here != there)
+        {
+            others.push(format!("{name} is {there} there, {here} here"));
+        }
+    }
+    Check::new(
+        name,
+        others.is_empty(),
+        if others.is_empty() {
+            "equal".to_owned()
+        } else {
+            others.join("; ")
+        },
+        WANTED,
+        "Either may be primary. Set the larger value in postgresql.conf of both, and restart them, standbys first.",
+    )
+}
+
+/// Whether the other members always get a session here: a primary that they cannot ask loses its lease.
+fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
+    // One for the link and two for streams and rewinds of each other member.
+    let wanted = 3 * members.saturating_sub(1).max(1);
+    let conninfo = parse_dsn(&local.dsn)?;
+    let role = conninfo.get("user").unwrap_or_default().to_owned();
+    let Some(found) = session_limits::of(&role)? else {
+        return Ok(Vec::new());
+    };
+    let enough = |limit: i32| usize::try_from(limit).map_or(true, |limit| limit >= wanted);
+    // They do not hold for superusers.
+    let limits = found.is_superuser || enough(found.of_role) && enough(found.of_database);
+    let room = found.is_superuser || usize::try_from(found.free).is_ok_and(|free| free >= wanted);
+    let shown = |limit: i32| match limit {
+        ..0 => "none".to_owned(),
+        limit => limit.to_string(),
+    };
+    Ok(vec![
+        Check::new(
+            "members: connection limits",
+            limits,
+            format!(
+                "role \"{role}\": {}, database: {}",
+                shown(found.of_role),
+                shown(found.of_database)
+            ),
+            format!("none, or at least {wanted}"),
+            "Members that get no session here cannot confirm this primary, and it stops accepting commits. Raise CONNECTION \
+             LIMIT with ALTER ROLE and ALTER DATABASE.",
+        ),
+        Check::new(
+            "members: free connections",
+            room,
+            format!("{} for others than superusers", found.free.max(0)),
+            format!("at least {wanted}"),
+            "Raise max_connections on each member, standbys first, or limit the clients' roles: members whose connection breaks could not connect again.",
+        ),
+        Check::new(
+            "members: transaction_timeout",
+            !is_short(&found.transaction_timeout),
+            found.transaction_timeout,
+            "0, or at least 5s",
+            format!(
+                "It ends questions of the other members: ALTER ROLE {} SET transaction_timeout = 0",
+                pgrx::spi::quote_identifier(&role)
+            ),
+        ),
+    ])
+}
+
+/// Whether a time, as a setting has it, is below five seconds.
+fn is_short(time: &str) -> bool {
+    let digits = time.trim_end_matches(|letter: char| !letter.is_ascii_digit());
+    let unit = time.get(digits.len()..).unwrap_or_default();
+    let number: u64 = digits.parse().unwrap_or(0);
+    number > 0 && (matches!(unit, "" | "ms") && number < 5000 || unit == "s" && number < 5)
+}

@@ -1,0 +1,151 @@
+//! What the layers below report, in the words and SQLSTATEs that users see.
+
+use std::io::ErrorKind;
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::node::peer::connection::PeerError;
+use crate::node::state_dir;
+use crate::pg::error::{Report, code_of_sqlstate, sentence};
+use crate::pg::spi;
+
+const DSN_SYNTAX: &str = "Write it as libpq takes it: 'host=... port=... dbname=... user=...' or 'postgresql://user@host:port/dbname'.";
+
+const PASSWORD: &str =
+    "Check user and password in the DSN; a password file must be one of the server's own user.";
+
+const PERMISSION: &str =
+    "Allow the connection in pg_hba.conf there, for the database itself, and check user and SSL options.";
+
+impl From<spi::Error> for Report {
+    fn from(error: spi::Error) -> Report {
+        Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string())
+    }
+}
+
+impl From<state_dir::Error> for Report {
+    fn from(error: state_dir::Error) -> Report {
+        match error {
+            state_dir::Error::Io { action, path, source } => {
+                let code = match source.kind() {
+                    ErrorKind::PermissionDenied => Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+                    ErrorKind::StorageFull => Code::ERRCODE_DISK_FULL,
+                    _ => Code::ERRCODE_IO_ERROR,
+                };
+                Report::new(code, format!("could not {action} \"{}\"", path.display()))
+                    .detail(sentence(&source.to_string()))
+                    .hint(
+                        "The state directory (ha.state_directory) must be on a file system that the server's user \
+                         can write to, outside the data directory.",
+                    )
+            }
+            state_dir::Error::Damaged { path, reason } => Report::new(
+                Code::ERRCODE_DATA_CORRUPTED,
+                format!("file \"{}\" is damaged", path.display()),
+            )
+            .detail(sentence(&reason))
+            .hint(
+                "Restore the file, or remove it if this server shall not be the node it stood for any more.",
+            ),
+            state_dir::Error::Locked { path } => Report::new(
+                Code::ERRCODE_OBJECT_IN_USE,
+                "another session is changing this server's state directory",
+            )
+            .detail(format!("It holds \"{}\".", path.display()))
+            .hint("Wait until it is done, then try again."),
+        }
+    }
+}
+
+impl From<PeerError> for Report {
+    fn from(error: PeerError) -> Report {
+        let summary = error.to_string();
+        match error {
+            PeerError::Dsn(reason) => Report::new(
+                Code::ERRCODE_INVALID_PARAMETER_VALUE,
+                "the DSN is not a valid connection string",
+            )
+            .detail(sentence(&reason.to_string()))
+            .hint(DSN_SYNTAX),
+            PeerError::Empty => Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, summary)
+                .detail("It names neither a host nor a database.")
+                .hint(DSN_SYNTAX),
+            PeerError::Option(_) => Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, summary)
+                .detail("pg_ha sets it itself, as each connection needs it.")
+                .hint("Leave it out of the DSN."),
+            PeerError::Connect {
+                peer,
+                sqlstate,
+                message,
+            } => connect(&peer, sqlstate.as_deref(), &message),
+            PeerError::ConnectTimeout { peer, seconds } => Report::new(
+                Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+                format!("could not connect to {peer}"),
+            )
+            .detail(format!("There was no answer within {seconds} s."))
+            .hint("Check host, port and firewalls, or allow more time with ha.connect_timeout."),
+            PeerError::Timeout { .. } => Report::new(Code::ERRCODE_CONNECTION_FAILURE, summary)
+                .hint("Look there for what holds it up, or allow more time with ha.connect_timeout."),
+            PeerError::Lost { peer, message } => Report::new(
+                Code::ERRCODE_CONNECTION_FAILURE,
+                format!("lost the connection to {peer}"),
+            )
+            .detail(sentence(&message))
+            .hint("Look into that server's log."),
+            PeerError::Server { error: found, .. } => {
+                let mut report = Report::new(code_of_sqlstate(&found.sqlstate), summary);
+                if let Some(detail) = found.detail {
+                    report = report.detail(detail);
+                }
+                if let Some(hint) = found.hint {
+                    report = report.hint(hint);
+                }
+                report
+            }
+            PeerError::Interrupted { .. } => Report::new(Code::ERRCODE_QUERY_CANCELED, summary),
+            PeerError::Local { .. } => Report::new(Code::ERRCODE_INSUFFICIENT_RESOURCES, summary),
+        }
+    }
+}
+
+/// Where the server has refused, its SQLSTATE tells why, whatever language it speaks; else libpq's own words do.
+fn connect(peer: &str, sqlstate: Option<&str>, message: &str) -> Report {
+    let has = |text: &str| message.contains(text);
+    let (code, hint) = match sqlstate {
+        Some("28P01") => (Code::ERRCODE_INVALID_PASSWORD, PASSWORD),
+        Some("28000") if has("role \"") => (
+            Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION,
+            "Create the role there, with LOGIN and REPLICATION and as a member of ha_replication.",
+        ),
+        Some("28000") => (Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION, PERMISSION),
+        Some("3D000") => (Code::ERRCODE_INVALID_CATALOG_NAME, "Check dbname in the DSN."),
+        Some("53300") => (
+            Code::ERRCODE_TOO_MANY_CONNECTIONS,
+            "Raise max_connections there, or close connections.",
+        ),
+        Some("57P03") => (
+            Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+            "Wait until that server accepts connections, then try again.",
+        ),
+        _ if has("no password supplied") => (Code::ERRCODE_INVALID_PASSWORD, PASSWORD),
+        _ if has("could not translate host name") => (
+            Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+            "Check the host's name in the DSN, and that this server can resolve it.",
+        ),
+        _ if has("invalid response to SSL negotiation") => (
+            Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+            "What listens at that host and port is no PostgreSQL server.",
+        ),
+        _ if has("authentication") || has("certificate") || has("SSL") => {
+            (Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION, PERMISSION)
+        }
+        _ if has("invalid ") => (Code::ERRCODE_INVALID_PARAMETER_VALUE, "Correct the DSN."),
+        _ => (
+            Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+            "Check that a server runs at that host and port and accepts connections.",
+        ),
+    };
+    Report::new(code, format!("could not connect to {peer}"))
+        .detail(sentence(message))
+        .hint(hint)
+}

@@ -1,0 +1,318 @@
+//! The local group: members, settings, changes of primary. The controller carries them out; a session asks it and
+//! waits for the answer.
+
+pub(crate) mod witness;
+
+use std::time::Duration;
+
+use pgrx::datum::TimestampWithTimeZone;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::{Value, json};
+
+use super::node::recover_identity;
+use super::{arguments, refuse_in_recovery, require_local_node};
+use crate::guc;
+use crate::node::catalog::{self, Node};
+use crate::node::events::{self, Severity};
+use crate::node::peer::connection::parse_dsn;
+use crate::pg::error::{Answer, Report};
+use crate::pg::{latch, server, spi, xact};
+use crate::shmem::mailbox::request::{self, FROM_PEER, NewMember, Request};
+use crate::shmem::mailbox::{self};
+use crate::shmem::{self};
+
+/// How long a session waits for a change of primary: copies of slots may have to be made first, and a checkpoint.
+const CHANGE_OF_PRIMARY: Duration = Duration::from_secs(180);
+/// How long for a decision of the group's quorum.
+const DECISION: Duration = Duration::from_secs(10);
+/// How long for what the controller knows by itself.
+const KNOWN: Duration = Duration::from_secs(2);
+
+/// A message from another member's controller, and our controller's answer to it.
+pub(crate) fn control(message: Option<&[u8]>) -> Answer<Vec<u8>> {
+    let message = arguments::required("message", message)?;
+    let mut content = Vec::with_capacity(message.len() + 1);
+    content.push(FROM_PEER);
+    content.extend_from_slice(message);
+    if server::is_stopping() {
+        // `pg_ctl stop -m smart` waits for all sessions, and this one would never end.
+        latch::terminate(server::process_id());
+    }
+    mailbox::ask(&content, KNOWN).map_err(request::no_answer)
+}
+
+/// The arguments of `ha.standby_create`.
+pub(crate) struct NewStandby {
+    pub(crate) node_name: Option<String>,
+    pub(crate) dsn: Option<String>,
+    pub(crate) priority: Option<i32>,
+    pub(crate) region: Option<String>,
+}
+
+/// Registers a physical standby of the local group. It need not be there yet.
+pub(crate) fn standby_create(new: NewStandby) -> Answer<i32> {
+    let name = arguments::node_name("node_name", new.node_name)?;
+    let dsn = arguments::required("dsn", new.dsn)?;
+    let priority = arguments::priority(arguments::required("priority", new.priority)?)?;
+    parse_dsn(&dsn)?;
+    refuse_in_recovery("create a standby")?;
+    let local = require_local_node()?;
+    catalog::lock()?;
+    let node = Node {
+        node_id: super::node::choose_id(&name, None)?,
+        node_name: name,
+        group_name: local.group_name.clone(),
+        kind: "standby".to_owned(),
+        dsn,
+        region: new.region,
+        priority: priority as i32,
+        options: json!({}),
+        info: None,
+        created_at: spi::now_text()?,
+        node_uid: spi::new_uid()?,
+        system_identifier: server::system_identifier().to_string(),
+    };
+    register(&local, &node)
+}
+
+/// Registers a witness of the local group: a server of its own, which has to be there.
+pub(crate) fn witness_create(
+    node_name: Option<String>,
+    dsn: Option<String>,
+    region: Option<String>,
+) -> Answer<i32> {
+    let name = arguments::node_name("node_name", node_name)?;
+    let dsn = arguments::required("dsn", dsn)?;
+    parse_dsn(&dsn)?;
+    refuse_in_recovery("create a witness")?;
+    let local = require_local_node()?;
+    // Before the lock: this waits for another server.
+    let system_identifier = witness::can_be_one(&name, &dsn)?;
+    catalog::lock()?;
+    let node = Node {
+        node_id: super::node::choose_id(&name, None)?,
+        node_name: name,
+        group_name: local.group_name.clone(),
+        kind: "witness".to_owned(),
+        dsn,
+        region,
+        priority: 0,
+        options: json!({}),
+        info: None,
+        created_at: spi::now_text()?,
+        node_uid: spi::new_uid()?,
+        system_identifier,
+    };
+    register(&local, &node)
+}
+
+/// Makes a node known here and a member of the local group.
+fn register(local: &Node, node: &Node) -> Answer<i32> {
+    catalog::insert(node)?;
+    let id = node.node_id.unsigned_abs();
+    // A group of one was founded without: nobody had to reach it.
+    set(local.node_id, "dsn", local.dsn.clone())?;
+    set(local.node_id, "region", local.region.clone().unwrap_or_default())?;
+    // A member that the group knows and the catalog does not: its registration was decided late, or never committed.
+    // It may be waited for already, which would keep it.
+    set(node.node_id, "nosync", "true".to_owned())?;
+    request::ask(&Request::RemoveMember { node_id: id }, DECISION)?;
+    request::ask(
+        &Request::AddMember(NewMember {
+            node_id: id,
+            node_name: node.node_name.clone(),
+            node_uid: node.node_uid.clone(),
+            dsn: node.dsn.clone(),
+            region: node.region.clone().unwrap_or_default(),
+            priority: node.priority.unsigned_abs(),
+            witness: node.kind == "witness",
+        }),
+        DECISION,
+    )?;
+    // The group knows the member before this commits; a rollback takes it back.
+    xact::on_abort(move || {
+        if let Err(report) = request::ask(&Request::RemoveMember { node_id: id }, DECISION) {
+            report.log();
+        }
+    });
+    let (kind, name) = (node.kind.clone(), node.node_name.clone());
+    xact::after_commit(move || {
+        events::record(
+            &format!("{kind}_created"),
+            Severity::Info,
+            &format!("{kind} \"{name}\" was registered"),
+            json!({"node_id": id, "node_name": name}),
+        );
+        shmem::catalog_changed();
+    });
+    Ok(node.node_id)
+}
+
+/// Takes a member out of the local group, for `ha.node_drop`.
+pub(crate) fn remove_member(node: &Node) -> Answer<()> {
+    if node.kind == "former" {
+        return Ok(());
+    }
+    request::ask(
+        &Request::RemoveMember {
+            node_id: node.node_id.unsigned_abs(),
+        },
+        DECISION,
+    )
+    .map(drop)
+}
+
+/// Tells the group of a changed option, for `ha.node_set`; nothing for a node of another group.
+pub(crate) fn set_member(node: &Node, option: &str) -> Answer<()> {
+    if !is_member(node) {
+        return Ok(());
+    }
+    let value = match option {
+        "dsn" => node.dsn.clone(),
+        "region" => node.region.clone().unwrap_or_default(),
+        "priority" => node.priority.to_string(),
+        other => node
+            .options
+            .get(other)
+            .and_then(Value::as_bool)
+            .unwrap_or_default()
+            .to_string(),
+    };
+    set(node.node_id, option, value)
+}
+
+fn set(node_id: i32, option: &str, value: String) -> Answer<()> {
+    request::ask(
+        &Request::SetMember {
+            node_id: node_id.unsigned_abs(),
+            option: option.to_owned(),
+            value,
+        },
+        DECISION,
+    )
+    .map(drop)
+}
+
+/// Whether the node is of a local group of several.
+fn is_member(node: &Node) -> bool {
+    shmem::area().is_some_and(|area| {
+        area.group.read(|group| {
+            group.count > 1
+                && group
+                    .members
+                    .iter()
+                    .take(group.count as usize)
+                    .any(|member| member.node_id == node.node_id.unsigned_abs())
+        })
+    })
+}
+
+/// Makes a standby the primary.
+pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> Answer<String> {
+    let force = arguments::required("force", force)?;
+    let node_name = match node_name {
+        Some(name) => Some(name),
+        // Forced on this server or nowhere.
+        None if force => None,
+        None => Some(guc::node_name().ok_or_else(|| {
+            Report::new(
+                Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
+                "which node is to become primary is not known",
+            )
+            .detail("No name was given, and this server has no ha.node_name.")
+            .hint("Name a standby: SELECT ha.promote('<name>').")
+        })?),
+    };
+    text(request::ask(
+        &Request::Promote { node_name, force },
+        CHANGE_OF_PRIMARY,
+    )?)
+}
+
+/// A planned change of primary, now or at a time.
+pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> Answer<String> {
+    text(request::ask(
+        &Request::Switchover {
+            target,
+            at: at.map(i64::from),
+        },
+        CHANGE_OF_PRIMARY,
+    )?)
+}
+
+/// No automatic failover from now on, or again.
+pub(crate) fn set_paused(paused: bool) -> Answer<bool> {
+    request::ask(&Request::SetPaused(paused), DECISION).map(|changed| changed.as_bool().unwrap_or(true))
+}
+
+/// Makes a detached member follow again.
+pub(crate) fn rejoin(node_name: Option<String>) -> Answer<String> {
+    if let Some(node) = recover_identity::former(node_name.as_deref())? {
+        return recover_identity::regain(&node);
+    }
+    text(request::ask(&Request::Rejoin { node_name }, CHANGE_OF_PRIMARY)?)
+}
+
+/// Changes a setting of the group.
+pub(crate) fn config_set(option: Option<String>, value: Option<String>) -> Answer<()> {
+    let name = arguments::required("option", option)?;
+    let value = arguments::required("value", value)?;
+    request::ask(&Request::SetSetting { name, value }, DECISION).map(drop)
+}
+
+/// A row of `ha.config`: option, value, default, description.
+pub(crate) type SettingRow = (String, Option<String>, String, String);
+
+/// The group's settings.
+pub(crate) fn config_read() -> Answer<Vec<SettingRow>> {
+    let rows = request::ask(&Request::Settings, KNOWN)?;
+    serde_json::from_value(rows).map_err(unreadable)
+}
+
+/// A row of `ha.history`.
+#[derive(Debug, serde::Deserialize)]
+pub(crate) struct HistoryRow {
+    pub(crate) epoch: i64,
+    pub(crate) node_name: String,
+    pub(crate) timeline: i32,
+    pub(crate) start_lsn: u64,
+    pub(crate) started_at: i64,
+    pub(crate) reason: String,
+    pub(crate) generation: i32,
+}
+
+/// The reigns of the group, the oldest first.
+pub(crate) fn history_read() -> Answer<Vec<HistoryRow>> {
+    let rows = request::ask(&Request::History, KNOWN)?;
+    serde_json::from_value(rows).map_err(unreadable)
+}
+
+/// A row of `ha.explain_failover`.
+#[derive(Debug, serde::Deserialize)]
+pub(crate) struct CandidateRow {
+    pub(crate) node_name: String,
+    pub(crate) eligible: bool,
+    pub(crate) reason: String,
+    pub(crate) timeline: Option<i32>,
+    pub(crate) flush_lsn: Option<u64>,
+    pub(crate) bytes_behind: Option<i64>,
+    pub(crate) priority: i32,
+}
+
+/// Who would be chosen now, and why the others would not.
+pub(crate) fn explain_failover() -> Answer<Vec<CandidateRow>> {
+    let rows = request::ask(&Request::Explain, KNOWN)?;
+    serde_json::from_value(rows).map_err(unreadable)
+}
+
+fn text(value: Value) -> Answer<String> {
+    Ok(value.as_str().unwrap_or_default().to_owned())
+}
+
+fn unreadable(error: serde_json::Error) -> Report {
+    Report::new(
+        Code::ERRCODE_INTERNAL_ERROR,
+        "the controller's answer cannot be read",
+    )
+    .detail(error.to_string())
+}

@@ -1,0 +1,127 @@
+//! What a server must be to become a witness, and to be the one that it was.
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::api::doctor::connection::require_role;
+use crate::node::catalog::Node;
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::node::peer::handshake::{self, Request};
+use crate::pg::error::{Answer, Report};
+use crate::pg::libpq::Patience;
+use crate::pg::server;
+
+/// What the server at the end of a DSN tells of itself.
+struct Found {
+    /// How messages call it.
+    name: String,
+    system_identifier: String,
+}
+
+fn refused(message: &str, found: String, hint: impl Into<String>) -> Report {
+    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+        .detail(found)
+        .hint(hint)
+}
+
+/// Looks at a server that is to be the witness of this name; its system identifier, or why it cannot be.
+pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
+    const MESSAGE: &str = "the DSN leads to a server that cannot be a witness";
+    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
+    let found = look(&mut peer)?;
+    let own = server::system_identifier().to_string();
+    if found.system_identifier == own {
+        return Err(refused(
+            MESSAGE,
+            format!(
+                "{} has the data of this group (system identifier {own}).",
+                found.name
+            ),
+            "A witness is a server of its own, made with initdb. A copy of this server is a standby: register it with \
+             ha.standby_create.",
+        ));
+    }
+    let configured = peer.query(
+        "SELECT pg_catalog.current_setting('ha.node_name', true), pg_catalog.pg_is_in_recovery()::text",
+        &[],
+    )?;
+    let mut columns = configured.into_iter().flatten();
+    if let Some(other) = columns
+        .next()
+        .flatten()
+        .filter(|other| !other.is_empty() && other != name)
+    {
+        return Err(refused(
+            MESSAGE,
+            format!("{} is to be node \"{other}\" by its ha.node_name.", found.name),
+            "Pass that name, or change the setting there and restart that server.",
+        ));
+    }
+    if columns.next().flatten().as_deref() == Some("true") {
+        return Err(refused(
+            MESSAGE,
+            format!("{} is a standby of another server.", found.name),
+            "A witness is a server of its own, made with initdb.",
+        ));
+    }
+    require_role(&mut peer)?;
+    if let Some(node) = handshake::ask(&mut peer, &Request::default())?.node {
+        return Err(refused(
+            MESSAGE,
+            format!("{} is node \"{}\".", found.name, node.node_name),
+            "A node with data votes in its own group. Make another server with initdb for the witness; it can be small.",
+        ));
+    }
+    Ok(found.system_identifier)
+}
+
+/// Refuses unless the DSN leads to this witness.
+pub(crate) fn is_at(witness: &Node, dsn: &str) -> Answer<()> {
+    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
+    let found = look(&mut peer)?;
+    if found.system_identifier == witness.system_identifier {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        format!("the DSN does not lead to witness \"{}\"", witness.node_name),
+    )
+    .detail(format!(
+        "{} has system identifier {}, the witness has {}.",
+        found.name, found.system_identifier, witness.system_identifier
+    ))
+    .hint("Pass the connection string by which this server reaches the witness."))
+}
+
+/// A server with the library and, in the DSN's database, the extension.
+fn look(peer: &mut Peer) -> Answer<Found> {
+    const MESSAGE: &str = "the DSN leads to a server without pg_ha";
+    let name = peer.name().to_owned();
+    let rows = peer.query(
+        "SELECT (SELECT system_identifier::text FROM pg_catalog.pg_control_system()), \
+                (pg_catalog.current_setting('ha.connect_timeout', true) IS NOT NULL)::text, \
+                EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_ha')::text, \
+                pg_catalog.current_database()::text",
+        &[],
+    )?;
+    let mut columns = rows.into_iter().flatten().map(Option::unwrap_or_default);
+    let system_identifier = columns.next().unwrap_or_default();
+    if columns.next().as_deref() != Some("true") {
+        return Err(refused(
+            MESSAGE,
+            format!("{name} has not loaded the library."),
+            "Add this line to postgresql.conf there and restart that server: shared_preload_libraries = 'pg_ha'",
+        ));
+    }
+    if columns.next().as_deref() != Some("true") {
+        let database = columns.next().unwrap_or_default();
+        return Err(refused(
+            MESSAGE,
+            format!("{name} has no extension pg_ha in database \"{database}\"."),
+            "Run there as a superuser: CREATE EXTENSION pg_ha",
+        ));
+    }
+    Ok(Found {
+        name,
+        system_identifier,
+    })
+}

@@ -1,0 +1,86 @@
+//! The functions of the SQL contract, one file per family: validate, call, return. Refusals are values
+//! ([`Report`](crate::postgres::error::Report)) that the thunks in `postgres::entry` raise.
+
+mod arguments;
+pub(crate) mod conflict;
+mod doctor;
+mod entry;
+mod error;
+mod group;
+pub(crate) mod node;
+mod repset;
+mod status;
+mod subscription;
+mod wait;
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::node::catalog::{self as node_catalog, Node};
+use crate::node::identity;
+use crate::pg::error::{Answer, Report};
+use crate::pg::server;
+
+/// The node that this server and database are.
+pub(crate) fn local_node() -> Answer<Option<Node>> {
+    Ok(node_catalog::local(identity::current()?.as_ref())?)
+}
+
+/// The node that founded the local group: what others know this node's changes and slots by, whichever member is primary.
+pub(crate) fn require_origin() -> Answer<Node> {
+    let local = require_local_node()?;
+    match identity::current()? {
+        Some(identity) if identity.group_id != local.node_id => node_catalog::by_id(identity.group_id)?
+            .ok_or_else(|| {
+                Report::new(
+                    Code::ERRCODE_DATA_CORRUPTED,
+                    format!(
+                        "the node that founded group \"{}\" is not known",
+                        local.group_name
+                    ),
+                )
+                .detail(format!("Nothing has id {} in ha.nodes.", identity.group_id))
+                .hint("Its row in ha.node_catalog was removed by hand; put it back from another node's.")
+            }),
+        _ => Ok(local),
+    }
+}
+
+/// As [`local_node`], where there must be one.
+pub(crate) fn require_local_node() -> Answer<Node> {
+    local_node()?.ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "this database is not a node",
+        )
+        .detail(match server::database_name(server::database_oid()) {
+            Some(database) => format!("No node was created in database \"{database}\" of this server."),
+            None => "No node was created here.".to_owned(),
+        })
+        .hint(
+            "Create it first: SELECT ha.node_create('<name>', '<connection string that leads here>'). If it was one and has \
+             lost its state directory: SELECT ha.rejoin('<name>')",
+        )
+    })
+}
+
+/// Refuses to go on where nothing can be written.
+pub(crate) fn refuse_in_recovery(what: &str) -> Answer<()> {
+    if server::in_recovery() {
+        return Err(Report::new(
+            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            format!("cannot {what} on a standby"),
+        )
+        .detail("The server is in recovery.")
+        .hint("Run it on the primary."));
+    }
+    Ok(())
+}
+
+/// For lists in messages: `"a", "b"`.
+pub(crate) fn quoted_list<'s>(names: impl IntoIterator<Item = &'s str>) -> String {
+    names
+        .into_iter()
+        .map(|name| format!("\"{name}\""))
+        .collect::<Vec<_>>()
+        .join(", ")
+}

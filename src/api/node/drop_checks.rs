@@ -1,0 +1,122 @@
+//! Whether a database, or the extension, may be dropped.
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::api::{local_node, quoted_list};
+use crate::logical::catalog::{subscription_names, subscriptions};
+use crate::node::{catalog, identity};
+use crate::pg::error::{Answer, Report};
+use crate::pg::server;
+use crate::shmem;
+
+/// DROP DATABASE, run in another one: refused while it is a node's.
+pub(crate) fn database(oid: u32) -> Answer<()> {
+    let Some(identity) = identity::current()? else {
+        return Ok(());
+    };
+    if identity.database_oid != oid || identity.system_identifier != server::system_identifier().to_string() {
+        return Ok(());
+    }
+    let name = server::database_name(oid).unwrap_or(identity.database);
+    let subscriptions = subscription_names::list();
+    let slots = catalog::provider_slots_of(oid)?;
+    let mut steps: Vec<String> = subscriptions
+        .iter()
+        .map(|subscription| format!("SELECT ha.sub_drop({});", pgrx::spi::quote_literal(subscription)))
+        .collect();
+    steps.push(format!(
+        "SELECT ha.node_drop({});",
+        pgrx::spi::quote_literal(&identity.node_name)
+    ));
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_IN_USE,
+        format!("database \"{name}\" is replicated and cannot be dropped"),
+    )
+    .detail(format!(
+        "It is node \"{}\" with {} subscription(s){}{} and {} slot(s) that other nodes read from.",
+        identity.node_name,
+        subscriptions.len(),
+        if subscriptions.is_empty() { "" } else { ": " },
+        quoted_list(subscriptions.iter().map(String::as_str)),
+        slots.len()
+    ))
+    .hint(format!(
+        "Drop the subscriptions to it on other nodes, then run in that database: {}",
+        steps.join(" ")
+    )))
+}
+
+/// ALTER DATABASE ... RENAME: refused while members of a group connect to it by its name. They would go on until their
+/// connections end, and then the group would have no majority.
+pub(crate) fn rename(oid: u32) -> Answer<()> {
+    let Some(identity) = identity::current()?.filter(|identity| identity.database_oid == oid) else {
+        return Ok(());
+    };
+    if !shmem::is_group_of_several() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_IN_USE,
+        format!(
+            "database \"{}\" is that of a group and cannot be renamed",
+            identity.database
+        ),
+    )
+    .detail("The members of the group connect to each other through it, by its name.")
+    .hint("Drop the other members with ha.node_drop, rename it, and add them again with ha.standby_create."))
+}
+
+/// DROP EXTENSION pg_ha in this database: refused while it is a node, or something would be left behind.
+pub(crate) fn extension() -> Answer<()> {
+    let refuse = |detail: String, hint: String| {
+        Err(Report::new(
+            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            "extension \"pg_ha\" is in use and cannot be dropped",
+        )
+        .detail(detail)
+        .hint(hint))
+    };
+    let subscriptions = subscriptions::all()?;
+    if let Some(first) = subscriptions.first() {
+        return refuse(
+            format!(
+                "This database has subscriptions: {}.",
+                quoted_list(
+                    subscriptions
+                        .iter()
+                        .map(|subscription| subscription.name.as_str())
+                )
+            ),
+            format!(
+                "Drop them first: SELECT ha.sub_drop({})",
+                pgrx::spi::quote_literal(&first.name)
+            ),
+        );
+    }
+    if let Some(node) = local_node()? {
+        return refuse(
+            format!("This database is node \"{}\".", node.node_name),
+            format!(
+                "Drop the node first: SELECT ha.node_drop({})",
+                pgrx::spi::quote_literal(&node.node_name)
+            ),
+        );
+    }
+    let slots: Vec<String> = catalog::provider_slots()?
+        .into_iter()
+        .map(|(slot, _)| slot)
+        .collect();
+    if let Some(first) = slots.first() {
+        return refuse(
+            format!(
+                "Slots of this database use its output plugin: {}.",
+                quoted_list(slots.iter().map(String::as_str))
+            ),
+            format!(
+                "Drop them first: SELECT pg_drop_replication_slot({})",
+                pgrx::spi::quote_literal(first)
+            ),
+        );
+    }
+    Ok(())
+}

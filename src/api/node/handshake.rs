@@ -1,0 +1,85 @@
+//! `ha.node_exchange`: what a node answers to others that want to know which nodes it knows, see [`exchange`].
+
+use std::collections::HashSet;
+
+use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
+use pgrx::JsonB;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::api::{local_node, refuse_in_recovery};
+use crate::logical::catalog::subscriptions;
+use crate::node::catalog::{self, Node};
+use crate::node::identity;
+use crate::node::peer::handshake::{FORMAT, Request, Response, Standing, invalid, merge};
+use crate::pg::error::{Answer, Report};
+use crate::pg::{server, xact};
+use crate::shmem;
+
+/// The SQL function.
+pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
+    let request: Request = serde_json::from_value(request.0).map_err(|error| invalid("request", &error))?;
+    if request.format != FORMAT {
+        return Err(Report::new(
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("node exchange of format {} is not supported", request.format),
+        )
+        .detail(format!("This node knows format {FORMAT}."))
+        .hint("Install the same version of pg_ha on both nodes."));
+    }
+    let local = local_node()?;
+    let mut added = Vec::new();
+    if !request.nodes.is_empty() || !request.forget.is_empty() {
+        refuse_in_recovery("exchange nodes")?;
+        let Some(local) = &local else {
+            return Err(Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this database is not a node",
+            )
+            .detail("Nodes can only be made known to a node.")
+            .hint("Create it first: SELECT ha.node_create('<name>', '<dsn>')"));
+        };
+        added = merge(&request.nodes, request.from.as_deref(), local, "the calling node")?;
+        forget(&request.forget, local)?;
+    }
+    let response = Response {
+        format: FORMAT,
+        protocol_min: PROTOCOL_MIN,
+        protocol_max: PROTOCOL_MAX,
+        extension_version: catalog::extension_version()?.unwrap_or_default(),
+        server_version_num: server::version_number(),
+        encoding: server::encoding(),
+        node: local,
+        origin: identity::current()?.map(|identity| identity.group_id),
+        standing: Some(Standing::here()),
+        nodes: catalog::all()?,
+        added,
+    };
+    serde_json::to_value(response)
+        .map(JsonB)
+        .map_err(|error| invalid("answer", &error))
+}
+
+/// Undoes what an earlier call added, as far as nothing relies on it by now.
+fn forget(uids: &[String], local: &Node) -> Answer<()> {
+    if uids.is_empty() {
+        return Ok(());
+    }
+    catalog::lock()?;
+    let providers: HashSet<i32> = subscriptions::all()?
+        .into_iter()
+        .map(|subscription| subscription.provider_node_id)
+        .collect();
+    let slots = catalog::provider_slots()?;
+    for node in catalog::all()? {
+        let prefix = crate::api::subscription::slots::prefix(node.node_id);
+        if uids.contains(&node.node_uid)
+            && node.node_uid != local.node_uid
+            && !providers.contains(&node.node_id)
+            && !slots.iter().any(|(slot, _)| slot.starts_with(&prefix))
+        {
+            catalog::delete(node.node_id)?;
+            xact::after_commit(shmem::catalog_changed);
+        }
+    }
+    Ok(())
+}

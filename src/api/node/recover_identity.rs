@@ -1,0 +1,79 @@
+//! A stand-alone node whose server has lost its state directory: its database is whole, and knows who it was. Whether this
+//! server is still that node only its administrator can say, since a copy of the data looks the same.
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::json;
+
+use crate::api::doctor::connection;
+use crate::node::catalog::{self, Node};
+use crate::node::events::{self, Severity};
+use crate::node::identity::{self, Identity};
+use crate::pg::error::{Answer, Report};
+use crate::pg::{server, xact};
+use crate::{guc, shmem};
+
+/// The node that this server was, where it is none now and the catalog leaves no doubt.
+pub(crate) fn former(name: Option<&str>) -> Answer<Option<Node>> {
+    if server::in_recovery() || identity::current()?.is_some() {
+        return Ok(None);
+    }
+    let own = server::system_identifier().to_string();
+    let name = name.map(str::to_owned).or_else(guc::node_name);
+    let mut found = catalog::all()?.into_iter().filter(|node| {
+        node.has_data()
+            && node.system_identifier == own
+            && name.as_ref().is_none_or(|name| *name == node.node_name)
+    });
+    Ok(found.next().filter(|_| found.next().is_none()))
+}
+
+/// Makes this server that node again. The controller founds its group anew, as another generation.
+pub(crate) fn regain(node: &Node) -> Answer<String> {
+    let name = node.node_name.clone();
+    if let Some(configured) = guc::node_name().filter(|configured| *configured != name) {
+        return Err(Report::new(
+            Code::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("this server is configured to be node \"{configured}\""),
+        )
+        .detail(format!("The name given is \"{name}\"."))
+        .hint("Pass that name, or change ha.node_name in postgresql.conf and restart the server."));
+    }
+    // A copy that runs elsewhere is not the node.
+    connection::leads_here(&node.dsn)?;
+    let lock = identity::lock_for_change()?;
+    let founder = catalog::all()?
+        .into_iter()
+        .find(|other| other.group_name == node.group_name && other.is_origin());
+    let database_oid = server::database_oid();
+    identity::create_at_commit(
+        Identity {
+            format: identity::FORMAT,
+            node_name: name.clone(),
+            node_id: node.node_id,
+            node_uid: node.node_uid.clone(),
+            group_id: founder.map_or(node.node_id, |founder| founder.node_id),
+            group_name: node.group_name.clone(),
+            database: server::database_name(database_oid).unwrap_or_default(),
+            database_oid,
+            system_identifier: node.system_identifier.clone(),
+            created_at: node.created_at.clone(),
+            regained: true,
+        },
+        lock,
+    );
+    let answer = format!(
+        "this server is node \"{name}\" again; its subscriptions go on, unless a provider refuses them: see \
+         ha.status_subscriptions"
+    );
+    xact::after_commit(move || {
+        events::record_for(
+            Some(name.clone()),
+            "node_regained",
+            Severity::Warning,
+            &format!("this server had lost its state directory and is node \"{name}\" again"),
+            json!({}),
+        );
+        shmem::catalog_changed();
+    });
+    Ok(answer)
+}

@@ -1,0 +1,32 @@
+//! `ha.asked_row`: a row of a replicated table, for a subscriber that lacks a large value of it.
+
+use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::logical::output::fetch_row::{self, AskedError, AskedRow};
+use crate::pg::error::{Answer, Report};
+
+/// The SQL function: the row, and the table under which its versions stand.
+pub(crate) fn asked_row(
+    relation: &str,
+    columns: &[String],
+    key: Vec<String>,
+    values: Vec<String>,
+) -> Answer<(AskedRow, Oid)> {
+    let asked = fetch_row::table(relation)?
+        .filter(|asked| asked.may_be_read)
+        .ok_or_else(|| {
+            Report::new(
+                Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+                format!("permission denied for table {relation}"),
+            )
+            .detail("It is in no replication set, and the role of the link may not read it.")
+            .hint("Add it to a replication set again, or grant SELECT on it to that role.")
+        })?;
+    let row = fetch_row::find(&asked, columns, key, values).map_err(|error| match error {
+        AskedError::Table(error) => Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
+            .detail("Subscribers get the rows that they ask for as the table's owner sees them."),
+        AskedError::Catalog(error) => error.into(),
+    })?;
+    Ok((row, asked.root))
+}

@@ -1,0 +1,62 @@
+//! Before anybody's changes come to a node that nobody's came to: what it deletes is remembered from then on, so that an older
+//! change that arrives later does not bring a row back. What it deleted before has to be known to who sends them.
+
+use std::time::{Duration, Instant};
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use super::slots;
+use crate::api::wait::slot_confirm;
+use crate::guc;
+use crate::node::catalog::Node;
+use crate::pg::error::{Answer, Report};
+use crate::pg::slot::view;
+use crate::pg::{latch, origin, server, spi};
+
+/// Between two looks at the transactions that run.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Where the provider of the first subscription gets this node's changes: waits until it has all deletes that were not remembered.
+/// What it has written before is not sent.
+pub(crate) fn tell(provider: &Node) -> Answer<()> {
+    let readers = view::confirmed_by(&slots::prefix(provider.node_id))?;
+    if readers.is_empty() {
+        return Ok(());
+    }
+    let began = Instant::now();
+    let running = spi::running_transactions(None)?;
+    while !spi::running_transactions(Some(&running))?.is_empty() {
+        if began.elapsed() >= guc::slot_timeout() {
+            return Err(Report::new(
+                Code::ERRCODE_LOCK_NOT_AVAILABLE,
+                "transactions that run on this node have not ended in time",
+            )
+            .detail(format!(
+                "Node \"{}\" gets this node's changes, and must know what they delete before it sends its own.",
+                provider.node_name
+            ))
+            .hint("Look for long transactions in pg_stat_activity and pg_prepared_xacts, or allow more time with ha.slot_timeout."));
+        }
+        latch::pause(PAUSE);
+    }
+    let end = origin::log_message(spi::SYNC_MESSAGE, "before the first subscription", false);
+    server::flush_wal(end);
+    for slot in readers {
+        if !slot_confirm::wait_slot_confirm_lsn(
+            Some(slot.slot_name),
+            Some(end),
+            Some(guc::connect_timeout()),
+        )? {
+            // It may be disabled, or delay what it gets.
+            Report::new(
+                Code::ERRCODE_WARNING,
+                format!("node \"{}\" has not applied all of this node's changes yet", provider.node_name),
+            )
+            .detail("A row that was deleted here lately comes back if it is changed there before that.")
+            .hint("Make the subscription anew once that node has caught up, see ha.status_subscriptions there, if both change the \
+                   same rows.")
+            .warn();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! `ha.sync_event`: a marker in the local node's stream; `ha.wait_for_sync_event`: until everything before one is here.
+//!
+//! What a third node forwards does not bring its origin's markers along. So where an origin's changes come that way, the
+//! node that forwards them is asked to wait for the marker, and then for one of its own, which follows in its stream what
+//! it has applied.
+
+use std::sync::atomic::Ordering::Acquire;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Lsn;
+use pg_ha_replication::origin::forwarding;
+use pgrx::PgSqlErrorCode as Code;
+
+use crate::api::{refuse_in_recovery, require_local_node};
+use crate::guc;
+use crate::logical::catalog::worker_config::{self, PlannedSubscription};
+use crate::node::catalog;
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::pg::error::{Answer, Report};
+use crate::pg::libpq::Patience;
+use crate::pg::{latch, origin, server, spi};
+use crate::shmem::subscription;
+
+/// Longest time that another node is asked to wait before it answers.
+const QUESTION: Duration = Duration::from_secs(1);
+
+/// Writes the marker, waits until it is on disk (nothing sends what is not), and returns where it ends.
+pub(crate) fn sync_event() -> Answer<i64> {
+    refuse_in_recovery("write a sync event")?;
+    let node = require_local_node()?;
+    let lsn = origin::log_message(spi::SYNC_MESSAGE, &node.node_name, false);
+    server::flush_wal(lsn);
+    Ok(lsn.cast_signed())
+}
+
+/// Waits until everything that the origin committed before `lsn` is applied here.
+pub(crate) fn wait_for_sync_event(origin: &str, lsn: u64, timeout: Option<Duration>) -> Answer<bool> {
+    let deadline = timeout.map(|timeout| Instant::now() + timeout);
+    match wait(origin, lsn, deadline, &[])? {
+        Came::All => Ok(true),
+        Came::NotYet => Ok(false),
+        Came::Never => Err(unknown(origin)?),
+    }
+}
+
+/// The same for a node to which this one forwards the origin's changes; answers with a marker of this node that follows
+/// them, with 0 if they do not come here, and with nothing when the time is over. `asked`: the nodes that have been asked.
+pub(crate) fn pass_sync_event(
+    origin: &str,
+    lsn: u64,
+    timeout: Duration,
+    asked: &[i32],
+) -> Answer<Option<i64>> {
+    match wait(origin, lsn, Some(Instant::now() + timeout), asked)? {
+        Came::All => sync_event().map(Some),
+        Came::NotYet => Ok(None),
+        Came::Never => Ok(Some(0)),
+    }
+}
+
+/// How much of an origin's changes is here.
+enum Came {
+    All,
+    NotYet,
+    /// No subscription brings them.
+    Never,
+}
+
+fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Answer<Came> {
+    let subscriptions = worker_config::subscriptions(None)?;
+    let nodes = worker_config::nodes().map_err(spi::Error::from)?;
+    // Any member stands for its group: who asks for the marker asks whoever is primary.
+    let group_of = |name: &str| {
+        let node = nodes.iter().find(|node| node.node_name == name)?;
+        Some(node.group_name.as_str())
+    };
+    let group = group_of(origin);
+    let brings = |from: &&PlannedSubscription| group.is_some() && group_of(&from.provider_name) == group;
+    if let Some(from) = subscriptions.iter().find(brings) {
+        return Ok(wait_applied(from, lsn, deadline));
+    }
+    let mut came = Came::Never;
+    let forwards = |way: &&PlannedSubscription| {
+        !asked.contains(&way.provider_node)
+            && way
+                .forward_origins
+                .iter()
+                .any(|name| name == origin || name == forwarding::ALL)
+    };
+    // Each may bring other tables.
+    for way in subscriptions.iter().filter(forwards) {
+        let Some(marker) = ask(way, origin, lsn, deadline, asked)? else {
+            return Ok(Came::NotYet);
+        };
+        if marker == 0 {
+            continue;
+        }
+        came = wait_applied(way, marker, deadline);
+        if !matches!(came, Came::All) {
+            return Ok(came);
+        }
+    }
+    Ok(came)
+}
+
+/// Until a subscription has applied its provider's changes up to here.
+fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> Came {
+    let mut pause = Duration::from_millis(1);
+    loop {
+        let applied = subscription::find(from.id).map_or(0, |place| place.applied_lsn.load(Acquire));
+        if applied >= lsn {
+            return Came::All;
+        }
+        let left = left(deadline);
+        if left.is_some_and(|left| left.is_zero()) {
+            return Came::NotYet;
+        }
+        latch::pause(left.map_or(pause, |left| pause.min(left)));
+        pause = (pause * 2).min(Duration::from_millis(50));
+    }
+}
+
+fn left(deadline: Option<Instant>) -> Option<Duration> {
+    deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
+}
+
+/// Asks a provider that forwards the origin's changes until it has them; returns its own marker behind them.
+fn ask(
+    way: &PlannedSubscription,
+    origin: &str,
+    lsn: u64,
+    deadline: Option<Instant>,
+    asked: &[i32],
+) -> Answer<Option<u64>> {
+    let local = require_local_node()?.node_id;
+    let asked: Vec<String> = asked.iter().chain([&local]).map(i32::to_string).collect();
+    let asked = format!("{{{}}}", asked.join(","));
+    // It may have to ask others itself.
+    let most = QUESTION.min(guc::connect_timeout() / 4);
+    let mut peer = Peer::connect(&way.dsn, Purpose::Sql, Patience::Interruptible)?;
+    loop {
+        let left = left(deadline);
+        let time = format!("{} ms", left.map_or(most, |left| left.min(most)).as_millis());
+        let rows = peer.query(
+            "SELECT ha.pass_sync_event($1, $2::pg_lsn, $3::interval, $4::integer[])::text",
+            &[origin, &Lsn(lsn).to_string(), &time, &asked],
+        )?;
+        if let Some(marker) = rows.into_iter().flatten().flatten().next() {
+            return marker
+                .parse::<Lsn>()
+                .map(|marker| Some(marker.0))
+                .map_err(|error| {
+                    Report::new(
+                        Code::ERRCODE_PROTOCOL_VIOLATION,
+                        format!("{} gave no position: {error}", peer.name()),
+                    )
+                });
+        }
+        if left.is_some_and(|left| left.is_zero()) {
+            return Ok(None);
+        }
+    }
+}
+
+fn unknown(origin: &str) -> Answer<Report> {
+    let subscriptions = worker_config::subscriptions(None)?;
+    let providers: Vec<String> = subscriptions
+        .iter()
+        .map(|subscription| format!("\"{}\"", subscription.provider_name))
+        .collect();
+    let report = Report::new(
+        Code::ERRCODE_UNDEFINED_OBJECT,
+        format!("no subscription on this node receives changes of origin \"{origin}\""),
+    );
+    if providers.is_empty() {
+        return Ok(report
+            .detail("This node has no subscriptions.")
+            .hint("Give the name of a node that this one subscribes to; ha.subscriptions lists them."));
+    }
+    let known = catalog::all()?.iter().any(|node| node.node_name == origin);
+    Ok(report
+        .detail(format!("Its subscriptions receive changes of {}.", providers.join(", ")))
+        .hint(match known {
+            false => "Give the name of a node that this one subscribes to; ha.subscriptions lists them.",
+            true => "Subscribe to that node, or have its changes forwarded (forward_origins of ha.sub_alter_options).",
+        }))
+}

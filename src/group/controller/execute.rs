@@ -1,0 +1,502 @@
+//! Carrying out what the rules want.
+
+use std::os::unix::process::CommandExt;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::rejoin::Mend;
+use pg_ha_failover::{Action, FenceReason, Order, ServerRole};
+use pg_ha_model::group::{MemberKind, Reign, SyncRule};
+use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
+use pgrx::prelude::*;
+use serde_json::json;
+
+use super::sync_standby_names::followers;
+use super::{Controller, Part, application_name};
+use crate::group::rejoin::journal::{self, Incomplete, Rejoin, Step};
+use crate::group::rejoin::{self};
+use crate::group::restart::{self, systemd};
+use crate::group::restore_command;
+use crate::guc;
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Answer, Report};
+use crate::pg::{server, wal};
+use crate::shmem::fence::{self, Reason};
+use crate::shmem::{self};
+
+/// What `ha.events` and the log say of the commit fence: a server that has accepted none yet has nothing to tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum FenceTold {
+    #[default]
+    Nothing,
+    Open,
+    Closed,
+}
+
+/// The order to promote this server.
+pub(super) struct Promotion {
+    ticket: u64,
+    /// On which timeline.
+    timeline: Timeline,
+    /// When it was given, or came nearer last.
+    moved: Instant,
+    /// Up to where was replayed then.
+    replayed: Lsn,
+}
+
+/// Longest wait until the postmaster tells its service manager nothing any more.
+const TELLING: Duration = Duration::from_secs(1);
+
+/// How long `ha.restart_command` may take to end the server.
+const RESTARTING: Duration = Duration::from_secs(60);
+
+impl Controller {
+    pub(super) fn perform(&mut self, actions: Vec<Action>) {
+        for action in actions {
+            if self.part.is_none() {
+                // It has lost its state or was dropped since: what a member was to do is not for this server any more.
+                return;
+            }
+            match action {
+                Action::Send { to, message } => self.send(to, &message),
+                Action::Propose(command) => {
+                    if let Some(part) = &mut self.part
+                        && let Err(error) = part.core.propose(&command)
+                    {
+                        // The rules look at what is, and propose again.
+                        self.broken(&error);
+                    }
+                }
+                Action::LetLead(node) => {
+                    if let Some(part) = &mut self.part
+                        && let Err(error) = part.core.let_lead(node)
+                    {
+                        self.broken(&error);
+                    }
+                }
+                Action::Checkpoint => {
+                    wal::request_checkpoint();
+                    self.observer.await_checkpoint();
+                    self.hurry();
+                }
+                Action::Order { ticket, order } => {
+                    if let Err(report) = self.carry_out(ticket, &order) {
+                        let detail = report.detail_text().unwrap_or_default().to_owned();
+                        self.complain(format!("{} ({detail})", report.message()));
+                        self.observer.done = self.observer.done.max(ticket);
+                    }
+                }
+                Action::Open { until, .. } => self.open_fence(until),
+                Action::Fence { ticket, reason } => {
+                    self.close_fence(reason);
+                    self.observer.done = self.observer.done.max(ticket);
+                }
+                Action::Note(text) => {
+                    log!("pg_ha controller: {text}");
+                    events::record("failover", Severity::Warning, &text, json!({}));
+                }
+            }
+        }
+    }
+
+    /// Whether the fence is to be kept: a group of one needs nobody's permission, and a witness has nothing to protect.
+    fn is_fenced_group(&self) -> bool {
+        self.part
+            .as_ref()
+            .is_some_and(|part| part.has_others() && !part.is_witness())
+    }
+
+    fn open_fence(&mut self, until: Millis) {
+        let Some(area) = shmem::area() else { return };
+        // Shared memory may be younger than the names in force, which nobody publishes again.
+        let waits = self
+            .part
+            .as_ref()
+            .and_then(Part::state)
+            .is_some_and(|state| state.coverage.iter().any(|rule| rule.required > 0));
+        area.fence
+            .commits_wait
+            .store(u32::from(waits), std::sync::atomic::Ordering::Release);
+        if until.0 == u64::MAX || !self.is_fenced_group() {
+            fence::open(&area.fence);
+        } else {
+            fence::open_until(&area.fence, until.0);
+        }
+        if self.fence_told == FenceTold::Closed {
+            events::record(
+                "unfenced",
+                Severity::Info,
+                "commits are accepted again",
+                json!({}),
+            );
+        }
+        self.fence_told = FenceTold::Open;
+    }
+
+    fn close_fence(&mut self, reason: FenceReason) {
+        let Some(area) = shmem::area() else { return };
+        if !self.is_fenced_group() {
+            fence::open(&area.fence);
+            return;
+        }
+        let reason = match reason {
+            FenceReason::Starting => Reason::Starting,
+            FenceReason::LeaseLapsed => Reason::LeaseLapsed,
+            FenceReason::NotPrimary | FenceReason::Deposed => Reason::Deposed,
+            FenceReason::HandingOver => Reason::Switchover,
+            FenceReason::Unconfirmed | FenceReason::NamesUnknown | FenceReason::TooFewStandbys => {
+                Reason::SynchronizationPending
+            }
+            FenceReason::Out => Reason::NotAMember,
+        };
+        fence::close(&area.fence, reason);
+        if self.fence_told == FenceTold::Open {
+            let text = format!("commits are refused: {}", reason.sentence());
+            log!("pg_ha controller: {text}");
+            events::record("fenced", Severity::Warning, &text, json!({}));
+            self.fence_told = FenceTold::Closed;
+        }
+    }
+
+    fn carry_out(&mut self, ticket: u64, order: &Order) -> Answer<()> {
+        let done = match order {
+            Order::Cut => self.cut().map(|()| true),
+            Order::Follow(node) => self.follow(*node).map(|()| true),
+            Order::Promote { timeline, .. } => self.promote(ticket, *timeline).map(|()| false),
+            Order::Publish(rule) => self.publish(rule).map(|()| true),
+            Order::Demote => self.demote().map(|()| false),
+            Order::HandOver => self.end_as_standby(false).map(|()| false),
+            Order::Mend { how, source } => self.mend(*how, *source),
+        }?;
+        if done {
+            self.observer.done = self.observer.done.max(ticket);
+        }
+        self.hurry();
+        self.observer.files_changed();
+        Ok(())
+    }
+
+    /// No stream, and no archive either, from now on and after a restart.
+    fn cut(&mut self) -> Answer<()> {
+        restart::withdraw_promotion();
+        if server::setting("primary_conninfo").is_some_and(|conninfo| conninfo.is_empty()) {
+            // It was cut before. The startup process ends the stream when it needs WAL, and it may be busy with what has
+            // come, or kept waiting by somebody who reads here.
+            wal::end_receiver();
+        }
+        keep_restore_command()?;
+        rejoin::change_settings(&[("primary_conninfo", Some("")), ("restore_command", Some(""))])?;
+        restart::reload();
+        Ok(())
+    }
+
+    fn follow(&mut self, node: NodeId) -> Answer<()> {
+        restart::withdraw_promotion();
+        let settings = self.settings_to_follow(node)?;
+        rejoin::change_settings(&borrowed(&settings))?;
+        restart::reload();
+        Ok(())
+    }
+
+    /// The settings of a standby that streams from this member.
+    fn settings_to_follow(&self, node: NodeId) -> Answer<Vec<(String, Option<String>)>> {
+        let unknown = || {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+                format!("node {node} cannot be followed"),
+            )
+            .detail("Its connection string is not known, or cannot be read.")
+        };
+        let part = self.part.as_ref().ok_or_else(unknown)?;
+        let state = part.state().ok_or_else(unknown)?;
+        let source = state
+            .members
+            .get(&node)
+            .filter(|source| !source.dsn.is_empty())
+            .ok_or_else(unknown)?;
+        let conninfo = application_name::upstream_conninfo(state, part.me, source).ok_or_else(unknown)?;
+        let mut settings = vec![
+            ("primary_conninfo".to_owned(), Some(conninfo)),
+            (
+                "primary_slot_name".to_owned(),
+                Some(application_name::slot_name(part.me.node)),
+            ),
+            ("recovery_target_timeline".to_owned(), None),
+        ];
+        // What a cut has put there makes way for the administrator's own.
+        if rejoin::written_setting("restore_command").as_deref() == Some("") {
+            settings.push(("restore_command".to_owned(), restore_command::kept()));
+        }
+        Ok(settings)
+    }
+
+    fn promote(&mut self, ticket: u64, timeline: Timeline) -> Answer<()> {
+        let failed = |error: std::io::Error| {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_IO_ERROR,
+                "this server could not be promoted",
+            )
+            .detail(error.to_string())
+        };
+        let current = wal::end().timeline;
+        let last = wal::last_known_timeline(current);
+        if last >= timeline {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("this server cannot take timeline {timeline}"),
+            )
+            .detail(format!("Timeline {last} is known here already.")));
+        }
+        // The names of the new reign, so that they are in force as soon as it is primary.
+        let rule = match self.part.as_ref().and_then(Part::state).map(|state| &state.reign) {
+            Some(Reign::Chosen { rule, .. }) => Some(rule.clone()),
+            _ => None,
+        };
+        if let Some(rule) = rule {
+            self.publish(&rule)?;
+        }
+        wal::reserve_timeline(current, timeline).map_err(failed)?;
+        restart::promote().map_err(failed)?;
+        self.promoting = Some(Promotion {
+            ticket,
+            timeline,
+            moved: Instant::now(),
+            replayed: wal::replayed(),
+        });
+        Ok(())
+    }
+
+    fn publish(&mut self, rule: &SyncRule) -> Answer<()> {
+        if !self.is_fenced_group() {
+            // The names are the administrator's own.
+            return Ok(());
+        }
+        if let Some(area) = shmem::area() {
+            // Before the names change: a commit that begins now waits by them. It is taken back with a renewal of the lease,
+            // once no rule asks for it.
+            if rule.required > 0 {
+                area.fence
+                    .commits_wait
+                    .store(1, std::sync::atomic::Ordering::Release);
+            }
+        }
+        match self.part.as_ref().and_then(Part::state) {
+            Some(state) => self.names.publish(state, rule),
+            None => Ok(()),
+        }
+    }
+
+    fn demote(&mut self) -> Answer<()> {
+        if self.part.as_ref().is_some_and(|part| part.rules.is_set_back()) {
+            journal::note_incomplete(Incomplete::Parted)?;
+            self.observer.incomplete = Some(Incomplete::Parted);
+        }
+        self.end_as_standby(true)
+    }
+
+    /// Ends this server so that it starts as a standby without a stream. `deposed`: nobody waits for what it has yet.
+    fn end_as_standby(&mut self, deposed: bool) -> Answer<()> {
+        keep_restore_command()?;
+        rejoin::change_settings(&[
+            ("primary_conninfo", Some("")),
+            ("restore_command", Some("")),
+            ("synchronous_standby_names", Some("")),
+        ])?;
+        rejoin::make_standby()?;
+        let kept: Vec<i32> = match self.part.as_ref().and_then(Part::state) {
+            // The last record is to reach those that follow.
+            Some(state) if !deposed => followers(state)
+                .iter()
+                .filter(|follower| follower.sender.streams && self.answers(follower.node))
+                .map(|follower| follower.sender.pid)
+                .collect(),
+            _ => Vec::new(),
+        };
+        self.restart_server(&kept)
+    }
+
+    /// Whether a member was heard a moment ago: a server that ends would wait for one that is gone without a word.
+    pub(super) fn answers(&self, node: NodeId) -> bool {
+        let state = self.part.as_ref().and_then(Part::state);
+        let lease = state.map_or(2000, |state| state.settings.lease_duration.0);
+        self.heard
+            .get(&node)
+            .is_some_and(|heard| heard.at.elapsed() < Duration::from_millis(lease))
+    }
+
+    /// Plans the rewind, or the new base backup, and ends this server: it is done before the server starts again.
+    /// False: not yet, the source is not ready for it.
+    fn mend(&mut self, how: Mend, source: NodeId) -> Answer<bool> {
+        let ready = self
+            .heard
+            .get(&source)
+            .is_some_and(|heard| heard.vitals.checkpoint_timeline == heard.vitals.timeline);
+        let settings = self.settings_to_follow(source)?;
+        let Some(member) = self
+            .part
+            .as_ref()
+            .and_then(Part::state)
+            .and_then(|state| state.members.get(&source))
+        else {
+            return Ok(true);
+        };
+        if journal::failed_just_now() {
+            return Ok(true);
+        }
+        if !ready {
+            // It has not written a checkpoint on its timeline yet, by which this server would know where to begin.
+            return Ok(true);
+        }
+        log!(
+            "pg_ha controller: this server has WAL that is no part of \"{}\"'s history",
+            member.name
+        );
+        journal::note_rejoin(&Rejoin {
+            step: Step::Planned,
+            clone: how == Mend::Clone,
+            source_name: member.name.clone(),
+            source_dsn: member.dsn.clone(),
+            others: self.others_with_data(source),
+            settings,
+            attempts: 0,
+        })?;
+        self.restart_server(&[])?;
+        Ok(false)
+    }
+
+    /// Names and connection strings of the members with data, but for this one and `source`.
+    fn others_with_data(&self, source: NodeId) -> Vec<(String, String)> {
+        let Some((me, state)) = self
+            .part
+            .as_ref()
+            .and_then(|part| Some((part.me.node, part.state()?)))
+        else {
+            return Vec::new();
+        };
+        state
+            .members
+            .iter()
+            .filter(|(node, member)| {
+                **node != me && **node != source && member.kind == MemberKind::Data && !member.dsn.is_empty()
+            })
+            .map(|(_, member)| (member.name.clone(), member.dsn.clone()))
+            .collect()
+    }
+
+    /// Ends the server, which becomes a new one. Walsenders that are not among `kept` are ended first: the server would
+    /// wait until their clients have taken everything.
+    pub(super) fn restart_server(&mut self, kept: &[i32]) -> Answer<()> {
+        if guc::restart_command().is_none() {
+            journal::want_restart(server::postmaster_id(), server::started_at())?;
+            systemd::silence();
+        }
+        for sender in wal::senders() {
+            if !kept.contains(&sender.pid) {
+                wal::end_sender(&sender);
+            }
+        }
+        self.observer.stopping = true;
+        self.status.role = ServerRole::Stopping;
+        // Sessions that asked for this are answered first.
+        self.leave_at = Some(Instant::now() + self.requests.farewell());
+        self.hurry();
+        Ok(())
+    }
+}
+
+impl Controller {
+    /// A promotion is an order that takes a while.
+    pub(super) fn finish_promotion(&mut self) {
+        const LONGEST: Duration = Duration::from_secs(30);
+        let Some(promotion) = &mut self.promoting else {
+            return;
+        };
+        let replayed = wal::replayed();
+        if promotion.replayed != replayed {
+            (promotion.replayed, promotion.moved) = (replayed, Instant::now());
+        }
+        let part = self.part.as_ref();
+        let wanted = part
+            .and_then(|part| Some((part.me.node, &part.state()?.reign)))
+            .is_some_and(|(me, reign)| {
+                matches!(reign, Reign::Chosen { node, timeline, .. } | Reign::Confirmed { node, timeline }
+                if *node == me && *timeline == promotion.timeline)
+            });
+        if !wanted {
+            // Somebody else is chosen, or nobody: others wait for what this member has.
+            restart::withdraw_promotion();
+        }
+        if !wanted || !server::in_recovery() || promotion.moved.elapsed() > LONGEST {
+            self.observer.done = self.observer.done.max(promotion.ticket);
+            self.promoting = None;
+            self.upkeep.checkpoint_wanted();
+        }
+    }
+
+    /// Ends the server once it is time.
+    pub(super) fn leave(&mut self) {
+        self.watch_restart_command();
+        let Some(late) = self
+            .leave_at
+            .and_then(|at| Instant::now().checked_duration_since(at))
+        else {
+            return;
+        };
+        let command = guc::restart_command();
+        if command.is_none() && late < TELLING && !systemd::silence() {
+            return;
+        }
+        self.leave_at = None;
+        let Some(command) = command else {
+            restart::shut_down();
+            return;
+        };
+        log!("pg_ha controller: this server is restarted by ha.restart_command");
+        // A process group of its own: the server's end is not the command's.
+        let started = std::process::Command::new("/bin/sh")
+            .args(["-c", &command])
+            .stdin(std::process::Stdio::null())
+            .process_group(0)
+            .spawn();
+        match started {
+            Ok(child) => self.restarting = Some((child, Instant::now())),
+            Err(error) => self.restart_failed(&error.to_string()),
+        }
+    }
+
+    /// The command should end this process too. One that has failed, or done nothing, is tried again.
+    fn watch_restart_command(&mut self) {
+        let Some((child, since)) = &mut self.restarting else {
+            return;
+        };
+        let what = match child.try_wait() {
+            Ok(Some(status)) if !status.success() => format!("it ended with {status}"),
+            Err(error) => error.to_string(),
+            _ if since.elapsed() > RESTARTING => "the server was not stopped".to_owned(),
+            _ => return,
+        };
+        self.restart_failed(&what);
+    }
+
+    fn restart_failed(&mut self, what: &str) {
+        self.restarting = None;
+        self.observer.stopping = false;
+        let text = format!("ha.restart_command did not restart this server: {what}");
+        events::record("restart_failed", Severity::Error, &text, json!({}));
+        self.complain(text);
+    }
+}
+
+fn borrowed(settings: &[(String, Option<String>)]) -> Vec<(&str, Option<&str>)> {
+    settings
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_deref()))
+        .collect()
+}
+
+/// Before it is emptied; what a cut has emptied before is kept already.
+fn keep_restore_command() -> Answer<()> {
+    match rejoin::written_setting("restore_command").as_deref() {
+        Some("") => Ok(()),
+        command => restore_command::keep(command).map_err(Report::from),
+    }
+}

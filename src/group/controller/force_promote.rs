@@ -1,0 +1,222 @@
+//! `ha.promote(force => true)`: an operator founds a new generation of the group, with this member alone. And
+//! `ha.rejoin`: the members that it left behind come back.
+
+use pg_ha_consensus::{force, founding_records};
+use pg_ha_failover::{Input, Loss, ServerRole};
+use pg_ha_model::group::{Command, Member, MemberId, Standing};
+use pg_ha_model::{Epoch, NodeId};
+
+use super::requests::{self, Goal, no_member};
+use super::{Controller, Part, now, raft};
+use crate::group::{membership, rejoin, restart};
+use crate::node::events::{self, Severity};
+use crate::shmem::mailbox::Taken;
+use crate::shmem::mailbox::request::{Refused, Request};
+
+impl Controller {
+    /// Requests that concern this very server, not only the group's log.
+    pub(super) fn take_own_request(&mut self, taken: Taken, request: Request) {
+        let begun = match request {
+            Request::Promote { node_name, .. } => self.promote_by_force(node_name.as_deref()),
+            Request::Rejoin { node_name } => self.rejoin(node_name.as_deref()),
+            _ => return,
+        };
+        match begun {
+            Ok((command, goal)) => self.requests.wait_for(taken, command, goal),
+            Err(refused) => requests::reply(taken, &Err(refused)),
+        }
+    }
+
+    fn promote_by_force(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), Refused> {
+        let part = self.part.as_mut().ok_or_else(no_member)?;
+        let state = part.state().ok_or_else(no_member)?.clone();
+        let own = part.membership.node_name.clone();
+        let refused = |message: &str| Refused::new("55000", message);
+        if let Some(other) = name.filter(|name| *name != own) {
+            return Err(refused("a promotion can only be forced on the member itself")
+                .detail(format!("This server is node \"{own}\"."))
+                .hint(format!("Connect to node \"{other}\" and call it there.")));
+        }
+        if part.is_witness() {
+            return Err(refused("a witness cannot be promoted")
+                .detail("It has no data.")
+                .hint("Call it on a member with data."));
+        }
+        if let Some(why) = &part.membership.left_behind {
+            return Err(refused("this member cannot be promoted").detail(sentence(why)).hint(
+                "If the group that went on is lost as well, make this server a group of its own: stop it, remove its state \
+                 directory, start it, and promote it with pg_promote().",
+            ));
+        }
+        if !part.rules.needs_force() {
+            return Err(refused("the group has its quorum and need not be forced")
+                .detail("A majority of its members reach each other, and among them are those that have all commits.")
+                .hint("Leave out force. If the others have been lost just now, wait for some seconds."));
+        }
+        if !matches!(self.status.role, ServerRole::Standby | ServerRole::Primary) {
+            return Err(refused("this server cannot be promoted now")
+                .detail("It has not reached a consistent state yet, or is being restarted.")
+                .hint("Try again in a moment."));
+        }
+        let lost = loss_in_words(part.rules.loss());
+        let next = force(
+            &state,
+            part.me.node,
+            self.status.end,
+            "promoted by force, without a quorum",
+        )
+        .map_err(|refusal| refused("this member cannot be promoted").detail(format!("{refusal}.")))?;
+        let failed =
+            |error: String| Refused::new("58030", "the new generation cannot be written down").detail(error);
+        // Nobody is left to wait for.
+        rejoin::change_settings(&[("synchronous_standby_names", Some(""))])
+            .map_err(|report| failed(report.message().to_owned()))?;
+        restart::reload();
+        let records: Vec<Vec<u8>> = founding_records(&next)
+            .iter()
+            .map(pg_ha_consensus::Record::encode)
+            .collect();
+        // The log decides: a crash before the next line is made up for when the member starts.
+        membership::replace_log(&records).map_err(|error| failed(error.to_string()))?;
+        let membership = part.membership.as_incarnation(next.founder);
+        membership::save(&membership).map_err(|error| failed(error.to_string()))?;
+        let core =
+            raft::Core::start(next.founder, membership.group).map_err(|error| failed(error.to_string()))?;
+        let generation = next.epoch.generation;
+        let message =
+            format!("node \"{own}\" was promoted by force and founds generation {generation}. {lost}");
+        pgrx::log!("pg_ha controller: {message}");
+        events::record(
+            "forced_promotion",
+            Severity::Warning,
+            &message,
+            serde_json::json!({"generation": generation}),
+        );
+        let part = self.part(membership, next.founder, core);
+        self.names = super::sync_standby_names::Names::default();
+        self.begin(part);
+        Ok((
+            None,
+            Goal::NewReign {
+                after: Epoch {
+                    number: next.epoch.number.saturating_sub(1),
+                    ..next.epoch
+                },
+                note: format!(" (generation {generation}). {lost}"),
+            },
+        ))
+    }
+
+    /// Takes a member back that was left behind; called on it, or on the group that went on.
+    fn rejoin(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), Refused> {
+        let part = self.part.as_mut().ok_or_else(no_member)?;
+        let own = part.membership.node_name.clone();
+        let name = name.unwrap_or(&own).to_owned();
+        if name == own && part.membership.left_behind.is_some() {
+            part.wants_back = true;
+            self.hurry();
+            let part = self.part.as_ref().ok_or_else(no_member)?;
+            return Ok((None, Goal::TakenBack { from: part.me }));
+        }
+        let state = part.state().ok_or_else(no_member)?;
+        if let Some(left) = state.detached.iter().find(|member| member.name == name) {
+            let command = renewal(part, left.id.node).ok_or_else(no_member)?;
+            return Ok((Some(command), Goal::TakenBack { from: left.id }));
+        }
+        let Some(member) = state.members.values().find(|member| member.name == name) else {
+            return Err(
+                Refused::new("42704", format!("node \"{name}\" is no member of the group"))
+                    .detail(format!(
+                        "Members that were left behind: {}.",
+                        names(&state.detached)
+                    ))
+                    .hint("Register a new member with ha.standby_create."),
+            );
+        };
+        let id = member.id;
+        if name == own {
+            // Whatever it has put off, it tries now.
+            self.upkeep.try_now();
+        }
+        Ok((
+            None,
+            Goal::TakenBack {
+                from: MemberId { incarnation: 0, ..id },
+            },
+        ))
+    }
+
+    /// A member that was left behind asks to be taken back.
+    pub(super) fn take_back(&mut self, node: NodeId) {
+        let Some(part) = &mut self.part else { return };
+        if let Some(command) = renewal(part, node)
+            && let Err(error) = part.core.propose(&command)
+        {
+            self.broken(&error);
+        }
+    }
+
+    /// The group has gone on without this member, which must neither vote nor commit until it is taken back.
+    pub(super) fn be_left_behind(&mut self, why: &str) {
+        let Some(part) = &mut self.part else { return };
+        if part.membership.left_behind.is_none() {
+            part.membership.left_behind = Some(why.to_owned());
+            if let Err(error) = membership::save(&part.membership) {
+                self.complain(error.to_string());
+            }
+            events::record("left_behind", Severity::Warning, why, serde_json::json!({}));
+        }
+        let Some(part) = &mut self.part else { return };
+        let actions = part.rules.step(now(), Input::Superseded);
+        self.perform(actions);
+    }
+}
+
+/// What makes a member of it again.
+fn renewal(part: &Part, node: NodeId) -> Option<Command> {
+    let state = part.state()?;
+    let mut member = state
+        .detached
+        .iter()
+        .find(|member| member.id.node == node)?
+        .clone();
+    let last = state.incarnations.get(&node).copied().unwrap_or(0);
+    member.id.incarnation = last.max(member.id.incarnation).saturating_add(1);
+    member.standing = Standing::Learner;
+    Some(Command::AddLearner(member))
+}
+
+fn names(members: &[Member]) -> String {
+    if members.is_empty() {
+        return "none".to_owned();
+    }
+    let names: Vec<String> = members
+        .iter()
+        .map(|member| format!("\"{}\"", member.name))
+        .collect();
+    names.join(", ")
+}
+
+fn loss_in_words(loss: Loss) -> String {
+    match loss {
+        Loss::Nothing => "Every commit that was acknowledged is here.".to_owned(),
+        Loss::Possible { here, primary } => {
+            let known = match loss.known_bytes() {
+                0 => "what the primary wrote after that is not known".to_owned(),
+                bytes => {
+                    format!(
+                        "the primary was last heard to be {bytes} bytes further, at {primary}, and may have written more"
+                    )
+                }
+            };
+            format!("Acknowledged commits may be lost: this server has everything up to {here}; {known}.")
+        }
+    }
+}
+
+/// As a DETAIL: with a capital letter and a full stop.
+fn sentence(text: &str) -> String {
+    let mut letters = text.chars();
+    let first = letters.next().map(|first| first.to_uppercase().to_string());
+    format!("{}{}.", first.unwrap_or_default(), letters.as_str())
+}

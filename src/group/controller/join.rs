@@ -1,0 +1,349 @@
+//! Who belongs to the group: a server that is invited, one that has lost its state, one that was dropped, one that was
+//! left behind by a forced promotion. Each is told by the members that it asks, and what it has to do about it.
+
+use pg_ha_failover::Input;
+use pg_ha_failover::clone_detection::Claim;
+use pg_ha_model::Millis;
+use pg_ha_model::group::{MemberId, Standing};
+
+use super::transport::packet::{Invitation, Packet, Verdict};
+use super::{Controller, Part, now, raft};
+use crate::group::membership::{self, Membership};
+use crate::group::rejoin::REWIND_SLOT;
+use crate::guc;
+use crate::node::events::{self, Severity};
+use crate::node::identity::{self, FORMAT, Identity};
+use crate::pg::{self, server, wal};
+use crate::shmem::{self, fence};
+
+/// Why a packet was not taken. Empty: this may be over with the next one.
+pub(super) struct Refusal {
+    pub(super) why: String,
+    pub(super) verdict: Option<Verdict>,
+}
+
+impl From<String> for Refusal {
+    fn from(why: String) -> Refusal {
+        Refusal { why, verdict: None }
+    }
+}
+
+impl From<&str> for Refusal {
+    fn from(why: &str) -> Refusal {
+        why.to_owned().into()
+    }
+}
+
+impl Part {
+    /// Whether this server votes only.
+    pub(super) fn is_witness(&self) -> bool {
+        self.membership.witness.is_some()
+    }
+
+    /// What the group has to say to a sender that is no member of it as it is now.
+    fn judge(&self, sender: MemberId) -> Option<Refusal> {
+        // One that was left behind itself has nothing to say.
+        let state = self.state().filter(|_| self.membership.left_behind.is_none())?;
+        let known = |id: &MemberId| *id == sender;
+        if state.members.get(&sender.node).map(|member| member.id).as_ref() == Some(&sender) {
+            return None;
+        }
+        if let Some(left) = state.detached.iter().find(|member| known(&member.id)) {
+            return Some(Refusal {
+                why: format!(
+                    "the group has gone on without \"{0}\", since \"{1}\" was promoted by force. To take it back: SELECT \
+                     ha.rejoin('{0}')",
+                    left.name, self.membership.node_name
+                ),
+                verdict: Some(Verdict::LeftBehind),
+            });
+        }
+        let gone = state
+            .incarnations
+            .get(&sender.node)
+            .is_some_and(|last| *last >= sender.incarnation);
+        gone.then(|| Refusal {
+            why: "the group has dropped this member".to_owned(),
+            verdict: Some(Verdict::Removed),
+        })
+    }
+}
+
+impl Controller {
+    /// Whether the packet is for this member; a server that is none yet becomes the one that it is invited to be.
+    pub(super) fn welcome(&mut self, packet: &Packet) -> Result<(), Refusal> {
+        let to = packet.addressee().ok_or("the addressee has no number")?;
+        if let Some(part) = &self.part {
+            let name = &part.membership.node_name;
+            if part.membership.group != packet.group {
+                return Err(format!("this server is member \"{name}\" of another group").into());
+            }
+            if let Some(sender) = packet.sender()
+                && let Some(refusal) = part.judge(sender)
+            {
+                if packet.wants_back && refusal.verdict == Some(Verdict::LeftBehind) {
+                    self.take_back(sender.node);
+                }
+                return Err(refusal);
+            }
+            if part.me == to {
+                return Ok(());
+            }
+            // The group has decided to have it anew; what it remembers counts for nothing any more.
+            let renewed = packet.invitation.is_some()
+                && part.me.node == to.node
+                && to.incarnation > part.me.incarnation;
+            if !renewed {
+                return Err(format!(
+                    "this server is member \"{name}\" ({}), not \"{}\" ({to})",
+                    part.me, packet.to_name
+                )
+                .into());
+            }
+        }
+        self.accept(packet, to)
+    }
+
+    /// Refuses a second server that says to be the same member.
+    pub(super) fn is_one(&mut self, packet: &Packet) -> Result<(), Refusal> {
+        let Some(sender) = packet.sender().filter(|_| packet.life != 0) else {
+            return Ok(());
+        };
+        let recent = Millis(
+            u64::try_from(self.heartbeat().as_millis())
+                .unwrap_or(u64::MAX)
+                .saturating_mul(2),
+        );
+        match self
+            .lives
+            .entry(sender)
+            .or_default()
+            .asks(packet.life, now(), recent)
+        {
+            Claim::Member => Ok(()),
+            // It asks again.
+            Claim::Unclear => Err("".into()),
+            Claim::Stranger => Err(format!(
+                "two servers say to be member \"{}\": one of them is a copy of the other's machine. Stop it, remove its \
+                 state directory (ha.state_directory), and make it a member of its own",
+                packet.from_name
+            )
+            .into()),
+        }
+    }
+
+    /// Whether this server, as it is, could be the member that is looked for.
+    fn could_be(&self, packet: &Packet) -> Result<(), Refusal> {
+        let own = server::system_identifier().to_string();
+        let is_groups = packet.system_identifier == own;
+        if packet.to_witness && is_groups {
+            return Err("the data here are the group's: a witness is a server of its own".into());
+        }
+        if !packet.to_witness && !is_groups {
+            return Err(format!(
+                "the data here are not the group's: their system identifier is {own}, the group's is {}",
+                packet.system_identifier
+            )
+            .into());
+        }
+        match guc::node_name() {
+            Some(name) if name == packet.to_name => {}
+            Some(name) => {
+                return Err(format!(
+                    "this server is node \"{name}\" by its ha.node_name, not \"{}\"",
+                    packet.to_name
+                )
+                .into());
+            }
+            None if packet.to_witness => {}
+            None => return Err("ha.node_name is not set on this server".into()),
+        }
+        if packet.to_witness {
+            if server::in_recovery() {
+                return Err("this server is a standby: a witness is a server of its own".into());
+            }
+            if !matches!(identity::on_disk(), Ok(None)) {
+                return Err("this server is a node with data of its own".into());
+            }
+        } else if !server::in_recovery() {
+            return Err(
+                "this server is no standby: it must be a base backup that was never started as a primary"
+                    .into(),
+            );
+        }
+        // Its files may be there and not be read yet.
+        if self.part.is_none() && !matches!(membership::load(), Ok(None)) {
+            return Err("this server is starting".into());
+        }
+        Ok(())
+    }
+
+    fn accept(&mut self, packet: &Packet, to: MemberId) -> Result<(), Refusal> {
+        self.could_be(packet)?;
+        let Some(invitation) = &packet.invitation else {
+            return Err(Refusal {
+                why: "this server has no state of a member, or has lost it".to_owned(),
+                verdict: Some(Verdict::Stateless),
+            });
+        };
+        let mut membership = Membership::new(
+            packet.group,
+            to,
+            packet.to_name.clone(),
+            packet.system_identifier.clone(),
+        );
+        membership.several = true;
+        membership.node_uid.clone_from(&invitation.node_uid);
+        membership.group_name.clone_from(&invitation.group_name);
+        let written = if packet.to_witness {
+            membership.witness = Some(server::system_identifier().to_string());
+            membership::forget()
+        } else {
+            let identity = Identity {
+                format: FORMAT,
+                node_name: packet.to_name.clone(),
+                node_id: i32::from(to.node.get()),
+                node_uid: invitation.node_uid.clone(),
+                group_id: invitation.group_id,
+                group_name: invitation.group_name.clone(),
+                database: invitation.database.clone(),
+                database_oid: invitation.database_oid,
+                system_identifier: packet.system_identifier.clone(),
+                created_at: pg::time_text(pg::now()),
+                regained: false,
+            };
+            membership::forget().and_then(|()| identity::replace(&identity))
+        };
+        written
+            .and_then(|()| membership::save(&membership))
+            .map_err(|error| error.to_string())?;
+        let core = raft::Core::start(to, packet.group).map_err(|error| error.to_string())?;
+        let part = self.part(membership, to, core);
+        pgrx::log!(
+            "pg_ha controller: this server is member \"{}\" ({to}) from now on",
+            packet.to_name
+        );
+        events::record_for(
+            Some(packet.to_name.clone()),
+            "joined",
+            Severity::Info,
+            &format!("this server is member \"{}\" from now on", packet.to_name),
+            serde_json::json!({"incarnation": to.incarnation}),
+        );
+        self.begin(part);
+        Ok(())
+    }
+
+    /// A member did not take this server's question, and said what follows from that.
+    pub(super) fn heed(&mut self, from: MemberId, verdict: Verdict, why: &str) {
+        match verdict {
+            Verdict::Stateless => {
+                if let Some(part) = &mut self.part {
+                    let actions = part.rules.step(now(), Input::Stateless(from));
+                    self.perform(actions);
+                }
+            }
+            Verdict::Removed => self.leave_group(),
+            Verdict::LeftBehind => self.be_left_behind(why),
+        }
+    }
+
+    /// The group has dropped this member, which is free to be invited again. A server that thinks that it is primary
+    /// becomes a standby first: it must not go on by itself.
+    fn leave_group(&mut self) {
+        let Some(part) = &mut self.part else { return };
+        if !part.is_witness() && !server::in_recovery() {
+            let actions = part.rules.step(now(), Input::Superseded);
+            self.perform(actions);
+            return;
+        }
+        let name = part.membership.node_name.clone();
+        let forgotten = if part.is_witness() {
+            membership::forget()
+        } else {
+            identity::forget().and_then(|()| membership::forget())
+        };
+        if let Err(error) = forgotten {
+            self.complain(error.to_string());
+            return;
+        }
+        pgrx::log!("pg_ha controller: the group has dropped member \"{name}\", which this server was");
+        events::record_for(
+            Some(name),
+            "left",
+            Severity::Warning,
+            "the group has dropped this member",
+            serde_json::json!({}),
+        );
+        self.be_nobody();
+    }
+
+    /// What this member wrote down is damaged or gone. It never votes again as who it was: the group takes it in anew, and a
+    /// group of one is founded anew.
+    pub(super) fn lose_state(&mut self, why: &str) -> Result<Option<Part>, String> {
+        pgrx::log!("pg_ha controller: this server has lost its state as a member: {why}");
+        events::record("state_lost", Severity::Warning, why, serde_json::json!({}));
+        self.lost_state = true;
+        self.part = None;
+        self.peers.clear();
+        membership::forget().map_err(|error| error.to_string())?;
+        self.without_membership()
+    }
+
+    /// A server without a membership that had one: as a primary of several it must not go on by itself. One that its
+    /// administrator has promoted by hand is free.
+    pub(super) fn without_membership(&mut self) -> Result<Option<Part>, String> {
+        let was_member = wal::slot_reader(REWIND_SLOT).is_some();
+        if !was_member || server::in_recovery() || self.observer.stopping {
+            return Ok(None);
+        }
+        if shmem::area().is_some_and(|area| fence::is_open(&area.fence)) {
+            self.be_nobody();
+            return Ok(None);
+        }
+        // It finds the slot when it starts, and becomes a standby.
+        pgrx::log!(
+            "pg_ha controller: this server restarts as a standby, since its group does not know it any more"
+        );
+        self.restart_server(&[])
+            .map(|()| None)
+            .map_err(|report| report.message().to_owned())
+    }
+
+    /// This server is no member any more, and what it kept for others goes.
+    pub(super) fn be_nobody(&mut self) {
+        self.part = None;
+        self.peers.clear();
+        self.observer.witness = false;
+        self.forget_copies();
+        for slot in wal::standby_slots()
+            .iter()
+            .map(String::as_str)
+            .chain([REWIND_SLOT])
+        {
+            if let Err(error) = wal::drop_slot(slot) {
+                self.complain(format!("slot {slot} cannot be dropped: {error}"));
+            }
+        }
+        if let Some(area) = shmem::area() {
+            fence::open(&area.fence);
+            area.group.write(|view| view.count = 0);
+        }
+    }
+
+    /// What a member without a vote is to know of itself, which may have no state yet.
+    pub(super) fn invitation(part: &Part, to: MemberId) -> Option<Invitation> {
+        let member = part.state()?.members.get(&to.node)?;
+        if member.standing != Standing::Learner {
+            return None;
+        }
+        let identity = identity::on_disk().ok().flatten()?;
+        Some(Invitation {
+            group_id: identity.group_id,
+            group_name: identity.group_name,
+            database: identity.database,
+            database_oid: identity.database_oid,
+            node_uid: membership::uid_of(to.node)?,
+        })
+    }
+}

@@ -1,0 +1,415 @@
+//! What is looked after now and then: slots, the first checkpoint of a new timeline, what is shown.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::{ServerRole, Upstream};
+use pg_ha_model::group::{Member, MemberKind, WalEnd};
+use pg_ha_model::{NodeId, Timeline};
+use pgrx::prelude::*;
+
+use super::status::{self, Sight};
+use super::transport::Health;
+use super::{Controller, Part, application_name, observe};
+use crate::group::rejoin::journal::{self, Reached, Written};
+use crate::group::rejoin::{self, REWIND_SLOT};
+use crate::group::restart;
+use crate::node::state_dir;
+use crate::pg::slot::logical;
+use crate::pg::wal::{self, files};
+use crate::pg::{server, thread};
+
+/// Between two looks at slots.
+const SLOTS: Duration = Duration::from_secs(1);
+/// Between two looks at what the slots of others keep here.
+const ADVANCING: Duration = Duration::from_secs(10);
+/// Between two notes of how far the data are.
+const NOTES: Duration = Duration::from_millis(200);
+/// Between two requests for a checkpoint.
+const CHECKPOINTS: Duration = Duration::from_secs(2);
+/// Between two attempts of a standby that should stream.
+const NUDGES: Duration = Duration::from_secs(1);
+/// A stream that lasts for so long is one.
+const STEADY: Duration = Duration::from_millis(500);
+/// After so long without any WAL a standby that has an archive counts as stuck for good.
+const ARCHIVE: Duration = Duration::from_secs(60);
+/// After so long its server is restarted, and how often at most.
+const STUCK: Duration = Duration::from_secs(5);
+const RESTARTS: Duration = Duration::from_secs(60);
+/// Between two views.
+const VIEWS: Duration = Duration::from_millis(100);
+
+/// When each was done last.
+#[derive(Debug, Default)]
+pub(super) struct Upkeep {
+    slots: Option<Instant>,
+    advancing: Option<Instant>,
+    checkpoint: Option<Instant>,
+    view: Option<Instant>,
+    /// Since when it streams.
+    streaming: Option<Instant>,
+    /// Since when this standby should stream and does not, and where its WAL ended then.
+    stuck: Option<(Instant, WalEnd)>,
+    nudged: Option<Instant>,
+    restarted: Option<Instant>,
+    resting: Option<Instant>,
+    /// What was noted last of how far the data are.
+    reached: Option<Reached>,
+    noted: Option<Instant>,
+    /// The note that is being written.
+    note: Option<JoinHandle<Result<Reached, state_dir::Error>>>,
+}
+
+fn due(last: &mut Option<Instant>, pause: Duration) -> bool {
+    let due = last.is_none_or(|at| at.elapsed() >= pause);
+    if due {
+        *last = Some(Instant::now());
+    }
+    due
+}
+
+impl Upkeep {
+    /// After trouble: no further try for a while.
+    pub(super) fn rest(&mut self, time: Duration) {
+        self.resting = Some(Instant::now() + time);
+    }
+
+    /// Whatever was put off is due.
+    pub(super) fn try_now(&mut self) {
+        let note = self.note.take();
+        *self = Upkeep {
+            note,
+            ..Upkeep::default()
+        };
+    }
+
+    pub(super) fn rests(&self) -> bool {
+        self.resting.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// A new timeline has begun: others cannot rewind by it before its first checkpoint.
+    pub(super) fn checkpoint_wanted(&mut self) {
+        self.checkpoint = None;
+    }
+}
+
+impl Controller {
+    pub(super) fn look_after(&mut self) {
+        self.tend_checkpoint();
+        self.note_reached();
+        self.tend_failures();
+        self.tend_completeness();
+        self.tend_stream();
+        if due(&mut self.upkeep.slots, SLOTS) {
+            self.tend_slots();
+        }
+        self.hold_subscribers();
+        self.tend_copies();
+        if due(&mut self.upkeep.view, VIEWS) {
+            self.show();
+        }
+    }
+
+    /// How far the data are, for the day on which older ones are put in their place.
+    fn note_reached(&mut self) {
+        if let Some(note) = self.upkeep.note.take_if(|note| note.is_finished()) {
+            match note.join() {
+                Ok(Ok(reached)) => self.upkeep.reached = Some(reached),
+                Ok(Err(error)) => self.complain(error.to_string()),
+                Err(_) => self.complain("it could not be noted how far the data are".to_owned()),
+            }
+        }
+        let checkpoint = self.observer.checkpoint();
+        let counts = self
+            .part
+            .as_ref()
+            .is_some_and(|part| part.has_others() && !part.is_witness());
+        let busy = self.upkeep.note.is_some();
+        if busy || !counts || checkpoint.timeline.0 == 0 || !due(&mut self.upkeep.noted, NOTES) {
+            return;
+        }
+        if self.upkeep.reached.is_none() {
+            self.upkeep.reached = journal::reached().ok().flatten();
+        }
+        let last = self.upkeep.reached.as_ref();
+        let mut reached = Reached {
+            timeline: checkpoint.timeline.0,
+            lsn: checkpoint.record.0,
+            written: last.and_then(|last| last.written.clone()),
+        };
+        let end = self.end_to_note(reached.written.as_ref());
+        if end.is_none() && last == Some(&reached) {
+            return;
+        }
+        let (path, wal) = (journal::reached_path(), server::data_directory().join("pg_wal"));
+        let size = wal::segment_size();
+        let begun = thread::spawn(move || {
+            if let Some(end) = end {
+                reached.written = files::last_bytes(&wal, end, size).map(|bytes| Written {
+                    timeline: end.timeline.0,
+                    lsn: end.lsn.0,
+                    bytes: bytes.to_vec(),
+                });
+            }
+            journal::note_reached(&path, &reached).map(|()| reached)
+        });
+        match begun {
+            Ok(note) => self.upkeep.note = Some(note),
+            Err(error) => self.complain(error.to_string()),
+        }
+    }
+
+    /// Where the WAL ends, if that tells more than what was noted last.
+    fn end_to_note(&self, last: Option<&Written>) -> Option<WalEnd> {
+        let end = self.status.end;
+        // While it recovers its end is that of what it has replayed.
+        let knows = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
+        // After a switch to the next file what is before the end is padding, which may still be on its way.
+        let switched = end.lsn.0.is_multiple_of(wal::segment_size());
+        let news = last.is_none_or(|last| last.end() != end);
+        (knows && end.lsn.is_valid() && !switched && news).then_some(end)
+    }
+
+    fn tend_checkpoint(&mut self) {
+        let behind = self.status.role == ServerRole::Primary
+            && self.observer.checkpoint().timeline.0 != 0
+            && self.observer.checkpoint().timeline != self.status.end.timeline;
+        if behind && due(&mut self.upkeep.checkpoint, CHECKPOINTS) {
+            wal::request_checkpoint();
+        }
+    }
+
+    /// A server that follows again has nothing to mend.
+    fn tend_failures(&mut self) {
+        let follows = self.status.role == ServerRole::Standby
+            && matches!(self.status.upstream, Upstream::Node(_))
+            && wal::receiver_streams();
+        if follows && self.observer.mend_failures() > 0 {
+            if let Err(error) = journal::forget_failures() {
+                self.complain(error.to_string());
+            }
+            self.observer.files_changed();
+        }
+    }
+
+    /// What this member reports counts again once it has everything that it may have acknowledged.
+    fn tend_completeness(&mut self) {
+        let complete = self.part.as_ref().is_some_and(|part| part.rules.is_complete());
+        if self.observer.incomplete.is_none() || !complete {
+            return;
+        }
+        match journal::forget_incomplete() {
+            Ok(()) => {
+                log!("pg_ha controller: this member has caught up, and may become primary again");
+                self.observer.incomplete = None;
+            }
+            Err(error) => self.complain(error.to_string()),
+        }
+    }
+
+    /// A standby that should stream and does not, though its primary is there. The server waits long between two attempts:
+    /// reading the configuration makes it try at once. And one that has once aimed at a timeline which was given up
+    /// (its primary died before it was confirmed) never aims at another: it has to start anew, and must not find the
+    /// history of the one that was given up.
+    fn tend_stream(&mut self) {
+        // One that was rewound has replayed all that it has before it is consistent.
+        let asks = self.status.role == ServerRole::Standby
+            || self.status.role == ServerRole::Recovering && wal::end_is_known();
+        let source = match self.status.upstream {
+            Upstream::Node(node) if asks => Some(node),
+            _ => None,
+        };
+        let reigns = |node: &NodeId| {
+            self.part
+                .as_ref()
+                .and_then(Part::state)
+                .is_some_and(|state| state.confirmed() == Some(*node))
+        };
+        let recent = NUDGES.max(self.heartbeat() * 3);
+        let is_there = |node: &NodeId| {
+            self.heard
+                .get(node)
+                .is_some_and(|heard| !heard.vitals.in_recovery && heard.at.elapsed() < recent)
+        };
+        let should = source.filter(reigns).filter(is_there).is_some();
+        // A stream that the primary ends at once begins again and again.
+        let streams = wal::receiver_streams() && {
+            let since = *self.upkeep.streaming.get_or_insert_with(Instant::now);
+            since.elapsed() >= STEADY
+        };
+        if !wal::receiver_streams() {
+            self.upkeep.streaming = None;
+        }
+        if streams || !should {
+            self.upkeep.stuck = None;
+            if streams {
+                self.observer.wal_gone = None;
+            }
+            return;
+        }
+        // An archive may still bring something.
+        let end = self.status.end;
+        let since = match self.upkeep.stuck {
+            Some((since, at)) if at == end => since,
+            _ => Instant::now(),
+        };
+        self.upkeep.stuck = Some((since, end));
+        if since.elapsed() < STUCK {
+            if since.elapsed() >= NUDGES && due(&mut self.upkeep.nudged, NUDGES) {
+                restart::reload();
+            }
+        } else if source.is_some_and(|node| self.lacks_wal(node, since.elapsed())) {
+            if self.observer.wal_gone != source {
+                log!(
+                    "pg_ha controller: WAL from {} on is needed here, and the primary has it no more: the data are copied anew",
+                    end.lsn
+                );
+            }
+            self.observer.wal_gone = source;
+        } else if source.is_some_and(|node| self.aims_elsewhere(node))
+            && due(&mut self.upkeep.restarted, RESTARTS)
+        {
+            log!("pg_ha controller: the server cannot stream and is restarted");
+            let restarted = rejoin::forget_foreign_timelines().and_then(|()| self.restart_server(&[]));
+            if let Err(report) = restarted {
+                self.complain(report.message().to_owned());
+            }
+        }
+    }
+
+    /// Whether the primary does not have the WAL any more that this standby needs next.
+    fn lacks_wal(&self, primary: NodeId, waited: Duration) -> bool {
+        let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
+        (!archive || waited > ARCHIVE)
+            && self
+                .heard
+                .get(&primary)
+                .is_some_and(|heard| heard.vitals.oldest_wal > self.status.end.lsn.0)
+    }
+
+    /// Whether there is the history of a later timeline here that is none of the primary's: what keeps a standby from
+    /// streaming otherwise (a missing line in pg_hba.conf, WAL that is gone) no restart mends.
+    fn aims_elsewhere(&self, primary: NodeId) -> bool {
+        let Some((_, told)) = self.part.as_ref().and_then(|part| part.rules.heard(primary)) else {
+            return false;
+        };
+        let own = self.status.end.timeline;
+        let theirs = |timeline: Timeline| {
+            told.end.is_some_and(|end| end.timeline == timeline)
+                || told.timelines.iter().any(|past| past.timeline == timeline)
+        };
+        files::known_timelines(&server::data_directory().join("pg_wal"))
+            .into_iter()
+            .any(|timeline| timeline > own && !theirs(timeline))
+    }
+
+    /// A slot for each other member, on every member: whoever becomes primary still has the WAL that the others need.
+    pub(super) fn tend_slots(&mut self) {
+        let ready = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
+        let Some(part) = self.part.as_ref().filter(|_| ready) else {
+            return;
+        };
+        let Some(state) = part.state() else { return };
+        let me = part.me.node;
+        let others: Vec<NodeId> = state
+            .members
+            .values()
+            .filter(|member| member.id.node != me && member.kind == MemberKind::Data)
+            .map(|member| member.id.node)
+            .collect();
+        let advancing = due(&mut self.upkeep.advancing, ADVANCING);
+        let mut trouble = None;
+        for node in &others {
+            let slot = application_name::slot_name(*node);
+            if logical::is_lost(&slot) {
+                self.slots.give_up(*node);
+            }
+            if let Err(error) = wal::ensure_slot(&slot) {
+                trouble = Some(format!("slot {slot} cannot be made: {error}"));
+            }
+            // Nobody reads from it here: it moves by what its member says that it has.
+            if advancing
+                && wal::slot_reader(&slot) == Some(0)
+                && let Some(heard) = self.heard.get(node)
+                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&heard.vitals))
+            {
+                trouble = Some(format!("slot {slot} cannot be moved: {error}"));
+            }
+        }
+        for gone in wal::standby_slots() {
+            let known = others
+                .iter()
+                .any(|node| application_name::slot_name(*node) == gone);
+            if !known && let Err(error) = wal::drop_slot(&gone) {
+                trouble = Some(format!("slot {gone} cannot be dropped: {error}"));
+            }
+        }
+        if state.members.len() < 2 {
+            if let Err(error) = wal::drop_slot(REWIND_SLOT) {
+                trouble = Some(format!("slot {REWIND_SLOT} cannot be dropped: {error}"));
+            }
+        } else if let Err(error) = self.keep_wal_for_rewinds(advancing) {
+            trouble = Some(format!("slot {REWIND_SLOT} cannot be kept: {error}"));
+        }
+        if let Some(trouble) = trouble {
+            self.complain(trouble);
+        }
+    }
+
+    /// A rewind reads this server's own WAL from the last checkpoint that it shares with the next primary. Checkpoints
+    /// that are made later, when it starts as a standby, would let go of it.
+    fn keep_wal_for_rewinds(&mut self, advancing: bool) -> Result<(), String> {
+        wal::ensure_slot(REWIND_SLOT)?;
+        if !advancing {
+            return Ok(());
+        }
+        let checkpoint = self.observer.checkpoint();
+        let shared = match self.status.role {
+            // Every standby that may become primary has it.
+            ServerRole::Primary => {
+                let standbys = &self.status.standbys;
+                let alone = self.part.as_ref().and_then(Part::state).is_some_and(|state| {
+                    let with_data = |member: &&Member| member.kind == MemberKind::Data;
+                    state.members.values().filter(with_data).count() < 2
+                });
+                (alone || !standbys.is_empty())
+                    && standbys
+                        .iter()
+                        .all(|standby| standby.flushed >= checkpoint.record)
+            }
+            // It came from the primary.
+            _ => matches!(self.status.upstream, Upstream::Node(_)) && wal::receiver_streams(),
+        };
+        if shared && checkpoint.redo.is_valid() && wal::slot_reader(REWIND_SLOT) == Some(0) {
+            wal::advance_slot(REWIND_SLOT, checkpoint.redo)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn show(&mut self) {
+        let local = observe::vitals(&self.status, &mut self.observer);
+        let Some(part) = &self.part else { return };
+        let Some(state) = part.state() else { return };
+        let troubles = self
+            .peers
+            .iter()
+            .filter_map(|(node, peer)| Some((*node, peer.last_error.clone()?)))
+            .collect();
+        status::publish(&Sight {
+            state,
+            troubles: &troubles,
+            me: part.me,
+            local: &local,
+            heard: &self.heard,
+            refusing: &self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.health == Health::Refused)
+                .map(|(node, peer)| (*node, peer.health_since))
+                .collect(),
+            group_name: &part.group_name,
+            leader: part.core.consensus().leader(),
+            rule: self.status.names.as_ref(),
+        });
+    }
+}

@@ -1,0 +1,315 @@
+//! What the local server is: read from shared memory, the WAL's files and the configuration, never waiting.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::message::Upstream;
+use pg_ha_failover::{ServerRole, ServerStatus, Standby};
+use pg_ha_model::group::{GroupState, MemberId, WalEnd};
+use pg_ha_model::{Lsn, NodeId, Timeline};
+
+use super::application_name;
+use super::self_check::Pulse;
+use super::sync_standby_names::{Names, followers};
+use super::transport::packet::Vitals;
+use crate::group::rejoin::journal::{self, Incomplete};
+use crate::group::rejoin::{self};
+use crate::pg::wal::{self, Checkpoint, files};
+use crate::pg::{self, server};
+
+/// How often files are read that change rarely.
+const FILES: Duration = Duration::from_millis(500);
+/// How often it is looked which WAL is still here.
+const OLDEST: Duration = Duration::from_secs(5);
+/// For how long a standby must have been without a stream before it counts as cut: the startup process reads the
+/// configuration a moment after this one.
+const QUIET: Duration = Duration::from_millis(60);
+
+/// For how long a stream must have gone well before its end counts as the first one.
+const STEADY: Duration = Duration::from_secs(1);
+/// The startup process tries again by itself after so long.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// What is remembered between two looks.
+pub(super) struct Observer {
+    /// This server was told to end.
+    pub(super) stopping: bool,
+    /// It has no data that matter.
+    pub(super) witness: bool,
+    /// The primary that does not have the WAL any more that this standby needs next.
+    pub(super) wal_gone: Option<NodeId>,
+    /// Why what this member reports does not count.
+    pub(super) incomplete: Option<Incomplete>,
+    /// See [`wal::end_is_known`].
+    end_known: bool,
+    oldest: (Option<Instant>, Lsn),
+    /// The highest order that was carried out.
+    pub(super) done: u64,
+    quiet_since: Option<Instant>,
+    /// Whether there was a walreceiver, and since when.
+    receiver: (bool, Instant),
+    /// How long to wait for one before the startup process is woken.
+    patience: Duration,
+    files_at: Option<Instant>,
+    checkpoint: Checkpoint,
+    /// Where the last checkpoint began when another one was asked for.
+    awaited_after: Option<Lsn>,
+    past: (Timeline, Vec<WalEnd>),
+    shutdown: (WalEnd, bool),
+    upstream_text: String,
+    mend_failures: u32,
+    pulse: Pulse,
+}
+
+impl Observer {
+    pub(super) fn new() -> Observer {
+        Observer {
+            stopping: false,
+            witness: false,
+            wal_gone: None,
+            incomplete: journal::incomplete(),
+            end_known: false,
+            oldest: (None, Lsn(0)),
+            done: 0,
+            quiet_since: None,
+            receiver: (false, Instant::now()),
+            patience: QUIET,
+            files_at: None,
+            checkpoint: Checkpoint::default(),
+            awaited_after: None,
+            past: (Timeline(0), Vec::new()),
+            shutdown: (WalEnd::default(), false),
+            upstream_text: String::new(),
+            mend_failures: 0,
+            pulse: Pulse::default(),
+        }
+    }
+
+    /// Files are read again at the next look: they were just changed.
+    pub(super) fn files_changed(&mut self) {
+        self.files_at = None;
+        self.quiet_since = None;
+    }
+
+    /// The next checkpoint is noticed at once.
+    pub(super) fn await_checkpoint(&mut self) {
+        self.awaited_after = Some(self.checkpoint.redo);
+    }
+
+    /// The last checkpoint, as of the last look.
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        self.checkpoint
+    }
+
+    pub(super) fn mend_failures(&self) -> u32 {
+        self.mend_failures
+    }
+
+    /// Looks. `state` and `me` are None on a server that is no member.
+    pub(super) fn look(&mut self, known: Option<(&GroupState, MemberId)>, names: &mut Names) -> ServerStatus {
+        self.read_files();
+        let role = self.role();
+        let data = matches!(
+            role,
+            ServerRole::Standby | ServerRole::Primary | ServerRole::Recovering
+        );
+        let end = if data { wal::end() } else { WalEnd::default() };
+        let mut status = ServerStatus {
+            done: self.done,
+            role,
+            end,
+            mend_failures: self.mend_failures,
+            comparable: self.incomplete != Some(Incomplete::Parted),
+            wal_gone: self.wal_gone,
+            incomplete: self.incomplete.is_some(),
+            checkpoint: self.checkpoint.redo,
+            ..ServerStatus::unknown()
+        };
+        if data {
+            status.timelines = self.past_of(end.timeline);
+        }
+        match role {
+            ServerRole::Standby | ServerRole::Recovering => {
+                status.upstream = self.upstream(known);
+                status.replayed = wal::replayed();
+                status.streams = wal::receiver_hears();
+                status.ends_in_shutdown =
+                    role == ServerRole::Standby && status.replayed == end.lsn && self.ends_in_shutdown(end);
+            }
+            ServerRole::Primary => {
+                status.segment = Lsn(wal::end_of_records() / wal::segment_size() * wal::segment_size());
+                status.working = self.pulse.beats(end.lsn);
+                if let Some((state, _)) = known {
+                    // One that has parted from this history streams the end of an earlier timeline too, before it finds out.
+                    let fork = status.timelines.last().map_or(Lsn(0), |end| end.lsn);
+                    status.standbys = followers(state)
+                        .iter()
+                        .filter(|follower| follower.sender.streams && follower.sender.sent > fork)
+                        .map(|follower| Standby {
+                            node: follower.node,
+                            flushed: follower.flushed,
+                        })
+                        .collect();
+                    status.names = names.in_force(state);
+                    status.foreign_names = status.names.is_none() && names.are_foreign(state);
+                }
+            }
+            _ => {}
+        }
+        status
+    }
+
+    fn role(&mut self) -> ServerRole {
+        if self.stopping {
+            ServerRole::Stopping
+        } else if self.witness {
+            ServerRole::Absent
+        } else if !server::in_recovery() {
+            ServerRole::Primary
+        } else if !wal::is_standby() {
+            // A primary that recovers from a crash.
+            ServerRole::Down
+        } else if wal::is_consistent() && self.knows_end() {
+            ServerRole::Standby
+        } else {
+            ServerRole::Recovering
+        }
+    }
+
+    /// Once seen, the end stays known: what comes later is received.
+    fn knows_end(&mut self) -> bool {
+        self.end_known = self.end_known || wal::end_is_known();
+        self.end_known
+    }
+
+    fn read_files(&mut self) {
+        let awaited = self.awaited_after == Some(self.checkpoint.redo);
+        if !awaited && self.files_at.is_some_and(|at| at.elapsed() < FILES) {
+            return;
+        }
+        self.files_at = Some(Instant::now());
+        self.checkpoint = wal::checkpoint().unwrap_or(self.checkpoint);
+        self.upstream_text = rejoin::written_setting("primary_conninfo").unwrap_or_default();
+        self.mend_failures = journal::failures();
+    }
+
+    /// From where on the WAL is here.
+    pub(super) fn oldest_wal(&mut self) -> Lsn {
+        if self.oldest.0.is_none_or(|at| at.elapsed() >= OLDEST) {
+            let directory = server::data_directory().join("pg_wal");
+            let oldest = files::oldest(&directory, wal::segment_size()).unwrap_or(Lsn(0));
+            self.oldest = (Some(Instant::now()), oldest);
+        }
+        self.oldest.1
+    }
+
+    fn past_of(&mut self, timeline: Timeline) -> Vec<WalEnd> {
+        if self.past.0 != timeline {
+            let directory = server::data_directory().join("pg_wal");
+            self.past = (timeline, files::past_timelines(&directory, timeline));
+        }
+        self.past.1.clone()
+    }
+
+    fn ends_in_shutdown(&mut self, end: WalEnd) -> bool {
+        if self.shutdown.0 != end {
+            let directory = server::data_directory().join("pg_wal");
+            let found = files::ends_in_shutdown(&directory, end, wal::segment_size());
+            self.shutdown = (end, found);
+        }
+        self.shutdown.1
+    }
+
+    /// Whom this standby streams from, or would: what is written, once it is what the server has read.
+    fn upstream(&mut self, known: Option<(&GroupState, MemberId)>) -> Upstream {
+        let in_force = server::setting("primary_conninfo").unwrap_or_default();
+        if in_force != self.upstream_text {
+            self.quiet_since = None;
+            return Upstream::Unknown;
+        }
+        if in_force.is_empty() {
+            let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
+            if wal::receiver_runs() || archive {
+                self.quiet_since = None;
+                return Upstream::Unknown;
+            }
+            let since = *self.quiet_since.get_or_insert_with(Instant::now);
+            return if since.elapsed() >= QUIET {
+                Upstream::Nobody
+            } else {
+                Upstream::Unknown
+            };
+        }
+        self.quiet_since = None;
+        self.resume_stream();
+        let Some((state, me)) = known else {
+            return Upstream::Unknown;
+        };
+        state
+            .members
+            .values()
+            .find(|member| {
+                application_name::upstream_conninfo(state, me, member).as_deref() == Some(&in_force)
+            })
+            .map_or(Upstream::Unknown, |member| Upstream::Node(member.id.node))
+    }
+
+    /// A primary ends streams when it needs other numbers of standbys known, and commits wait until they are back. Soon,
+    /// then, but less and less often where no stream comes of it.
+    fn resume_stream(&mut self) {
+        let runs = wal::receiver_runs();
+        if self.receiver.0 != runs {
+            self.receiver = (runs, Instant::now());
+        }
+        let time = self.receiver.1.elapsed();
+        if runs && time >= STEADY {
+            self.patience = QUIET;
+        } else if !runs && time >= self.patience && self.patience < RETRY {
+            self.patience *= 2;
+            self.receiver.1 = Instant::now();
+            wal::wake_recovery();
+        }
+    }
+}
+
+/// What is told to others and shown.
+pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
+    let checkpoint = observer.checkpoint();
+    let in_recovery = status.role != ServerRole::Primary;
+    let replayed = match status.role {
+        ServerRole::Primary | ServerRole::Absent => status.end.lsn,
+        _ => wal::replayed(),
+    };
+    let behind = replayed < status.end.lsn;
+    let last = wal::last_replayed_commit();
+    let state = match status.role {
+        ServerRole::Down => "starting",
+        ServerRole::Stopping | ServerRole::Mending => "stopping",
+        ServerRole::Recovering => "catching up",
+        ServerRole::Primary | ServerRole::Absent => "running",
+        ServerRole::Standby if wal::receiver_streams() => "streaming",
+        ServerRole::Standby => "detached",
+    };
+    Vitals {
+        in_recovery,
+        timeline: status.end.timeline.0,
+        lsn: status.end.lsn.0,
+        replayed: replayed.0,
+        replay_lag: in_recovery.then(|| {
+            if behind && last != 0 {
+                (pg::now() - last).max(0)
+            } else {
+                0
+            }
+        }),
+        state: state.to_owned(),
+        server_version_num: server::version_number(),
+        extension_version: env!("CARGO_PKG_VERSION").to_owned(),
+        checkpoint_timeline: checkpoint.timeline.0,
+        oldest_wal: observer.oldest_wal().0,
+    }
+}
+
+/// The end of the WAL as a number, for members' slots.
+pub(super) fn flushed(vitals: &Vitals) -> Lsn {
+    vitals.lsn()
+}

@@ -1,0 +1,169 @@
+//! This member's part in the group's consensus: what it has to say is kept for the links, what must be durable is made
+//! so at once, what was decided is handed on.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use pg_ha_consensus::{Applied, Consensus, Fault, Options, Output, Record};
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Command, GroupState, MemberId};
+
+use crate::group::membership;
+use crate::node::state_dir;
+
+/// Most messages that wait for one peer; the oldest go first. Whatever is lost is sent again.
+const MAX_WAITING: usize = 128;
+
+/// What went wrong.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("the group's state cannot be written: {0}")]
+    Disk(#[from] state_dir::Error),
+    #[error(transparent)]
+    Fault(#[from] Fault),
+    #[error("the file of the group's state cannot be read: {0}")]
+    Record(#[from] pg_ha_model::wire::WireError),
+}
+
+/// The running consensus, and what it has for others.
+pub(super) struct Core {
+    consensus: Consensus,
+    /// Messages for each peer, oldest first.
+    outbox: BTreeMap<MemberId, VecDeque<Vec<u8>>>,
+    /// What was decided and not yet looked at.
+    applied: Vec<Applied>,
+    /// There are records in the file.
+    begun: bool,
+}
+
+impl Error {
+    /// Whether what this member wrote down is not what it wrote, or is gone.
+    pub(super) fn is_loss(&self) -> bool {
+        matches!(
+            self,
+            Error::Disk(state_dir::Error::Damaged { .. })
+                | Error::Record(_)
+                | Error::Fault(Fault::Damaged(_))
+        )
+    }
+}
+
+impl Core {
+    /// Starts from this member's file.
+    pub(super) fn start(me: MemberId, group: u64) -> Result<Core, Error> {
+        let records = membership::load_log()?
+            .iter()
+            .map(|payload| Record::decode(payload))
+            .collect::<Result<Vec<_>, _>>()?;
+        let options = Options {
+            group: Some(group),
+            ..Options::default()
+        };
+        let begun = !records.is_empty();
+        let (consensus, output) = Consensus::start(me, options, records)?;
+        let mut core = Core {
+            consensus,
+            outbox: BTreeMap::new(),
+            applied: Vec::new(),
+            begun,
+        };
+        core.drive(output)?;
+        Ok(core)
+    }
+
+    /// What the group agrees on; None on a member that has heard nothing yet.
+    pub(super) fn state(&self) -> Option<&GroupState> {
+        self.consensus.state()
+    }
+
+    /// Whether there is anything in this member's file.
+    pub(super) fn has_begun(&self) -> bool {
+        self.begun
+    }
+
+    pub(super) fn consensus(&self) -> &Consensus {
+        &self.consensus
+    }
+
+    /// A step of time.
+    pub(super) fn tick(&mut self) -> Result<(), Error> {
+        let output = self.consensus.tick()?;
+        self.drive(output)
+    }
+
+    /// Bytes of another member. What it should not have sent is told, and changes nothing.
+    pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let output = self.consensus.receive(bytes)?;
+        self.drive(output)
+    }
+
+    /// Proposes a change.
+    pub(super) fn propose(&mut self, command: &Command) -> Result<(), Error> {
+        let output = self.consensus.propose(command)?;
+        self.drive(output)
+    }
+
+    /// Lets another member lead.
+    pub(super) fn let_lead(&mut self, node: NodeId) -> Result<(), Error> {
+        let output = self.consensus.let_lead(node)?;
+        self.drive(output)
+    }
+
+    /// What was decided since the last call.
+    pub(super) fn take_applied(&mut self) -> Vec<Applied> {
+        std::mem::take(&mut self.applied)
+    }
+
+    /// Whether there is something for a peer.
+    pub(super) fn has_messages(&self, peer: MemberId) -> bool {
+        self.outbox.get(&peer).is_some_and(|waiting| !waiting.is_empty())
+    }
+
+    /// Takes what there is for a peer, at most about `limit` bytes.
+    pub(super) fn take_messages(&mut self, peer: MemberId, limit: usize) -> Vec<Vec<u8>> {
+        let Some(waiting) = self.outbox.get_mut(&peer) else {
+            return Vec::new();
+        };
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        while let Some(next) = waiting.front() {
+            bytes += next.len();
+            if bytes > limit && !taken.is_empty() {
+                break;
+            }
+            taken.extend(waiting.pop_front());
+        }
+        taken
+    }
+
+    /// A peer could not be reached.
+    pub(super) fn unreachable(&mut self, peer: MemberId) {
+        self.consensus.unreachable(peer);
+        self.outbox.remove(&peer);
+    }
+
+    /// Carries out what the consensus wants: first the disk, then everything that relies on it.
+    fn drive(&mut self, output: Output) -> Result<(), Error> {
+        let mut next = Some(output);
+        while let Some(output) = next.take() {
+            for envelope in output.send {
+                let waiting = self.outbox.entry(envelope.to).or_default();
+                if waiting.len() >= MAX_WAITING {
+                    waiting.pop_front();
+                }
+                waiting.push_back(envelope.bytes);
+            }
+            self.applied.extend(output.applied);
+            if let Some(persist) = output.persist {
+                let payloads: Vec<Vec<u8>> = persist.records.iter().map(Record::encode).collect();
+                if persist.rewrite {
+                    membership::replace_log(&payloads)?;
+                } else {
+                    membership::append_log(&payloads, self.begun)?;
+                }
+                self.begun = true;
+                next = Some(self.consensus.persisted(persist.number)?);
+            }
+        }
+        Ok(())
+    }
+}

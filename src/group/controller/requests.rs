@@ -1,0 +1,597 @@
+//! What sessions ask for: proposals to the group, answered once the group has decided, and what is known here.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::{Controller as Rules, Start};
+use pg_ha_model::group::{
+    Command, GroupState, Member, MemberChange, MemberId, MemberKind, SETTINGS, Schedule, Standing,
+};
+use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp};
+use serde_json::{Value, json};
+
+use super::raft::{self, Core};
+use crate::group::membership;
+use crate::pg;
+use crate::shmem::mailbox::request::{NewMember, Outcome, Refused, Request};
+use crate::shmem::mailbox::{self, Taken};
+
+/// How long a proposal is pursued; the session that asked waits no longer than that.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// What a session gets to pass its answer on to its client.
+const FAREWELL: Duration = Duration::from_millis(50);
+/// Between two proposals of the same: one may get lost, or meet a group without a leader.
+const AGAIN: Duration = Duration::from_millis(500);
+/// How often a planned change is proposed at most, as long as it is not seen to begin: it may have been given up at once.
+const MOST_PROPOSALS: u32 = 4;
+
+/// What a request waits for.
+#[derive(Debug, Clone)]
+pub(super) enum Goal {
+    Member(MemberId),
+    NoMember(NodeId),
+    Changed {
+        node: NodeId,
+        change: MemberChange,
+    },
+    Setting {
+        name: String,
+        value: String,
+    },
+    Paused(bool),
+    Scheduled(Option<Schedule>),
+    /// Another reign than this, with its primary at work.
+    NewReign {
+        after: Epoch,
+        /// For the answer.
+        note: String,
+    },
+    /// The group knows this member as a later incarnation.
+    TakenBack {
+        from: MemberId,
+    },
+}
+
+/// A request that waits for the group.
+struct Pending {
+    taken: Taken,
+    /// None: it is under way already.
+    command: Option<Command>,
+    goal: Goal,
+    since: Instant,
+    proposed: Option<Instant>,
+    proposals: u32,
+    /// The planned change that was asked for was seen to begin.
+    begun: bool,
+}
+
+/// All requests that wait.
+#[derive(Default)]
+pub(super) struct Requests {
+    pending: Vec<Pending>,
+}
+
+/// What a request needs besides the group's state.
+pub(super) struct Here<'a> {
+    pub(super) core: Option<&'a Core>,
+    /// Rows of `ha.explain_failover`.
+    pub(super) candidates: Value,
+}
+
+impl Requests {
+    /// Takes a request; answers it at once where nothing has to be decided. What concerns more than the group's log is
+    /// given back.
+    pub(super) fn take(&mut self, taken: Taken, content: &[u8], here: &Here<'_>) -> Option<(Taken, Request)> {
+        let request: Request = match serde_json::from_slice(content) {
+            Ok(request) => request,
+            Err(error) => {
+                let refused = Refused::new("XX000", "the request cannot be read").detail(error.to_string());
+                reply(taken, &Err(refused));
+                return None;
+            }
+        };
+        if matches!(
+            request,
+            Request::Promote { force: true, .. } | Request::Rejoin { .. }
+        ) {
+            return Some((taken, request));
+        }
+        if let Request::AddMember(new) = &request
+            && let Err(error) = membership::remember_uid(new.node_id, &new.node_uid)
+        {
+            let refused = Refused::new("58030", "the new member cannot be noted").detail(error.to_string());
+            reply(taken, &Err(refused));
+            return None;
+        }
+        match begin(request, here) {
+            Begun::Done(outcome) => reply(taken, &outcome),
+            Begun::Propose(command, goal) => self.wait_for(taken, Some(command), goal),
+        }
+        None
+    }
+
+    /// Answers once the group has come to this.
+    pub(super) fn wait_for(&mut self, taken: Taken, command: Option<Command>, goal: Goal) {
+        self.pending.push(Pending {
+            taken,
+            command,
+            goal,
+            since: Instant::now(),
+            proposed: None,
+            proposals: 0,
+            begun: false,
+        });
+    }
+
+    /// Pursues what waits. A session on a primary that hands over is answered before its server stops (`leaving`).
+    /// What is answered is returned: sessions are to find the new state in ha.status.
+    pub(super) fn pursue(&mut self, core: &mut Core, rules: &Rules, leaving: bool) -> Vec<(Taken, Outcome)> {
+        let mut kept = Vec::new();
+        let mut answered = Vec::new();
+        for mut pending in std::mem::take(&mut self.pending) {
+            match look(&mut pending, core, rules, leaving) {
+                Some(outcome) => answered.push((pending.taken, outcome)),
+                None => kept.push(pending),
+            }
+        }
+        self.pending = kept;
+        answered
+    }
+
+    /// How long sessions need to pass their answers on before their server ends.
+    pub(super) fn farewell(&self) -> Duration {
+        if self.pending.is_empty() {
+            Duration::ZERO
+        } else {
+            FAREWELL
+        }
+    }
+
+    /// Whether something waits, so that the controller should look often.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.pending.is_empty()
+    }
+}
+
+/// The answer, if there is one by now; else the proposal goes (again).
+fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) -> Option<Outcome> {
+    let state = core.state()?;
+    if let Some(value) = reached(&pending.goal, state) {
+        return Some(Ok(value));
+    }
+    if let Goal::NewReign { note, .. } = &pending.goal {
+        if leaving && note.is_empty() {
+            return Some(Ok(json!(
+                "the planned change of primary has begun; this server becomes a standby"
+            )));
+        }
+        if leaving {
+            return Some(Ok(json!(format!(
+                "this server restarts and is primary then{note}"
+            ))));
+        }
+        pending.begun |= state.handover.is_some();
+        // The primary said no, or could not.
+        if pending
+            .proposed
+            .is_some_and(|at| at.elapsed() > Duration::from_secs(2))
+            && (pending.begun || pending.proposals >= MOST_PROPOSALS)
+            && matches!(&pending.command, Some(Command::BeginHandover { epoch, .. }) if *epoch == state.epoch)
+            && state.handover.is_none()
+        {
+            return Some(Err(Refused::new(
+                "55000",
+                "the planned change of primary was given up",
+            )
+            .detail(state.reason.clone())
+            .hint("Look at ha.events and ha.explain_failover(), and try again.")));
+        }
+    }
+    // A change of primary that has begun comes to its end.
+    let patience = if pending.begun { PATIENCE * 3 } else { PATIENCE };
+    if pending.since.elapsed() > patience {
+        return Some(Err(Refused::new("57014", "the group did not decide in time")
+            .detail("A majority of its members must reach each other.")
+            .hint("Look at ha.status.")));
+    }
+    if let Some(Command::BeginHandover { target, .. }) = &pending.command
+        && pending.proposed.is_none()
+    {
+        let waited = Millis(u64::try_from(pending.since.elapsed().as_millis()).unwrap_or(u64::MAX));
+        match rules.start_of_handover(*target, waited) {
+            Start::Now => {}
+            Start::Later => return None,
+            Start::Nobody(why) => {
+                return Some(Err(Refused::new("55000", "nobody could take over")
+                    .detail(format!("{why}."))
+                    .hint(
+                        "ha.status shows who is there, ha.explain_failover() who may be primary.",
+                    )));
+            }
+            Start::Never(why) => {
+                return Some(Err(Refused::new("55000", "the change of primary would leave subscribers behind")
+                    .detail(format!("{why}."))
+                    .hint(
+                        "copied_to in ha.status_slots shows who has which slot, and the log of the standby why one is \
+                         not there. Try again on the primary, which waits longer for them, name another standby, or \
+                         drop slots that nobody reads from.",
+                    )));
+            }
+        }
+    }
+    if pending.command.is_some() && !mailbox::is_awaited(pending.taken) {
+        // Whoever was told that it failed does not expect it to happen later.
+        return Some(Err(Refused::new(
+            "57014",
+            "nobody waits for the group's decision any more",
+        )));
+    }
+    // What was sent on to a leader that had just gone is lost. A change of primary must not begin twice.
+    let again = match &pending.command {
+        Some(Command::BeginHandover { .. }) => !pending.begun && pending.proposals < MOST_PROPOSALS,
+        _ => !matches!(pending.goal, Goal::NewReign { .. }),
+    };
+    let due = match pending.proposed {
+        None => true,
+        Some(at) => again && at.elapsed() > AGAIN,
+    };
+    if let Some(command) = pending.command.as_ref().filter(|_| due) {
+        match core.propose(command) {
+            Ok(()) => {
+                pending.proposed = Some(Instant::now());
+                pending.proposals += 1;
+            }
+            Err(raft::Error::Fault(pg_ha_consensus::Fault::Refused(refusal))) => {
+                // The state may have come to what was wanted at this very moment.
+                return core
+                    .state()
+                    .and_then(|state| reached(&pending.goal, state))
+                    .map(Ok)
+                    .or_else(|| Some(Err(refused(&refusal))));
+            }
+            Err(
+                error @ (raft::Error::Disk(_)
+                | raft::Error::Record(_)
+                | raft::Error::Fault(pg_ha_consensus::Fault::Damaged(_))),
+            ) => {
+                // What could not be written must not count as durable later: a new process begins from the file.
+                pgrx::log!("pg_ha controller ends: {error}");
+                crate::pg::bgworker::exit(1)
+            }
+            // No leader now: try again.
+            Err(raft::Error::Fault(_)) => {}
+        }
+    }
+    core.state()
+        .and_then(|state| reached(&pending.goal, state))
+        .map(Ok)
+}
+
+fn refused(refusal: &pg_ha_consensus::Refusal) -> Refused {
+    use pg_ha_consensus::Refusal;
+    let sqlstate = match refusal {
+        Refusal::NoMember(_) => "42704",
+        Refusal::Duplicate(_) => "42710",
+        Refusal::Name(_) => "42602",
+        Refusal::Setting(_) | Refusal::TooMuch { .. } => "22023",
+        _ => "55000",
+    };
+    Refused::new(sqlstate, "the group refused the change")
+        .detail(format!("{refusal}."))
+        .hint("Look at ha.status and ha.config.")
+}
+
+fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
+    let done = match goal {
+        Goal::Member(id) => state.members.get(&id.node).is_some_and(|member| member.id == *id),
+        Goal::NoMember(node) => !state.members.contains_key(node),
+        Goal::Changed { node, change } => state.members.get(node).is_some_and(|member| match change {
+            MemberChange::Dsn(dsn) => member.dsn == *dsn,
+            MemberChange::Region(region) => member.region == *region,
+            MemberChange::Priority(priority) => member.priority == *priority,
+            MemberChange::NoFailover(on) => member.nofailover == *on,
+            MemberChange::NoLoadBalance(on) => member.noloadbalance == *on,
+            MemberChange::NoSync(on) => member.nosync == *on,
+        }),
+        Goal::Setting { name, value } => state
+            .settings
+            .with(name, value)
+            .is_ok_and(|settings| settings == state.settings),
+        Goal::Paused(paused) => state.paused == *paused,
+        Goal::Scheduled(schedule) => {
+            return (state.schedule == *schedule).then(|| json!(planned(schedule.as_ref(), state)));
+        }
+        Goal::TakenBack { from } => {
+            let member = state.members.get(&from.node)?;
+            return (member.id.incarnation > from.incarnation).then(|| {
+                json!(format!(
+                    "node \"{}\" is a member of the group in generation {}; ha.status shows how it does",
+                    member.name, state.epoch.generation
+                ))
+            });
+        }
+        Goal::NewReign { after, note } => {
+            if state.epoch <= *after {
+                return None;
+            }
+            let node = state.confirmed()?;
+            let name = state.members.get(&node).map_or("", |member| member.name.as_str());
+            return Some(json!(format!(
+                "node \"{name}\" is primary in epoch {}{note}",
+                state.epoch.number
+            )));
+        }
+    };
+    done.then_some(Value::Bool(true))
+}
+
+/// What a server is told that is in no group.
+pub(super) fn no_member() -> Refused {
+    Refused::new("55000", "this server is no member of a group yet")
+        .detail("Its controller knows of no group.")
+        .hint(
+            "On a primary create the node first, on a standby register it on the primary with ha.standby_create.",
+        )
+}
+
+/// What is planned, in words.
+fn planned(schedule: Option<&Schedule>, state: &GroupState) -> String {
+    let Some(schedule) = schedule else {
+        return "no change of primary is planned".to_owned();
+    };
+    let to = schedule
+        .target
+        .and_then(|node| state.members.get(&node))
+        .map_or_else(
+            || "the best standby".to_owned(),
+            |member| format!("\"{}\"", member.name),
+        );
+    format!(
+        "the change of primary to {to} is planned for {}",
+        pg::time_text(schedule.at.0)
+    )
+}
+
+enum Begun {
+    Done(Outcome),
+    Propose(Command, Goal),
+}
+
+fn begin(request: Request, here: &Here<'_>) -> Begun {
+    let Some(state) = here.core.and_then(Core::state) else {
+        return Begun::Done(Err(no_member()));
+    };
+    let settled = |goal: &Goal| reached(goal, state).is_some();
+    match request {
+        Request::AddMember(new) => match new_member(&new, state) {
+            Ok(member) => {
+                let goal = Goal::Member(member.id);
+                Begun::Propose(Command::AddLearner(member), goal)
+            }
+            Err(refused) => Begun::Done(Err(refused)),
+        },
+        Request::RemoveMember { node_id } => match NodeId::new(node_id)
+            .ok()
+            .and_then(|node| state.members.get(&node))
+        {
+            Some(member) => Begun::Propose(Command::RemoveMember(member.id), Goal::NoMember(member.id.node)),
+            None => Begun::Done(Ok(Value::Bool(false))),
+        },
+        Request::SetMember {
+            node_id,
+            option,
+            value,
+        } => set_member(node_id, &option, &value, state),
+        Request::SetPaused(paused) if state.paused == paused => Begun::Done(Ok(Value::Bool(false))),
+        Request::SetPaused(paused) => Begun::Propose(Command::SetPaused(paused), Goal::Paused(paused)),
+        Request::SetSetting { name, value } => match state.settings.with(&name, &value) {
+            Err(error) => Begun::Done(Err(Refused::new("22023", error.to_string())
+                .detail(format!("The value given is \"{value}\"."))
+                .hint("SELECT * FROM ha.config shows the settings and what they may be."))),
+            Ok(_) => {
+                let goal = Goal::Setting {
+                    name: name.clone(),
+                    value: value.clone(),
+                };
+                if settled(&goal) {
+                    return Begun::Done(Ok(Value::Bool(true)));
+                }
+                Begun::Propose(Command::SetSetting { name, value }, goal)
+            }
+        },
+        Request::Promote { node_name, .. } => hand_over(node_name, state),
+        Request::Switchover { target, at: None } => hand_over(target, state),
+        // Never: what was planned is taken back.
+        Request::Switchover {
+            at: Some(i64::MAX), ..
+        } => Begun::Propose(Command::SetSchedule(None), Goal::Scheduled(None)),
+        Request::Switchover { target, at: Some(at) } => {
+            match target.map(|name| find(&name, state)).transpose() {
+                Ok(target) => {
+                    let schedule = Schedule {
+                        target,
+                        at: PgTimestamp(at),
+                    };
+                    Begun::Propose(
+                        Command::SetSchedule(Some((target, schedule.at))),
+                        Goal::Scheduled(Some(schedule)),
+                    )
+                }
+                Err(refused) => Begun::Done(Err(refused)),
+            }
+        }
+        // The controller sees to it.
+        Request::Rejoin { .. } => Begun::Done(Err(no_member())),
+        Request::Settings => Begun::Done(Ok(json!(
+            SETTINGS
+                .iter()
+                .map(|info| (
+                    info.name,
+                    state.settings.get(info.name),
+                    info.default,
+                    info.description
+                ))
+                .collect::<Vec<_>>()
+        ))),
+        Request::History => Begun::Done(Ok(history(state))),
+        Request::Explain => Begun::Done(Ok(here.candidates.clone())),
+    }
+}
+
+fn history(state: &GroupState) -> Value {
+    state
+        .history
+        .iter()
+        .map(|row| {
+            json!({
+                "epoch": row.epoch.number,
+                "generation": row.epoch.generation,
+                "node_name": row.node_name,
+                "timeline": row.timeline.0,
+                "start_lsn": row.start.0,
+                "started_at": row.started_at.0,
+                "reason": row.reason,
+            })
+        })
+        .collect()
+}
+
+fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, Refused> {
+    let node = NodeId::new(new.node_id).map_err(|error| Refused::new("22023", error.to_string()))?;
+    let incarnation = state
+        .incarnations
+        .get(&node)
+        .copied()
+        .unwrap_or(0)
+        .saturating_add(1);
+    Ok(Member {
+        id: MemberId { node, incarnation },
+        name: new.node_name.clone(),
+        kind: if new.witness {
+            MemberKind::Witness
+        } else {
+            MemberKind::Data
+        },
+        standing: Standing::Learner,
+        dsn: new.dsn.clone(),
+        region: new.region.clone(),
+        priority: new.priority,
+        nofailover: false,
+        noloadbalance: false,
+        nosync: false,
+    })
+}
+
+fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> Begun {
+    let Some(node) = NodeId::new(node_id)
+        .ok()
+        .filter(|node| state.members.contains_key(node))
+    else {
+        // A node of another group.
+        return Begun::Done(Ok(Value::Bool(false)));
+    };
+    let change = match (option, value) {
+        ("dsn", dsn) => MemberChange::Dsn(dsn.to_owned()),
+        ("region", region) => MemberChange::Region(region.to_owned()),
+        ("priority", text) => match text.parse() {
+            Ok(priority) if priority <= 1000 => MemberChange::Priority(priority),
+            _ => return unreadable(option, value, "a whole number from 0 to 1000"),
+        },
+        (_, text) => {
+            let on = match text {
+                "on" | "true" | "yes" | "1" | "t" => true,
+                "off" | "false" | "no" | "0" | "f" => false,
+                _ => return unreadable(option, value, "on or off"),
+            };
+            match option {
+                "nofailover" => MemberChange::NoFailover(on),
+                "noloadbalance" => MemberChange::NoLoadBalance(on),
+                _ => MemberChange::NoSync(on),
+            }
+        }
+    };
+    let goal = Goal::Changed {
+        node,
+        change: change.clone(),
+    };
+    if reached(&goal, state).is_some() {
+        return Begun::Done(Ok(Value::Bool(true)));
+    }
+    Begun::Propose(Command::SetMember { node, change }, goal)
+}
+
+fn unreadable(option: &str, value: &str, wanted: &str) -> Begun {
+    Begun::Done(Err(Refused::new(
+        "22023",
+        format!("\"{value}\" is no value for option \"{option}\""),
+    )
+    .detail("The node was not changed.")
+    .hint(format!("Give {wanted}."))))
+}
+
+fn find(name: &str, state: &GroupState) -> Result<NodeId, Refused> {
+    state
+        .members
+        .values()
+        .find(|member| member.name == name)
+        .map(|member| member.id.node)
+        .ok_or_else(|| {
+            Refused::new("42704", format!("node \"{name}\" is no member of the group"))
+                .detail(format!(
+                    "Members: {}.",
+                    state
+                        .members
+                        .values()
+                        .map(|member| format!("\"{}\"", member.name))
+                        .collect::<Vec<_>>()
+                        .join(", ")
+                ))
+                .hint("Name a standby of the group.")
+        })
+}
+
+fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
+    let target = match target.map(|name| find(&name, state)).transpose() {
+        Ok(target) => target,
+        Err(refused) => return Begun::Done(Err(refused)),
+    };
+    let others = state
+        .members
+        .values()
+        .any(|member| member.data_voter() && Some(member.id.node) != state.primary());
+    if !others {
+        return Begun::Done(Err(Refused::new(
+            "55000",
+            "there is no standby that could become primary",
+        )
+        .detail("The group has no other member with data and a vote.")
+        .hint("Register one with ha.standby_create.")));
+    }
+    match (target, state.confirmed()) {
+        (Some(target), Some(primary)) if target == primary => {
+            Begun::Done(Err(Refused::new("55000", "that node is primary already")
+                .detail(format!("The group is in epoch {}.", state.epoch.number))
+                .hint("Name a standby.")))
+        }
+        (_, Some(_)) => Begun::Propose(
+            Command::BeginHandover {
+                epoch: state.epoch,
+                target,
+            },
+            Goal::NewReign {
+                after: state.epoch,
+                note: String::new(),
+            },
+        ),
+        (_, None) => Begun::Done(Err(Refused::new(
+            "55000",
+            "the group is choosing a primary right now",
+        )
+        .detail(state.reason.clone())
+        .hint("Wait until ha.status shows a primary, and try again."))),
+    }
+}
+
+/// Answers a session.
+pub(super) fn reply(taken: Taken, outcome: &Outcome) {
+    mailbox::answer(taken, &serde_json::to_vec(outcome).unwrap_or_default());
+}

@@ -1,0 +1,347 @@
+//! Packets: making them, taking them, answering them.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use pg_ha_consensus::Fault;
+use pg_ha_failover::{Action, Input, Message};
+use pg_ha_model::group::{MemberId, MemberKind};
+use pg_ha_model::{NodeId, PgTimestamp};
+use serde_json::Value;
+
+use super::join::Refusal;
+use super::requests::{self, Here};
+use super::status::Heard;
+use super::transport::packet::{Packet, VERSION, Verdict, from_hex, to_hex};
+use super::{Controller, Part, now, observe, raft};
+use crate::group::membership;
+use crate::pg;
+use crate::shmem::layout::MAX_MAIL_BYTES;
+use crate::shmem::mailbox;
+use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION};
+
+/// Most messages of the rules that wait for one peer; the oldest go first.
+const MAX_WAITING: usize = 64;
+/// Hexadecimal doubles what is packed, and there is more in a packet.
+const MAX_PACKED: usize = MAX_MAIL_BYTES / 2 - 8 * 1024;
+/// Most bytes of the consensus in a packet that tells of slots as well.
+const MAX_BESIDE_SLOTS: usize = 4 * 1024;
+
+impl Controller {
+    /// Keeps a message of the rules for a peer.
+    pub(super) fn send(&mut self, to: NodeId, message: &Message) {
+        let waiting: &mut VecDeque<Vec<u8>> = self.outbox.entry(to).or_default();
+        if waiting.len() >= MAX_WAITING {
+            waiting.pop_front();
+        }
+        waiting.push_back(message.encode());
+    }
+
+    /// Asks every peer that can be asked and for which there is something, or nothing was said for a heartbeat.
+    pub(super) fn speak(&mut self) {
+        let pause = self.heartbeat();
+        let due: Vec<MemberId> = self
+            .peers
+            .values()
+            .filter(|peer| peer.is_idle())
+            .map(|peer| peer.id)
+            .filter(|id| {
+                self.has_something(*id) || self.asked.get(&id.node).is_none_or(|at| at.elapsed() >= pause)
+            })
+            .collect();
+        for id in due {
+            let Some(packet) = self.packet(id) else { continue };
+            let bytes = packet.encode();
+            self.asked.insert(id.node, Instant::now());
+            if let Some(peer) = self.peers.get_mut(&id.node) {
+                peer.ask(&bytes);
+            }
+        }
+    }
+
+    fn has_something(&self, id: MemberId) -> bool {
+        let rules = self
+            .outbox
+            .get(&id.node)
+            .is_some_and(|waiting| !waiting.is_empty());
+        rules || self.part.as_ref().is_some_and(|part| part.core.has_messages(id))
+    }
+
+    /// Everything there is for a member.
+    fn packet(&mut self, to: MemberId) -> Option<Packet> {
+        let failover: Vec<Vec<u8>> = self
+            .outbox
+            .get_mut(&to.node)
+            .map(|waiting| waiting.drain(..).collect())
+            .unwrap_or_default();
+        let vitals = observe::vitals(&self.status, &mut self.observer);
+        let part = self.part.as_mut()?;
+        let consensus = part.core.take_messages(to, MAX_PACKED);
+        let taken: usize = consensus.iter().map(Vec::len).sum();
+        let (offer, copies, piece) = if taken <= MAX_BESIDE_SLOTS {
+            self.slot_news(to.node)
+        } else {
+            Default::default()
+        };
+        let part = self.part.as_ref()?;
+        let state = part.core.state();
+        let receiver = state.and_then(|state| state.members.get(&to.node));
+        let invitation = Controller::invitation(part, to);
+        Some(Packet {
+            version: VERSION,
+            group: part.membership.group,
+            system_identifier: part.membership.system_identifier.clone(),
+            from: part.me.to_u64(),
+            from_name: part.membership.node_name.clone(),
+            from_uid: part.node_uid.clone(),
+            to: to.to_u64(),
+            to_name: receiver.map(|member| member.name.clone()).unwrap_or_default(),
+            to_witness: receiver.is_some_and(|member| member.kind == MemberKind::Witness),
+            invitation,
+            consensus: consensus.iter().map(|bytes| to_hex(bytes)).collect(),
+            failover: failover.iter().map(|bytes| to_hex(bytes)).collect(),
+            vitals,
+            offer,
+            copies,
+            piece,
+            refused: None,
+            verdict: None,
+            wants_back: part.wants_back,
+            sent_at: pg::now(),
+            life: self.life,
+        })
+    }
+
+    /// Takes what sessions have left: questions of other controllers, and requests of people.
+    pub(super) fn take_mail(&mut self, actions: &mut Vec<Action>) {
+        for (taken, content) in mailbox::take() {
+            match content.split_first() {
+                Some((&FROM_PEER, bytes)) => {
+                    let answer = self.take_question(bytes, actions);
+                    mailbox::answer(taken, &answer.encode());
+                }
+                Some((&FROM_SESSION, bytes)) => {
+                    let here = Here {
+                        core: self.part.as_ref().map(|part| &part.core),
+                        candidates: self.candidates(),
+                    };
+                    if let Some((taken, request)) = self.requests.take(taken, bytes, &here) {
+                        self.take_own_request(taken, request);
+                    }
+                }
+                _ => mailbox::answer(taken, &[]),
+            }
+        }
+    }
+
+    /// Rows of `ha.explain_failover`.
+    fn candidates(&self) -> Value {
+        let Some(part) = &self.part else {
+            return Value::Array(Vec::new());
+        };
+        let name = |node: NodeId| {
+            part.state()
+                .and_then(|state| state.members.get(&node))
+                .map_or_else(|| node.to_string(), |member| member.name.clone())
+        };
+        part.rules
+            .explain()
+            .into_iter()
+            .map(|row| {
+                serde_json::json!({
+                    "node_name": name(row.node),
+                    "eligible": row.eligible,
+                    "reason": row.reason,
+                    "timeline": row.timeline.map(|timeline| timeline.0),
+                    "flush_lsn": row.flush.map(|lsn| lsn.0),
+                    "bytes_behind": row.bytes_behind,
+                    "priority": row.priority,
+                })
+            })
+            .collect()
+    }
+
+    /// A question of another member's controller, and the answer.
+    fn take_question(&mut self, bytes: &[u8], actions: &mut Vec<Action>) -> Packet {
+        let packet = match Packet::decode(bytes) {
+            Ok(packet) => packet,
+            Err(error) => return refusal(format!("the message cannot be read: {error}"), None),
+        };
+        let welcome = self.welcome(&packet).and_then(|()| self.is_one(&packet));
+        if let Err(Refusal { why, verdict }) = welcome {
+            // Nothing is said of what may be over with the next message.
+            if !why.is_empty() {
+                self.complain(format!(
+                    "a message of \"{}\" was refused: {why}",
+                    packet.from_name
+                ));
+            }
+            return refusal(why, verdict);
+        }
+        self.take_in(&packet, actions);
+        self.take_decisions(actions);
+        let Some(from) = packet.sender() else {
+            return refusal("the sender has no number".to_owned(), None);
+        };
+        // What the rules answer, a grant for instance, goes at once.
+        let mut kept = Vec::new();
+        for action in actions.drain(..) {
+            match action {
+                Action::Send { to, message } if to == from.node => self.send(to, &message),
+                other => kept.push(other),
+            }
+        }
+        *actions = kept;
+        self.packet(from)
+            .unwrap_or_else(|| refusal("this server is no member".to_owned(), None))
+    }
+
+    /// An answer of a peer's controller.
+    pub(super) fn take_answer(&mut self, id: MemberId, bytes: &[u8], actions: &mut Vec<Action>) {
+        if bytes.is_empty() {
+            // Its controller was restarted meanwhile.
+            return;
+        }
+        match Packet::decode(bytes) {
+            Ok(Packet {
+                refused: Some(why), ..
+            }) if why.is_empty() => {}
+            Ok(Packet {
+                refused: Some(why),
+                verdict,
+                ..
+            }) => {
+                self.complain(format!("node {} refuses: {why}", id.node));
+                if let Some(peer) = self.peers.get_mut(&id.node) {
+                    peer.last_error = Some(why.clone());
+                }
+                if let Some(verdict) = verdict {
+                    self.heed(id, verdict, &why);
+                }
+            }
+            Ok(packet) if packet.sender() == Some(id) => {
+                self.lives.entry(id).or_default().answered(packet.life, now());
+                self.take_in(&packet, actions);
+                self.take_decisions(actions);
+            }
+            Ok(packet) => self.complain(format!(
+                "the DSN of node {} leads to \"{}\"",
+                id.node, packet.from_name
+            )),
+            Err(error) => self.complain(format!("the answer of node {} cannot be read: {error}", id.node)),
+        }
+    }
+
+    fn take_in(&mut self, packet: &Packet, actions: &mut Vec<Action>) {
+        let Some(from) = packet.sender() else { return };
+        self.know_uid(from.node, &packet.from_uid);
+        let seen = pg::now();
+        let mut clock = self
+            .heard
+            .get(&from.node)
+            .map(|heard| heard.clock)
+            .unwrap_or_default();
+        let clock_ahead =
+            (packet.sent_at != 0).then(|| clock.read(PgTimestamp(seen), PgTimestamp(packet.sent_at)));
+        self.heard.insert(
+            from.node,
+            Heard {
+                vitals: packet.vitals.clone(),
+                at: Instant::now(),
+                seen,
+                clock,
+                clock_ahead,
+                node_uid: packet.from_uid.clone(),
+            },
+        );
+        self.take_slot_news(
+            from.node,
+            packet.offer.as_ref(),
+            packet.copies.as_ref(),
+            packet.piece.as_ref(),
+        );
+        for text in &packet.consensus {
+            let Some(bytes) = from_hex(text) else { continue };
+            let received = self.part.as_mut().map(|part| part.core.receive(&bytes));
+            if let Some(Err(error)) = received {
+                if matches!(
+                    &error,
+                    raft::Error::Fault(Fault::OtherGeneration { found, ours, .. }) if found > ours
+                ) && let Some(part) = &mut self.part
+                {
+                    actions.extend(part.rules.step(now(), Input::Superseded));
+                }
+                self.broken(&error);
+            }
+        }
+        // The group first: what the rules are told next may be about it.
+        self.take_decisions(actions);
+        for text in &packet.failover {
+            let message = from_hex(text).map(|bytes| Message::decode(&bytes));
+            if let (Some(Ok(message)), Some(part)) = (message, &mut self.part) {
+                let input = Input::Message {
+                    from: from.node,
+                    message,
+                };
+                actions.extend(part.rules.step(now(), input));
+            }
+        }
+    }
+
+    /// Keeps a member's number in the catalog, for the day on which it has to be invited again.
+    fn know_uid(&mut self, node: NodeId, uid: &str) {
+        let is_news = self.heard.get(&node).is_none_or(|heard| heard.node_uid != uid);
+        if is_news
+            && !uid.is_empty()
+            && let Err(error) = membership::remember_uid(u32::from(node.get()), uid)
+        {
+            self.complain(error.to_string());
+        }
+    }
+
+    /// Answers sessions that wait for the group.
+    pub(super) fn pursue_requests(&mut self) {
+        let leaving = self.is_stopping();
+        let Some(Part { core, rules, .. }) = &mut self.part else {
+            return;
+        };
+        let answered = self.requests.pursue(core, rules, leaving);
+        if answered.is_empty() {
+            return;
+        }
+        // A session finds in ha.status what it was told.
+        let mut actions = Vec::new();
+        self.take_decisions(&mut actions);
+        self.perform(actions);
+        self.show();
+        for (taken, outcome) in answered {
+            requests::reply(taken, &outcome);
+        }
+    }
+}
+
+fn refusal(why: String, verdict: Option<Verdict>) -> Packet {
+    Packet {
+        version: VERSION,
+        group: 0,
+        system_identifier: String::new(),
+        from: 0,
+        from_name: String::new(),
+        from_uid: String::new(),
+        to: 0,
+        to_name: String::new(),
+        to_witness: false,
+        invitation: None,
+        consensus: Vec::new(),
+        failover: Vec::new(),
+        vitals: super::transport::packet::Vitals::default(),
+        offer: None,
+        copies: None,
+        piece: None,
+        refused: Some(why),
+        verdict,
+        wants_back: false,
+        sent_at: 0,
+        life: 0,
+    }
+}

@@ -1,0 +1,630 @@
+//! Logical slots that survive a change of primary: the primary tells its standbys of its slots, and each standby keeps
+//! copies, by the rules of [`pg_ha_failover::slots`].
+//!
+//! The primary reads its slots from shared memory, a standby sets the fields of its copies: neither needs a session or a
+//! database. Why not the server's own synchronisation, which 17 and later have: it copies only slots whose owner asked
+//! for it, and needs a connection of its own. Where it is switched on, it has the slots that it wants.
+
+mod snapshots;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::ServerRole;
+use pg_ha_failover::slots::{Hold, Missing, Sight, Step, follow, guard, holds, is_guarded, older};
+use pg_ha_model::group::{GroupState, MemberKind};
+use pg_ha_model::{Epoch, Lsn, NodeId};
+use pgrx::prelude::*;
+
+use super::transport::packet::{Copies as Told, Offer, Piece, Slot, from_hex, to_hex};
+use super::{Controller, Part};
+use crate::group::rejoin::REWIND_SLOT;
+use crate::group::slot_sync::state;
+use crate::guc;
+use crate::node::events::{self, Severity};
+use crate::pg::slot::logical::{self, LogicalSlot};
+use crate::pg::{server, wal};
+use crate::shmem::layout::MAX_SLOTS;
+use crate::shmem::{self, holdback};
+
+/// Between two looks at slots, and between two times that a member is told.
+const PAUSE: Duration = Duration::from_millis(200);
+/// After an attempt that failed.
+const RETRY: Duration = Duration::from_secs(2);
+/// A standby that was not heard of for this long is lost: subscribers wait for it only where it may be the one that
+/// decides.
+const LOST: Duration = Duration::from_secs(10);
+/// Between two notes of running transactions for a standby that lacks old WAL.
+const NOTES: Duration = Duration::from_secs(5);
+
+/// Most bytes of a snapshot that travel in one packet, and of a snapshot.
+const PIECE: u64 = 8 * 1024;
+const MAX_SNAPSHOT: u64 = 64 * 1024 * 1024;
+
+/// A slot of the primary that the copy here does not follow yet.
+struct Waiting {
+    slot: Slot,
+    /// From where on the primary kept catalog rows for this standby when it told of the slot.
+    guarded: Option<u32>,
+    /// After a failure, until the next attempt.
+    not_before: Option<Instant>,
+}
+
+/// A snapshot that is on its way.
+struct Fetching {
+    lsn: Lsn,
+    bytes: Vec<u8>,
+}
+
+#[derive(Default)]
+pub(super) struct Slots {
+    looked: Option<Instant>,
+    /// What this server's logical slots are.
+    local: Vec<LogicalSlot>,
+    /// On a primary: what it tells of them; None before it has looked. Standbys drop what they are not told of.
+    offered: Option<Vec<Slot>>,
+    /// When each member was told last.
+    spoken: BTreeMap<NodeId, Instant>,
+    /// What each member told of its copies.
+    members: BTreeMap<NodeId, Told>,
+    /// For which of them catalog rows are kept here, and from where on.
+    guarded: BTreeMap<NodeId, u32>,
+    /// On a standby: the names of the primary's slots, once they are known.
+    names: Option<BTreeSet<String>>,
+    waiting: BTreeMap<String, Waiting>,
+    /// In which they were told.
+    epoch: Option<Epoch>,
+    fetching: Option<Fetching>,
+    fetched: BTreeMap<Lsn, Vec<u8>>,
+    /// Some WAL that copies need is gone here: they can be made once the primary's slots have moved on.
+    lacks_wal: bool,
+    noted: Option<Instant>,
+    /// What subscribers wait for, as last published.
+    holds: Option<Vec<Hold>>,
+    /// The slots here that are the group's.
+    ours: Option<Vec<String>>,
+    /// What was said of each slot that cannot be copied.
+    complaints: BTreeMap<String, String>,
+}
+
+impl Slots {
+    /// None where nothing is noted, since the state directory is new.
+    fn ours(&mut self) -> Option<&Vec<String>> {
+        if self.ours.is_none() {
+            self.ours = state::list();
+        }
+        self.ours.as_ref()
+    }
+
+    /// A member has lost its WAL and will be copied anew: its copies need nothing any more.
+    pub(super) fn give_up(&mut self, member: NodeId) {
+        self.members.insert(member, Told::default());
+    }
+
+    /// What a primary told counts no longer than its reign: its positions may lie behind the fork, where the next one writes
+    /// other things.
+    fn enter(&mut self, epoch: Option<Epoch>) {
+        if core::mem::replace(&mut self.epoch, epoch) != epoch {
+            self.waiting.clear();
+            self.fetching = None;
+            self.fetched.clear();
+        }
+    }
+
+    /// Notes which slots are the group's, before they are made and after they are gone.
+    fn set_ours(&mut self, names: BTreeSet<String>) -> Result<(), String> {
+        if self.ours().is_some_and(|ours| ours.iter().eq(names.iter())) {
+            return Ok(());
+        }
+        let listed: Vec<&str> = names.iter().map(String::as_str).collect();
+        state::replace(&listed).map_err(|error| error.to_string())?;
+        self.ours = Some(names.into_iter().collect());
+        Ok(())
+    }
+
+    /// Says once why a slot is not copied.
+    fn complain(&mut self, name: &str, why: String) {
+        if self.complaints.get(name) != Some(&why) {
+            let text = format!("slot \"{name}\" cannot be kept on this standby: {why}");
+            log!("pg_ha controller: {text}");
+            events::record(
+                "slot_not_copied",
+                Severity::Warning,
+                &text,
+                serde_json::json!({ "slot": name }),
+            );
+            self.complaints.insert(name.to_owned(), why);
+        }
+    }
+
+    /// What this server's slots, and the copies that it is about to make, need of catalog rows.
+    fn needs(&self) -> u32 {
+        let local = self.local.iter().filter(|slot| slot.valid);
+        let coming = self.waiting.values().map(|waiting| waiting.slot.catalog_xmin);
+        local
+            .map(|slot| slot.place.catalog_xmin)
+            .chain(coming)
+            .fold(0, older)
+    }
+
+    fn is_here(&self, name: &str) -> bool {
+        self.local.iter().any(|slot| slot.name == name && slot.valid)
+    }
+
+    /// On a standby: whether all slots that the primary has told of are here too.
+    pub(super) fn has_all(&self) -> bool {
+        self.names
+            .as_ref()
+            .is_some_and(|names| names.iter().all(|name| self.is_here(name)))
+    }
+
+    /// The snapshot to fetch next.
+    fn wanted_snapshot(&self) -> Option<Lsn> {
+        self.waiting
+            .values()
+            .filter(|waiting| waiting.not_before.is_none())
+            .filter_map(|waiting| waiting.slot.snapshot.map(Lsn))
+            .find(|lsn| !self.has_snapshot(*lsn))
+    }
+
+    fn has_snapshot(&self, lsn: Lsn) -> bool {
+        self.fetched.contains_key(&lsn) || snapshots::exists(lsn)
+    }
+}
+
+/// The server's own synchronisation, from 17 on, has the slots that ask for it.
+fn native_has(slot: &Slot) -> bool {
+    slot.failover && native_runs()
+}
+
+fn native_runs() -> bool {
+    server::setting("sync_replication_slots").is_some_and(|value| value == "on")
+}
+
+impl Controller {
+    /// What is told to a member about slots, if it is time.
+    pub(super) fn slot_news(&mut self, to: NodeId) -> (Option<Offer>, Option<Told>, Option<Piece>) {
+        let slots = &mut self.slots;
+        let asked = slots.members.get_mut(&to).and_then(|told| told.wants.take());
+        let piece = asked.map(|(lsn, offset)| {
+            let read = snapshots::read(Lsn(lsn), offset, PIECE);
+            // One that is gone has no length: the slot has moved on.
+            let (length, bytes) = read.unwrap_or_default();
+            Piece {
+                lsn,
+                offset,
+                length,
+                bytes: to_hex(&bytes),
+            }
+        });
+        let due = slots.spoken.get(&to).is_none_or(|at| at.elapsed() >= PAUSE);
+        if !due && piece.is_none() {
+            return (None, None, None);
+        }
+        slots.spoken.insert(to, Instant::now());
+        let reigns = self
+            .part
+            .as_ref()
+            .is_some_and(|part| part.state().and_then(GroupState::confirmed) == Some(part.me.node));
+        let slots = &mut self.slots;
+        let offered = slots.offered.clone();
+        let offer = offered
+            .filter(|_| reigns && self.status.role == ServerRole::Primary)
+            .map(|offered| Offer {
+                guarded: slots.guarded.get(&to).copied().unwrap_or(0),
+                slots: offered,
+            });
+        let wants = match &slots.fetching {
+            Some(fetching) => Some((fetching.lsn.0, fetching.bytes.len() as u64)),
+            None => slots.wanted_snapshot().map(|lsn| (lsn.0, 0)),
+        };
+        let told = Told {
+            needs: slots.needs(),
+            names: slots
+                .local
+                .iter()
+                .filter(|slot| slot.valid)
+                .map(|slot| slot.name.clone())
+                .take(MAX_SLOTS)
+                .collect(),
+            lacks_wal: slots.lacks_wal,
+            wants,
+        };
+        (offer, Some(told), piece)
+    }
+
+    /// What a member tells about slots.
+    pub(super) fn take_slot_news(
+        &mut self,
+        from: NodeId,
+        offer: Option<&Offer>,
+        told: Option<&Told>,
+        piece: Option<&Piece>,
+    ) {
+        if let Some(told) = told {
+            self.slots.members.insert(from, told.clone());
+        }
+        if let Some(piece) = piece {
+            self.take_piece(piece);
+        }
+        let reigns = self
+            .part
+            .as_ref()
+            .and_then(Part::state)
+            .and_then(GroupState::confirmed)
+            == Some(from);
+        if let Some(offer) = offer.filter(|_| reigns && self.status.role == ServerRole::Standby) {
+            self.take_offer(offer);
+        }
+    }
+
+    fn epoch(&self) -> Option<Epoch> {
+        self.part.as_ref().and_then(Part::state).map(|state| state.epoch)
+    }
+
+    fn take_offer(&mut self, offer: &Offer) {
+        self.slots.enter(self.epoch());
+        let slots = &mut self.slots;
+        let names: BTreeSet<String> = offer.slots.iter().map(|slot| slot.name.clone()).collect();
+        slots.waiting.retain(|name, _| names.contains(name));
+        slots.complaints.retain(|name, _| names.contains(name));
+        slots.names = Some(names);
+        for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
+            let here = slots.is_here(&slot.name);
+            // What is waited for is not replaced by what is always a little ahead of this standby.
+            let keeps = slots.waiting.get(&slot.name).is_some_and(|waiting| {
+                (here || is_guarded(waiting.slot.catalog_xmin, waiting.guarded))
+                    && waiting.not_before.is_none()
+            });
+            if !keeps {
+                let not_before = slots
+                    .waiting
+                    .get(&slot.name)
+                    .and_then(|waiting| waiting.not_before);
+                let waiting = Waiting {
+                    slot: slot.clone(),
+                    guarded: Some(offer.guarded).filter(|guarded| *guarded != 0),
+                    not_before,
+                };
+                slots.waiting.insert(slot.name.clone(), waiting);
+            }
+        }
+    }
+
+    fn take_piece(&mut self, piece: &Piece) {
+        let slots = &mut self.slots;
+        let lsn = Lsn(piece.lsn);
+        let bytes = from_hex(&piece.bytes).unwrap_or_default();
+        let mut fetching = match slots.fetching.take() {
+            Some(fetching) if fetching.lsn == lsn => fetching,
+            other => {
+                slots.fetching = other;
+                Fetching {
+                    lsn,
+                    bytes: Vec::new(),
+                }
+            }
+        };
+        if fetching.bytes.len() as u64 != piece.offset || slots.fetching.is_some() {
+            // An answer to an earlier question.
+            if slots.fetching.is_none() && !fetching.bytes.is_empty() {
+                slots.fetching = Some(fetching);
+            }
+            return;
+        }
+        fetching.bytes.extend(bytes);
+        let came = fetching.bytes.len() as u64;
+        if piece.length == 0 || piece.length > MAX_SNAPSHOT {
+            // What waited for it is told anew.
+            slots
+                .waiting
+                .retain(|_, waiting| waiting.slot.snapshot != Some(piece.lsn));
+        } else if came >= piece.length {
+            slots.fetched.insert(lsn, fetching.bytes);
+        } else {
+            slots.fetching = Some(fetching);
+        }
+    }
+
+    /// Looks at this server's slots, keeps rows for copies elsewhere, and has the copies here follow.
+    pub(super) fn tend_copies(&mut self) {
+        if self.slots.looked.is_some_and(|at| at.elapsed() < PAUSE) {
+            return;
+        }
+        self.slots.looked = Some(Instant::now());
+        let several = self.part.as_ref().is_some_and(Part::has_others);
+        if !several || !matches!(self.status.role, ServerRole::Primary | ServerRole::Standby) {
+            return;
+        }
+        // Before the slots are looked at: what is told of them then is guarded from here on.
+        if let Err(error) = self.guard_copies() {
+            self.complain(format!(
+                "catalog rows cannot be kept for standbys' slots: {error}"
+            ));
+        }
+        self.slots.local = logical::logical_slots();
+        let done = if self.status.role == ServerRole::Primary {
+            self.look_at_own()
+        } else {
+            self.follow_primary()
+        };
+        if let Err(error) = done {
+            self.complain(format!("logical slots cannot be copied: {error}"));
+        }
+        self.show_copies();
+    }
+
+    /// Every member keeps rows for the copies of all others: whoever becomes primary has them still.
+    fn guard_copies(&mut self) -> Result<(), String> {
+        let Some(before) = logical::kept_catalog_rows(REWIND_SLOT) else {
+            return Ok(());
+        };
+        let Some(part) = &self.part else { return Ok(()) };
+        let Some(state) = part.state() else { return Ok(()) };
+        let others: Vec<NodeId> = state
+            .members
+            .values()
+            .filter(|member| member.kind == MemberKind::Data && member.id != part.me)
+            .map(|member| member.id.node)
+            .collect();
+        let told: BTreeMap<NodeId, Option<u32>> = others
+            .iter()
+            .map(|node| (*node, self.slots.members.get(node).map(|told| told.needs)))
+            .collect();
+        let wanted = guard(before, told.values().copied());
+        if wanted != before {
+            logical::keep_catalog_rows(REWIND_SLOT, wanted)?;
+        }
+        self.slots.guarded = told
+            .into_iter()
+            .filter_map(|(node, needs)| Some((node, needs.filter(|needs| *needs != 0)?)))
+            .collect();
+        Ok(())
+    }
+
+    /// On a primary: what standbys are told.
+    fn look_at_own(&mut self) -> Result<(), String> {
+        let slots = &mut self.slots;
+        slots.names = None;
+        slots.waiting.clear();
+        let known = if slots.local.is_empty() {
+            Vec::new()
+        } else {
+            snapshots::list()
+        };
+        let offered = slots
+            .local
+            .iter()
+            .filter(|slot| slot.valid)
+            .take(MAX_SLOTS)
+            .map(|slot| {
+                let snapshot = snapshots::needed(&known, slot.place.restart, slot.place.confirmed);
+                Slot::of(slot, snapshot)
+            })
+            .collect();
+        slots.offered = Some(offered);
+        let beyond = slots.local.iter().filter(|slot| slot.valid).count() > MAX_SLOTS;
+        // Should it become a standby, these follow the next primary's.
+        let names = slots.local.iter().map(|slot| slot.name.clone()).collect();
+        slots.set_ours(names)?;
+        let wanted = slots.members.values().any(|told| told.lacks_wal);
+        if wanted && slots.noted.is_none_or(|at| at.elapsed() >= NOTES) {
+            slots.noted = Some(Instant::now());
+            logical::log_running_transactions();
+        }
+        if beyond {
+            return Err(format!(
+                "there are more than {MAX_SLOTS}; the others do not survive a failover"
+            ));
+        }
+        Ok(())
+    }
+
+    /// On a standby: drops what the primary has no more, and makes and moves copies.
+    fn follow_primary(&mut self) -> Result<(), String> {
+        self.slots.enter(self.epoch());
+        let slots = &mut self.slots;
+        slots.offered = None;
+        let Some(names) = slots.names.clone() else {
+            return Ok(());
+        };
+        // Before 16 nobody makes a logical slot on a standby but this extension.
+        let all_ours = server::version_number() < 160_000;
+        // Where the notes are lost, those with the names of the primary's.
+        let noted = slots
+            .ours()
+            .cloned()
+            .unwrap_or_else(|| names.iter().cloned().collect());
+        let ours: BTreeSet<String> = slots
+            .local
+            .iter()
+            .filter(|slot| all_ours || noted.contains(&slot.name))
+            .map(|slot| slot.name.clone())
+            .collect();
+        let marked = !native_runs();
+        for slot in slots.local.clone() {
+            let lost = !slot.valid && slots.waiting.contains_key(&slot.name);
+            // The server's own synchronisation refuses a name that is taken.
+            let in_the_way = !marked && slot.failover && !slot.marked;
+            if ours.contains(&slot.name) && (lost || in_the_way || !names.contains(&slot.name)) {
+                match logical::discard(&slot) {
+                    Ok(()) => slots.local.retain(|other| other.name != slot.name),
+                    Err(error) => slots.complain(&slot.name, error),
+                }
+            }
+        }
+        let coming = slots.waiting.keys().cloned();
+        let kept: BTreeSet<String> = ours.iter().cloned().chain(coming).collect();
+        let foreign: Vec<String> = slots
+            .local
+            .iter()
+            .map(|slot| slot.name.clone())
+            .filter(|name| !ours.contains(name))
+            .collect();
+        let kept = kept.into_iter().filter(|name| !foreign.contains(name)).collect();
+        slots.set_ours(kept)?;
+        let replayed = wal::replayed();
+        let mut lacks_wal = false;
+        for name in slots.waiting.keys().cloned().collect::<Vec<_>>() {
+            if foreign.contains(&name) {
+                slots.complain(&name, "there is another slot of that name here".to_owned());
+                slots.waiting.remove(&name);
+                continue;
+            }
+            match slots.follow_one(&name, replayed, marked) {
+                Ok(()) => {}
+                Err(Trouble::NoWal) => lacks_wal = true,
+                Err(Trouble::Other(why)) => slots.complain(&name, why),
+            }
+        }
+        slots.lacks_wal = lacks_wal;
+        let wanted: BTreeSet<Lsn> = slots
+            .waiting
+            .values()
+            .filter_map(|waiting| waiting.slot.snapshot.map(Lsn))
+            .collect();
+        slots.fetched.retain(|lsn, _| wanted.contains(lsn));
+        Ok(())
+    }
+
+    /// What logical subscribers of this server wait for, or would if it were primary.
+    pub(super) fn hold_subscribers(&mut self) {
+        let Some(area) = shmem::area() else { return };
+        let Some(part) = &self.part else { return };
+        let Some(state) = part.state() else { return };
+        let wanted = if guc::holds_back_subscribers() && part.has_others() {
+            let there = self
+                .heard
+                .iter()
+                .filter(|(_, heard)| heard.at.elapsed() < LOST)
+                .map(|(node, _)| *node)
+                .collect();
+            holds(state, part.me.node, &there)
+        } else {
+            Vec::new()
+        };
+        if self.slots.holds.as_ref() != Some(&wanted) {
+            holdback::publish(area, &wanted);
+            self.slots.holds = Some(wanted);
+        }
+    }
+
+    /// This server is no member any more: its subscribers wait for nobody, and copies that nobody moves would keep WAL for ever.
+    pub(super) fn forget_copies(&mut self) {
+        let mut slots = core::mem::take(&mut self.slots);
+        if let Some(area) = shmem::area() {
+            holdback::publish(area, &[]);
+        }
+        self.show_copies();
+        if !server::in_recovery() {
+            return;
+        }
+        let ours = slots.ours().cloned().unwrap_or_default();
+        for slot in logical::logical_slots()
+            .iter()
+            .filter(|slot| ours.contains(&slot.name))
+        {
+            if let Err(error) = logical::discard(slot) {
+                self.complain(format!("slot {} cannot be dropped: {error}", slot.name));
+            }
+        }
+    }
+
+    /// Which members have a copy of each slot, for `ha.status_slots`.
+    fn show_copies(&self) {
+        let Some(area) = shmem::area() else { return };
+        let slots = &self.slots;
+        let shown: Vec<(&str, Vec<NodeId>)> = slots
+            .offered
+            .iter()
+            .flatten()
+            .map(|slot| {
+                let has = |told: &&Told| told.names.contains(&slot.name);
+                let members = slots.members.iter().filter(|(_, told)| has(told));
+                (slot.name.as_str(), members.map(|(node, _)| *node).collect())
+            })
+            .collect();
+        area.slots.write(|view| view.show(&shown));
+    }
+}
+
+/// Why a copy was not made.
+enum Trouble {
+    /// The primary's slot has to move on first.
+    NoWal,
+    Other(String),
+}
+
+impl Slots {
+    fn follow_one(&mut self, name: &str, replayed: Lsn, marked: bool) -> Result<(), Trouble> {
+        // The next attempt is one like the first: it may need another snapshot.
+        if let Some(waiting) = self.waiting.get_mut(name) {
+            waiting.not_before.take_if(|at| *at <= Instant::now());
+        }
+        let Some(waiting) = self.waiting.get(name) else {
+            return Ok(());
+        };
+        if waiting.not_before.is_some() {
+            return if self.lacks_wal {
+                Err(Trouble::NoWal)
+            } else {
+                Ok(())
+            };
+        }
+        let theirs = waiting.slot.to_local();
+        let ours = self.local.iter().find(|slot| slot.name == name).cloned();
+        // One that was dropped and made again there for something else.
+        if let Some(ours) = &ours
+            && (ours.plugin != theirs.plugin || ours.database != theirs.database)
+        {
+            return logical::discard(ours).map_err(Trouble::Other);
+        }
+        let snapshot = waiting.slot.snapshot.map(Lsn);
+        let same_start = ours
+            .as_ref()
+            .is_some_and(|ours| ours.place.restart == theirs.place.restart);
+        let sight = Sight {
+            replayed,
+            guarded: waiting.guarded,
+            has_snapshot: same_start || snapshot.is_none_or(|lsn| self.has_snapshot(lsn)),
+        };
+        let complete = || match snapshot {
+            Some(lsn) if !snapshots::exists(lsn) => match self.fetched.get(&lsn) {
+                Some(bytes) => snapshots::write(lsn, bytes).map_err(|error| error.to_string()),
+                None => Err("the snapshot of its beginning was removed meanwhile".to_owned()),
+            },
+            _ => Ok(()),
+        };
+        let mut lacks_wal = false;
+        let done = match follow(&theirs.place, ours.as_ref().map(|ours| &ours.place), &sight) {
+            Step::Keep => Ok(()),
+            Step::Wait(Missing::Guard | Missing::Replay | Missing::Snapshot) => return Ok(()),
+            Step::Move if same_start => logical::follow(&theirs, marked),
+            Step::Move => complete().and_then(|()| logical::follow(&theirs, marked)),
+            Step::Make => logical::make(&theirs, marked, || {
+                if !snapshots::has_wal(theirs.place.restart) {
+                    lacks_wal = true;
+                    return Err("the WAL that it begins with is not here any more".to_owned());
+                }
+                complete()
+            }),
+        };
+        match done {
+            Ok(()) => {
+                self.waiting.remove(name);
+                self.complaints.remove(name);
+                Ok(())
+            }
+            Err(error) => {
+                if let Some(waiting) = self.waiting.get_mut(name) {
+                    waiting.not_before = Some(Instant::now() + RETRY);
+                }
+                Err(if lacks_wal {
+                    Trouble::NoWal
+                } else {
+                    Trouble::Other(error)
+                })
+            }
+        }
+    }
+}

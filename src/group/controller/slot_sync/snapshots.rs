@@ -1,0 +1,98 @@
+//! The snapshots that logical decoding begins with: `pg_logical/snapshots/<position>.snap`.
+//!
+//! Without the one at a slot's position decoding may find out only later which transactions it can show, and would pass
+//! over those before. WAL does not carry these files, so that copies of slots need copies of them.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::PathBuf;
+
+use pg_ha_model::Lsn;
+
+use crate::pg::{server, wal};
+
+fn directory() -> PathBuf {
+    server::data_directory().join("pg_logical/snapshots")
+}
+
+/// The server's own form of a position in names of files.
+fn path(lsn: Lsn) -> PathBuf {
+    directory().join(format!("{:X}-{:X}.snap", lsn.0 >> 32, lsn.0 & 0xFFFF_FFFF))
+}
+
+/// The positions of which there is a snapshot, in order.
+pub(super) fn list() -> Vec<Lsn> {
+    let Ok(listing) = fs::read_dir(directory()) else {
+        return Vec::new();
+    };
+    let mut found: Vec<Lsn> = listing
+        .filter_map(|entry| {
+            let name = entry.ok()?.file_name().to_string_lossy().into_owned();
+            let (high, low) = name.strip_suffix(".snap")?.split_once('-')?;
+            let half = |text| u64::from_str_radix(text, 16).ok();
+            Some(Lsn(half(high)? << 32 | half(low)?))
+        })
+        .collect();
+    found.sort_unstable();
+    found
+}
+
+/// The one that decoding from `restart` meets first, if it does before `confirmed`: a later one has no say in what the
+/// slot's reader gets.
+pub(super) fn needed(known: &[Lsn], restart: Lsn, confirmed: Lsn) -> Option<Lsn> {
+    let first = known.partition_point(|lsn| *lsn < restart);
+    known.get(first).copied().filter(|lsn| *lsn <= confirmed)
+}
+
+pub(super) fn exists(lsn: Lsn) -> bool {
+    path(lsn).is_file()
+}
+
+/// Its length, and at most `limit` bytes of it.
+pub(crate) fn read(lsn: Lsn, offset: u64, limit: u64) -> io::Result<(u64, Vec<u8>)> {
+    let mut file = File::open(path(lsn))?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(offset))?;
+    let mut bytes = Vec::new();
+    file.take(limit).read_to_end(&mut bytes)?;
+    Ok((length, bytes))
+}
+
+/// Writes one, durably: there is the whole file or none.
+pub(crate) fn write(lsn: Lsn, bytes: &[u8]) -> io::Result<()> {
+    let target = path(lsn);
+    // A name that the server cleans up, should this be the end.
+    let temporary = target.with_extension(format!("snap.{}.tmp", server::process_id()));
+    let mut file = File::create(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, &target)?;
+    File::open(directory())?.sync_all()
+}
+
+/// Whether the WAL from this position on is here still, on whatever timeline.
+pub(super) fn has_wal(lsn: Lsn) -> bool {
+    let size = wal::segment_size();
+    let per_file = (1_u64 << 32) / size;
+    let number = lsn.0 / size;
+    let wanted = format!("{:08X}{:08X}", number / per_file, number % per_file);
+    fs::read_dir(server::data_directory().join("pg_wal")).is_ok_and(|listing| {
+        listing
+            .filter_map(Result::ok)
+            .any(|entry| entry.file_name().to_str().and_then(|name| name.get(8..)) == Some(wanted.as_str()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_snapshot_that_decoding_meets_is_needed() {
+        let known = [Lsn(10), Lsn(20), Lsn(30)];
+        assert_eq!(needed(&known, Lsn(10), Lsn(30)), Some(Lsn(10)));
+        assert_eq!(needed(&known, Lsn(11), Lsn(30)), Some(Lsn(20)));
+        assert_eq!(needed(&known, Lsn(21), Lsn(29)), None);
+        assert_eq!(needed(&known, Lsn(31), Lsn(40)), None);
+    }
+}

@@ -1,0 +1,175 @@
+//! What `ha.status` shows of the group: written to shared memory, where every session finds it without waiting.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, SyncPolicy, SyncRule};
+use pg_ha_replication::conflict::clock_floor::Skew;
+
+use super::application_name;
+use super::transport::packet::Vitals;
+use crate::shmem::layout::{GroupView, MAX_MEMBERS, MemberView};
+use crate::{pg, shmem};
+
+/// A member that was not heard of for this long, or for three heartbeats, is shown as unreachable.
+const UNREACHABLE: Duration = Duration::from_secs(3);
+
+/// What a member last told, and when.
+#[derive(Debug, Clone)]
+pub(super) struct Heard {
+    pub(super) vitals: Vitals,
+    pub(super) at: Instant,
+    /// TimestampTz
+    pub(super) seen: i64,
+    /// How far its clock is ahead of this one's: the readings, and what they say in microseconds.
+    pub(super) clock: Skew,
+    pub(super) clock_ahead: Option<i64>,
+    /// The catalog's number of the member.
+    pub(super) node_uid: String,
+}
+
+/// What the view is made of.
+pub(super) struct Sight<'a> {
+    pub(super) state: &'a GroupState,
+    pub(super) me: MemberId,
+    pub(super) local: &'a Vitals,
+    pub(super) heard: &'a BTreeMap<NodeId, Heard>,
+    /// Who refuses connections, and since when.
+    pub(super) refusing: &'a BTreeMap<NodeId, Instant>,
+    pub(super) group_name: &'a str,
+    pub(super) leader: Option<MemberId>,
+    /// Why members cannot be asked.
+    pub(super) troubles: &'a BTreeMap<NodeId, String>,
+    /// On a primary: the rule that is in force.
+    pub(super) rule: Option<&'a SyncRule>,
+}
+
+/// Publishes it.
+pub(super) fn publish(sight: &Sight<'_>) {
+    let Some(area) = shmem::area() else { return };
+    let state = sight.state;
+    let primary = state.primary().and_then(|node| state.members.get(&node));
+    let hint = primary
+        .filter(|member| member.id != sight.me)
+        .map(application_name::address)
+        .unwrap_or_default();
+    let local_name = state
+        .members
+        .get(&sight.me.node)
+        .map(|member| member.name.clone())
+        .unwrap_or_default();
+    let members: Vec<MemberView> = state
+        .members
+        .values()
+        .take(MAX_MEMBERS)
+        .map(|member| one(sight, member))
+        .collect();
+    area.group.write(|view: &mut GroupView| {
+        view.local_name.set(&local_name);
+        view.group_name.set(sight.group_name);
+        view.primary_hint.set(&hint);
+        view.epoch = state.epoch.number;
+        view.generation = state.epoch.generation;
+        view.paused = state.paused;
+        view.count = members.len() as u32;
+        for (place, member) in view.members.iter_mut().zip(&members) {
+            *place = *member;
+        }
+    });
+}
+
+fn one(sight: &Sight<'_>, member: &Member) -> MemberView {
+    let node = member.id.node;
+    let is_local = member.id == sight.me;
+    let heard = sight.heard.get(&node);
+    let vitals = if is_local {
+        Some(sight.local)
+    } else {
+        heard.map(|heard| &heard.vitals)
+    };
+    let mut view = MemberView {
+        node_id: u32::from(node.get()),
+        is_local,
+        replay_lag: -1,
+        ..MemberView::default()
+    };
+    view.node_name.set(&member.name);
+    view.region.set(&member.region);
+    view.role.set(if member.kind == MemberKind::Witness {
+        "witness"
+    } else if sight.state.primary() == Some(node) {
+        "primary"
+    } else {
+        "standby"
+    });
+    view.state.set(match (vitals, is_reachable(sight, member)) {
+        // A primary is fenced then, by its lease.
+        _ if is_local && sight.state.primary() != Some(node) && is_isolated(sight) => "isolated",
+        (None, _) => "unknown",
+        (Some(_), false) => "unreachable",
+        (Some(vitals), true) => vitals.state.as_str(),
+    });
+    if let Some(vitals) = vitals {
+        view.timeline = vitals.timeline().0;
+        view.lsn = vitals.lsn().0;
+        view.replay_lsn = vitals.replayed;
+        view.replay_lag = vitals.replay_lag.unwrap_or(-1);
+        view.server_version_num = vitals.server_version_num;
+        view.extension_version.set(&vitals.extension_version);
+    }
+    view.last_seen = if is_local {
+        pg::now()
+    } else {
+        heard.map_or(0, |heard| heard.seen)
+    };
+    let ahead = if is_local {
+        Some(0)
+    } else {
+        heard.and_then(|heard| heard.clock_ahead)
+    };
+    view.clock_measured = ahead.is_some();
+    view.clock_skew = ahead.unwrap_or_default();
+    view.sync_state.set(sync_state(sight, node));
+    view.trouble
+        .set(sight.troubles.get(&node).map_or("", String::as_str));
+    view
+}
+
+fn is_reachable(sight: &Sight<'_>, member: &Member) -> bool {
+    let node = member.id.node;
+    let patience = UNREACHABLE.max(Duration::from_millis(
+        sight.state.settings.heartbeat_interval.0.saturating_mul(3),
+    ));
+    member.id == sight.me
+        || sight.heard.get(&node).is_some_and(|heard| {
+            let refuses = sight.refusing.get(&node).is_some_and(|since| *since > heard.at);
+            !refuses && heard.at.elapsed() < patience
+        })
+}
+
+/// Whether this member hears of no majority, neither by itself nor through a leader.
+fn is_isolated(sight: &Sight<'_>) -> bool {
+    let reachable = |member: &&Member| is_reachable(sight, member);
+    let leads = |member: &Member| member.id != sight.me && Some(member.id) == sight.leader;
+    let heard: Vec<&Member> = sight.state.voters().filter(reachable).collect();
+    heard.len() < sight.state.majority() && !heard.into_iter().any(leads)
+}
+
+/// As pg_stat_replication says it, by the rule that the group's log has.
+fn sync_state(sight: &Sight<'_>, node: NodeId) -> &'static str {
+    let is_witness = sight
+        .state
+        .members
+        .get(&node)
+        .is_some_and(|member| member.kind == MemberKind::Witness);
+    if is_witness || sight.state.primary() == Some(node) {
+        return "";
+    }
+    let rule = sight.rule.or(sight.state.coverage.last());
+    match rule {
+        Some(rule) if rule.standbys.contains(&node) && rule.policy == SyncPolicy::Sync => "sync",
+        Some(rule) if rule.standbys.contains(&node) => "quorum",
+        _ => "async",
+    }
+}

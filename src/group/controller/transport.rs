@@ -1,0 +1,377 @@
+//! The controller's links: one connection to each other member, never waited for.
+//!
+//! A link that is down is dialled again and again; how an attempt ends is also the probe of the peer: refused, silent,
+//! starting up, accepting.
+
+pub(crate) mod packet;
+
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Conninfo;
+use pg_ha_model::group::MemberId;
+
+use crate::node::peer::dns::{Resolved, Resolver};
+use crate::pg::bgworker;
+use crate::pg::libpq::Error;
+use crate::pg::libpq::nonblocking::{Link, Step, Wants};
+use packet::{from_hex, to_hex};
+
+/// How long a connection may take to be made.
+const CONNECTING: Duration = Duration::from_secs(2);
+/// How long an answer may take before the connection is given up.
+const ANSWERING: Duration = Duration::from_secs(3);
+/// Between two attempts where the peer refuses: an attempt costs next to nothing, and tells when it is back.
+const REFUSED_PAUSE: Duration = Duration::from_millis(100);
+/// Between two attempts otherwise.
+const PAUSE: Duration = Duration::from_millis(500);
+/// How long only the address at which the server was is tried, once it does not accept there any more.
+const FAITHFUL: Duration = Duration::from_secs(10);
+/// After that, one in so many attempts goes to another one.
+const ELSEWHERE: usize = 4;
+
+/// How a peer's port was last seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Health {
+    /// Not tried yet.
+    Unknown,
+    /// It answers.
+    Accepting,
+    /// Its server runs and accepts no sessions yet, or no more.
+    Starting,
+    /// Nobody listens there.
+    Refused,
+    /// Nothing comes back.
+    Silent,
+    /// It answers, and does not let us in.
+    Rejected,
+}
+
+/// One peer.
+pub(super) struct Peer {
+    pub(super) id: MemberId,
+    pub(super) dsn: String,
+    link: Option<Link>,
+    /// When the attempt, or the question, began.
+    since: Instant,
+    connected: bool,
+    /// A question was answered over this connection.
+    answered: bool,
+    /// Of those of the server's hosts, the address at which it accepted last, and the one that is tried now.
+    proven: Option<Address>,
+    tried: Option<Address>,
+    /// How often a connection was begun since one was open, and when that was.
+    attempts: usize,
+    accepted: Instant,
+    next_attempt: Instant,
+    pub(super) health: Health,
+    /// When `health` last changed.
+    pub(super) health_since: Instant,
+    /// When the peer last answered a question.
+    pub(super) last_answer: Option<Instant>,
+    pub(super) last_error: Option<String>,
+}
+
+/// The place of a host in the DSN, and one of its addresses; an empty one: the host is one itself.
+type Address = (usize, String);
+
+/// What came over a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Event {
+    /// The connection is open.
+    Connected(MemberId),
+    /// An answer.
+    Answer(MemberId, Vec<u8>),
+    /// The peer refused the question, or the connection was lost.
+    Down(MemberId, Health),
+}
+
+impl Peer {
+    pub(super) fn new(id: MemberId, dsn: &str) -> Peer {
+        let now = Instant::now();
+        Peer {
+            id,
+            dsn: dsn.to_owned(),
+            link: None,
+            since: now,
+            connected: false,
+            answered: false,
+            proven: None,
+            tried: None,
+            attempts: 0,
+            accepted: now,
+            next_attempt: now,
+            health: Health::Unknown,
+            health_since: now,
+            last_answer: None,
+            last_error: None,
+        }
+    }
+
+    /// What to wait for.
+    pub(super) fn socket(&self) -> Option<(i32, Wants)> {
+        let link = self.link.as_ref()?;
+        let socket = link.socket();
+        (socket >= 0).then(|| (socket, link.wants()))
+    }
+
+    /// Whether a question may be asked.
+    pub(super) fn is_idle(&self) -> bool {
+        self.connected && self.link.as_ref().is_some_and(Link::is_idle)
+    }
+
+    /// When there will be something to do even if nothing comes.
+    pub(super) fn deadline(&self) -> Instant {
+        match &self.link {
+            None => self.next_attempt,
+            Some(_) if !self.connected => self.since + CONNECTING,
+            Some(link) if link.is_idle() => Instant::now() + Duration::from_secs(60),
+            Some(_) => self.since + ANSWERING,
+        }
+    }
+
+    /// Asks the peer's controller.
+    pub(super) fn ask(&mut self, message: &[u8]) {
+        let Some(link) = self.link.as_mut().filter(|link| link.is_idle()) else {
+            return;
+        };
+        let text = format!("\\x{}", to_hex(message));
+        self.since = Instant::now();
+        if let Err(error) = link.ask("SELECT ha.control($1::bytea)", &[&text]) {
+            self.lose(&error);
+        }
+    }
+
+    /// Goes on where something is ready or due.
+    pub(super) fn step(&mut self, resolver: &mut Resolver, ready: bool, events: &mut Vec<Event>) {
+        let now = Instant::now();
+        if self.link.is_none() {
+            if now >= self.next_attempt && self.dial(resolver) && self.health != Health::Unknown {
+                events.push(Event::Down(self.id, self.health));
+            }
+            return;
+        }
+        if ready {
+            match self.link.as_mut().map(Link::step) {
+                Some(Step::Connected) => {
+                    self.connected = true;
+                    self.proven.clone_from(&self.tried);
+                    self.see(Health::Accepting);
+                    events.push(Event::Connected(self.id));
+                }
+                Some(Step::Answered(Ok(rows))) => {
+                    let answer = rows
+                        .first()
+                        .and_then(|row| row.first())
+                        .and_then(Option::as_deref)
+                        .and_then(|text| from_hex(text.strip_prefix("\\x")?));
+                    self.last_answer = Some(now);
+                    self.answered = true;
+                    self.last_error = None;
+                    self.see(Health::Accepting);
+                    events.push(Event::Answer(self.id, answer.unwrap_or_default()));
+                }
+                Some(Step::Answered(Err(error)) | Step::Failed(error)) => {
+                    if self.lose(&error) {
+                        events.push(Event::Down(self.id, self.health));
+                    }
+                }
+                Some(Step::Waiting) | None => {}
+            }
+        }
+        if self.link.is_some()
+            && now >= self.deadline()
+            && self.lose(&Error::Timeout(if self.connected {
+                ANSWERING
+            } else {
+                CONNECTING
+            }))
+        {
+            events.push(Event::Down(self.id, self.health));
+        }
+    }
+
+    /// Begins a connection, or tells by true that this has failed, as [`Peer::lose`] does.
+    fn dial(&mut self, resolver: &mut Resolver) -> bool {
+        let now = Instant::now();
+        self.since = now;
+        self.connected = false;
+        let parameters = match self.parameters(resolver) {
+            Ok(Some(parameters)) => parameters,
+            Ok(None) => {
+                self.next_attempt = now + Duration::from_millis(50);
+                return false;
+            }
+            Err(error) => return self.lose(&Error::no_connection(error)),
+        };
+        self.attempts = self.attempts.wrapping_add(1);
+        let borrowed: Vec<(&str, &str)> = parameters
+            .iter()
+            .map(|(keyword, value)| (keyword.as_str(), value.as_str()))
+            .collect();
+        match Link::start(&borrowed) {
+            Ok(link) => {
+                self.link = Some(link);
+                false
+            }
+            Err(error) => self.lose(&error),
+        }
+    }
+
+    /// The connection is no more. Whether this tells how the server is: nobody need be at its other addresses.
+    fn lose(&mut self, error: &Error) -> bool {
+        self.link = None;
+        let was_connected = std::mem::take(&mut self.connected);
+        let was_useful = std::mem::take(&mut self.answered);
+        if was_connected {
+            self.attempts = 0;
+            self.accepted = Instant::now();
+        }
+        let (health, pause) = classify(error);
+        let is_there = self.proven.is_none()
+            || self.proven == self.tried
+            || !matches!(health, Health::Refused | Health::Silent);
+        if !is_there {
+            self.next_attempt = Instant::now() + REFUSED_PAUSE;
+            return false;
+        }
+        self.see(health);
+        // A connection that broke is made again at once; one that was good for nothing is not.
+        self.next_attempt = Instant::now() + if was_useful { Duration::ZERO } else { pause };
+        let text = match error {
+            Error::Server(error) => error.message.clone(),
+            error => error.to_string(),
+        };
+        self.last_error = Some(crate::group::rejoin::redacted(&text, &self.dsn));
+        true
+    }
+
+    fn see(&mut self, health: Health) {
+        if self.health != health {
+            self.health = health;
+            self.health_since = Instant::now();
+        }
+    }
+}
+
+/// What the end of an attempt tells of the peer. Servers speak any language, so that only their SQLSTATEs count; libpq's
+/// own words are English here, see [`speak_plainly`].
+fn classify(error: &Error) -> (Health, Duration) {
+    let unreachable = |message: &str| {
+        ["timeout", "timed out", "No route", "unreachable"]
+            .iter()
+            .any(|words| message.contains(words))
+    };
+    match error {
+        Error::Connect {
+            sqlstate: Some(sqlstate),
+            ..
+        } => of_sqlstate(sqlstate),
+        Error::Server(error) => of_sqlstate(&error.sqlstate),
+        Error::Timeout(_) => (Health::Silent, PAUSE),
+        Error::Connect { message, .. } | Error::Lost(message) if unreachable(message) => {
+            (Health::Silent, PAUSE)
+        }
+        // An end in the middle of something is the end of a process.
+        Error::Lost(_) => (Health::Refused, REFUSED_PAUSE),
+        Error::Connect { message, .. }
+            if [
+                "refused",
+                "No such file",
+                "closed the connection",
+                "reset by peer",
+            ]
+            .iter()
+            .any(|words| message.contains(words)) =>
+        {
+            (Health::Refused, REFUSED_PAUSE)
+        }
+        _ => (Health::Rejected, PAUSE),
+    }
+}
+
+/// Class 57P: it starts, stops or recovers.
+fn of_sqlstate(sqlstate: &str) -> (Health, Duration) {
+    if sqlstate.starts_with("57P") {
+        (Health::Starting, REFUSED_PAUSE)
+    } else {
+        (Health::Rejected, PAUSE)
+    }
+}
+
+/// Whatever the server's `lc_messages` is, libpq and the system speak English in this process.
+pub(super) fn speak_plainly() {
+    bgworker::set(c"lc_messages", c"C");
+}
+
+impl Peer {
+    /// What libpq is given; None while a name is being resolved. Of several addresses it gets one: one that does not answer
+    /// would take the time of all.
+    fn parameters(&mut self, resolver: &mut Resolver) -> Result<Option<Vec<(String, String)>>, String> {
+        let mut conninfo = Conninfo::parse(&self.dsn).map_err(|error| error.to_string())?;
+        self.tried = None;
+        if conninfo.get("hostaddr").is_none() {
+            let (mut known, mut failure) = (Vec::new(), None);
+            let hosts = conninfo.hosts().len();
+            for (place, host) in conninfo.hosts().into_iter().enumerate() {
+                match resolver.resolve(host) {
+                    Resolved::AsIs => known.push((place, String::new())),
+                    Resolved::Pending => return Ok(None),
+                    Resolved::Addresses(addresses) => {
+                        known.extend(addresses.into_iter().map(|address| (place, address)));
+                    }
+                    Resolved::Failed(error) => failure = Some(error),
+                }
+            }
+            self.tried = self.choose(known);
+            match (&self.tried, failure) {
+                (Some((place, address)), _) => {
+                    let mut addresses = vec![Vec::new(); hosts];
+                    if let Some(chosen) = addresses.get_mut(*place) {
+                        chosen.push(address.clone());
+                    }
+                    conninfo.set_addresses(&addresses);
+                }
+                (None, Some(error)) => return Err(error),
+                (None, None) => {}
+            }
+        }
+        let mut set =
+            |keyword: &str, value: &str| conninfo.set(keyword, value).map_err(|error| error.to_string());
+        set("application_name", "pg_ha controller")?;
+        // Whatever the role's or the database's settings are: nothing ends the session, or a question in it.
+        let own = "-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 \
+                   -c idle_in_transaction_session_timeout=0 -c tcp_user_timeout=5000 -c search_path=pg_catalog";
+        let options = match conninfo.get("options") {
+            Some(given) => format!("{given} {own}"),
+            None => own.to_owned(),
+        };
+        conninfo
+            .set("options", &options)
+            .map_err(|error| error.to_string())?;
+        Ok(Some(
+            conninfo
+                .iter()
+                .map(|(keyword, value)| (keyword.to_owned(), value.to_owned()))
+                .collect(),
+        ))
+    }
+
+    /// The one at which the server was, and the others in turn while there is none, or it has been away for long.
+    fn choose(&self, known: Vec<Address>) -> Option<Address> {
+        let elsewhere = self.accepted.elapsed() >= FAITHFUL && self.attempts % ELSEWHERE == ELSEWHERE - 1;
+        let proven = self
+            .proven
+            .as_ref()
+            .filter(|proven| !elsewhere && known.contains(proven));
+        if let Some(proven) = proven {
+            return Some(proven.clone());
+        }
+        let turn = if self.proven.is_some() {
+            self.attempts / ELSEWHERE
+        } else {
+            self.attempts
+        };
+        let place = turn % known.len().max(1);
+        known.into_iter().nth(place)
+    }
+}

@@ -1,0 +1,232 @@
+//! What controllers say to each other: one packet asks, one answers, both of the same form, so that messages flow both
+//! ways over a link whichever side dialled.
+
+use pg_ha_failover::slots::Place;
+use pg_ha_model::group::MemberId;
+use pg_ha_model::{Lsn, Timeline};
+use serde::{Deserialize, Serialize};
+
+use crate::pg::slot::logical::LogicalSlot;
+
+/// The version of this form. A controller refuses others with a sentence.
+pub(crate) const VERSION: u32 = 1;
+
+/// What a member tells of itself with every packet, for status and probes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Vitals {
+    pub(crate) in_recovery: bool,
+    pub(crate) timeline: u32,
+    pub(crate) lsn: u64,
+    pub(crate) replayed: u64,
+    /// Age of the last replayed commit in microseconds while something waits to be replayed.
+    pub(crate) replay_lag: Option<i64>,
+    /// A word for ha.status.
+    pub(crate) state: String,
+    pub(crate) server_version_num: u32,
+    pub(crate) extension_version: String,
+    /// The timeline of the last checkpoint: what others rewind by.
+    pub(crate) checkpoint_timeline: u32,
+    /// The oldest WAL that is still here; 0: not known.
+    #[serde(default)]
+    pub(crate) oldest_wal: u64,
+}
+
+/// What a new member needs to know of itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Invitation {
+    pub(crate) group_id: i32,
+    pub(crate) group_name: String,
+    pub(crate) database: String,
+    pub(crate) database_oid: u32,
+    pub(crate) node_uid: String,
+}
+
+/// A logical slot of a primary.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Slot {
+    pub(crate) name: String,
+    pub(crate) plugin: String,
+    pub(crate) database: u32,
+    pub(crate) restart: u64,
+    pub(crate) confirmed: u64,
+    pub(crate) catalog_xmin: u32,
+    pub(super) two_phase: bool,
+    pub(super) two_phase_at: u64,
+    pub(crate) failover: bool,
+    /// The snapshot that decoding from it meets first, where there is one.
+    pub(crate) snapshot: Option<u64>,
+}
+
+impl Slot {
+    pub(crate) fn of(slot: &LogicalSlot, snapshot: Option<Lsn>) -> Slot {
+        Slot {
+            name: slot.name.clone(),
+            plugin: slot.plugin.clone(),
+            database: slot.database,
+            restart: slot.place.restart.0,
+            confirmed: slot.place.confirmed.0,
+            catalog_xmin: slot.place.catalog_xmin,
+            two_phase: slot.two_phase,
+            two_phase_at: slot.two_phase_at,
+            failover: slot.failover,
+            snapshot: snapshot.map(|lsn| lsn.0),
+        }
+    }
+
+    pub(crate) fn to_local(&self) -> LogicalSlot {
+        LogicalSlot {
+            name: self.name.clone(),
+            plugin: self.plugin.clone(),
+            database: self.database,
+            place: Place {
+                restart: Lsn(self.restart),
+                confirmed: Lsn(self.confirmed),
+                catalog_xmin: self.catalog_xmin,
+            },
+            two_phase: self.two_phase,
+            two_phase_at: self.two_phase_at,
+            failover: self.failover,
+            marked: false,
+            valid: true,
+        }
+    }
+}
+
+/// A primary's slots, of which standbys keep copies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    /// From which transaction on catalog rows are kept for the receiver, by what it told; 0: none are.
+    pub(crate) guarded: u32,
+    pub(crate) slots: Vec<Slot>,
+}
+
+/// What a member tells of its own logical slots.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Copies {
+    /// From which transaction on they need catalog rows; 0: there are none.
+    pub(crate) needs: u32,
+    pub(crate) names: Vec<String>,
+    /// Copies cannot be made before the primary's slots need less WAL.
+    pub(crate) lacks_wal: bool,
+    /// The snapshot that it needs, and how much of it has come.
+    pub(crate) wants: Option<(u64, u64)>,
+}
+
+/// A piece of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    pub(crate) lsn: u64,
+    pub(crate) offset: u64,
+    /// Of the whole; 0: it is gone.
+    pub(crate) length: u64,
+    pub(crate) bytes: String,
+}
+
+/// What follows from a refusal for who asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    /// The server that was asked could be the member that was looked for, and has no state of it.
+    Stateless,
+    /// The group has dropped the member that asked.
+    Removed,
+    /// The group has gone on without the member that asked, by a forced promotion.
+    LeftBehind,
+}
+
+/// One packet.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Packet {
+    pub(crate) version: u32,
+    pub(crate) group: u64,
+    pub(crate) system_identifier: String,
+    pub(crate) from: u64,
+    pub(crate) from_name: String,
+    /// The catalog's number of the sender.
+    pub(crate) from_uid: String,
+    pub(crate) to: u64,
+    pub(crate) to_name: String,
+    /// Whether the receiver is to be a witness.
+    pub(crate) to_witness: bool,
+    /// Set while the receiver has no vote: one that knows no group becomes this member.
+    pub(crate) invitation: Option<Invitation>,
+    /// Messages of the consensus, in hexadecimal.
+    pub(crate) consensus: Vec<String>,
+    /// Messages of the failover rules, in hexadecimal.
+    pub(crate) failover: Vec<String>,
+    pub(crate) vitals: Vitals,
+    /// Tells this life of the sender's controller from all others; 0: not told.
+    #[serde(default)]
+    pub(crate) life: u64,
+    /// When it was written, by the sender's clock (TimestampTz); 0: not told.
+    #[serde(default)]
+    pub(crate) sent_at: i64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) offer: Option<Offer>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) copies: Option<Copies>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) piece: Option<Piece>,
+    /// Why the question was not taken, in an answer.
+    pub(crate) refused: Option<String>,
+    pub(crate) verdict: Option<Verdict>,
+    /// The sender was left behind by a forced promotion, and its operator wants it back in the group.
+    pub(crate) wants_back: bool,
+}
+
+impl Packet {
+    pub(crate) fn sender(&self) -> Option<MemberId> {
+        MemberId::from_u64(self.from)
+    }
+
+    pub(crate) fn addressee(&self) -> Option<MemberId> {
+        MemberId::from_u64(self.to)
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        // A structure of numbers and texts always has a form.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Packet, String> {
+        let packet: Packet = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        if packet.version != VERSION {
+            return Err(format!(
+                "its form is version {}, this server speaks version {VERSION}",
+                packet.version
+            ));
+        }
+        Ok(packet)
+    }
+}
+
+impl Vitals {
+    pub(crate) fn timeline(&self) -> Timeline {
+        Timeline(self.timeline)
+    }
+
+    pub(crate) fn lsn(&self) -> Lsn {
+        Lsn(self.lsn)
+    }
+}
+
+/// Bytes as a text of hexadecimal digits.
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let digit = |half: u8| char::from(DIGITS[usize::from(half & 15)]);
+    bytes
+        .iter()
+        .flat_map(|byte| [digit(byte >> 4), digit(*byte)])
+        .collect()
+}
+
+/// What [`to_hex`] made a text of; None for other texts.
+pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let value = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
+    text.as_bytes()
+        .chunks(2)
+        .map(|pair| match pair {
+            [high, low] => Some(value(*high)? << 4 | value(*low)?),
+            _ => None,
+        })
+        .collect()
+}

@@ -1,0 +1,91 @@
+//! `ha.fence_reads`: a primary that reaches no quorum answers no questions about users' tables either, since another
+//! one may have newer rows. What the server tells of itself, and `ha.*`, can be read on.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+use std::sync::OnceLock;
+
+use pgrx::{pg_guard, pg_sys};
+
+use crate::group::fence;
+use crate::guc;
+use crate::pg::server;
+
+static PREVIOUS_START: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
+
+/// Sets the hook. Called once, in `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: in _PG_init, in a process with one thread; the function belongs to a library that is never unloaded.
+    unsafe {
+        if PREVIOUS_START.set(pg_sys::ExecutorStart_hook).is_ok() {
+            pg_sys::ExecutorStart_hook = Some(on_executor_start);
+        }
+    }
+}
+
+/// Raises if reads are refused now. A standby may always be behind, and goes on.
+#[pg_guard]
+pub(super) extern "C-unwind" fn refuse_reads() {
+    if guc::fence_reads() && !server::in_recovery() {
+        fence::require_open_to_read();
+    }
+}
+
+/// Not guarded: an ERROR of the query jumps over this frame, in which nothing has to be dropped.
+unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, flags: c_int) {
+    unsafe extern "C-unwind" {
+        // pgrx's own declaration is guarded.
+        fn standard_ExecutorStart(query: *mut pg_sys::QueryDesc, flags: c_int);
+    }
+    if guc::fence_reads() {
+        // SAFETY: the server passes a query with its plan.
+        unsafe { refuse_query(query) };
+    }
+    let next = match PREVIOUS_START.get() {
+        Some(Some(previous)) => *previous,
+        _ => standard_ExecutorStart,
+    };
+    // SAFETY: the hook that was there before us, or the server's own function, with the arguments meant for it.
+    unsafe { next(query, flags) }
+}
+
+/// Guarded: it looks into the catalogs, which may raise.
+///
+/// # Safety
+/// `query` is a query with its plan.
+#[pg_guard]
+unsafe extern "C-unwind" fn refuse_query(query: *const pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise.
+    if unsafe { reads_users_tables(query) } {
+        refuse_reads();
+    }
+}
+
+/// # Safety
+/// `query` is a query with its plan.
+unsafe fn reads_users_tables(query: *const pg_sys::QueryDesc) -> bool {
+    // SAFETY: the caller's promise; a range table is a list of its entries.
+    unsafe {
+        let Some(tables) = query
+            .as_ref()
+            .and_then(|query| query.plannedstmt.as_ref())
+            .and_then(|plan| plan.rtable.as_ref())
+        else {
+            return false;
+        };
+        let count = usize::try_from(tables.length).unwrap_or_default();
+        (0..count).any(|index| {
+            let entry = (*tables.elements.add(index))
+                .ptr_value
+                .cast::<pg_sys::RangeTblEntry>();
+            (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION && is_users((*entry).relid)
+        })
+    }
+}
+
+fn is_users(relation: pg_sys::Oid) -> bool {
+    // Below are the server's own, and those of information_schema.
+    const FIRST_NORMAL: u32 = 16_384;
+    relation.to_u32() >= FIRST_NORMAL
+        && server::relation_name(relation).is_none_or(|(schema, _)| schema != "ha")
+}

@@ -1,0 +1,244 @@
+//! Which member of which group this server is, and its part of the group's replicated log: the files `member` and
+//! `consensus` of the state directory. Neither may ever travel with the data: a base backup or a rewind must not carry
+//! one member's vote to another.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::path::PathBuf;
+
+use pg_ha_model::NodeId;
+use pg_ha_model::group::MemberId;
+use pg_ha_model::record::{self, ReadEnd};
+use serde::{Deserialize, Serialize};
+
+use super::rejoin::REWIND_SLOT;
+use super::rejoin::journal::{read_json, write_json};
+use crate::node::state_dir::{Error, directory, ensure_directory, private_file, remove, sync_directory};
+use crate::pg::server;
+use crate::shmem::fence::{self, Reason};
+use crate::shmem::layout;
+
+/// The version of the file's content.
+const FORMAT: u32 = 1;
+
+/// The content of `member`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Membership {
+    format: u32,
+    /// Tells the group from all others.
+    pub(crate) group: u64,
+    node_id: u32,
+    incarnation: u32,
+    pub(crate) node_name: String,
+    /// The number that all copies of the group's data share.
+    pub(crate) system_identifier: String,
+    /// The group has more than this member: the server starts fenced until a quorum confirms it.
+    pub(crate) several: bool,
+    /// On a witness: its own server's number, since its data are not the group's.
+    #[serde(default)]
+    pub(crate) witness: Option<String>,
+    /// The catalog's number of the member; empty on who founded its group.
+    #[serde(default)]
+    pub(crate) node_uid: String,
+    /// As the invitation said it.
+    #[serde(default)]
+    pub(crate) group_name: String,
+    /// The group has gone on without this member, by a forced promotion: what its members said of that.
+    #[serde(default)]
+    pub(crate) left_behind: Option<String>,
+}
+
+impl Membership {
+    pub(crate) fn new(group: u64, me: MemberId, node_name: String, system_identifier: String) -> Membership {
+        Membership {
+            format: FORMAT,
+            group,
+            node_id: u32::from(me.node.get()),
+            incarnation: me.incarnation,
+            node_name,
+            system_identifier,
+            several: false,
+            witness: None,
+            node_uid: String::new(),
+            group_name: String::new(),
+            left_behind: None,
+        }
+    }
+
+    /// The same member in another of its lives.
+    pub(crate) fn as_incarnation(&self, id: MemberId) -> Membership {
+        Membership {
+            incarnation: id.incarnation,
+            ..self.clone()
+        }
+    }
+
+    /// Whether this is the membership of the server with this number.
+    pub(crate) fn is_of(&self, system_identifier: &str) -> bool {
+        self.witness.as_deref().unwrap_or(&self.system_identifier) == system_identifier
+    }
+
+    pub(crate) fn me(&self) -> Option<MemberId> {
+        let node = NodeId::new(self.node_id).ok()?;
+        (self.incarnation > 0).then_some(MemberId {
+            node,
+            incarnation: self.incarnation,
+        })
+    }
+}
+
+fn member_path() -> PathBuf {
+    directory().join("member")
+}
+
+fn log_path() -> PathBuf {
+    directory().join("consensus")
+}
+
+/// The member that this server is, if it is one.
+pub(crate) fn load() -> Result<Option<Membership>, Error> {
+    let found: Option<Membership> = read_json(&member_path())?;
+    match found {
+        Some(found) if found.format != FORMAT || found.me().is_none() => Err(Error::Damaged {
+            path: member_path(),
+            reason: "its format is not known".to_owned(),
+        }),
+        found => Ok(found),
+    }
+}
+
+/// Makes this server that member; durable once this returns.
+pub(crate) fn save(membership: &Membership) -> Result<(), Error> {
+    ensure_directory()?;
+    write_json(&member_path(), membership)
+}
+
+/// A member of a group of several starts with its fence closed, until its group confirms it; a server whose files cannot
+/// be read, too. Called while shared memory is made.
+pub(crate) fn fence_at_start(fence: &layout::Fence) {
+    match load() {
+        Ok(Some(membership)) if membership.several && membership.witness.is_none() => {
+            fence::close(fence, Reason::Starting);
+        }
+        Ok(None) if is_left_alone() => fence::close(fence, Reason::NotAMember),
+        Ok(_) => {}
+        Err(_) => fence::close(fence, Reason::NotAMember),
+    }
+}
+
+/// Whether this is a primary that was a member of several and has no membership any more. One whose postmaster starts has
+/// become a standby by now; one whose processes begin anew after a crash has not.
+fn is_left_alone() -> bool {
+    let data = server::data_directory();
+    data.join("pg_replslot").join(REWIND_SLOT).exists() && !data.join("standby.signal").exists()
+}
+
+fn uids_path() -> PathBuf {
+    directory().join("member-uids")
+}
+
+/// Keeps the catalog's number of a member: whoever invites it, for the first time or again, tells it that.
+pub(crate) fn remember_uid(node_id: u32, uid: &str) -> Result<(), Error> {
+    ensure_directory()?;
+    let mut known: BTreeMap<u32, String> = read_json(&uids_path())?.unwrap_or_default();
+    if known.insert(node_id, uid.to_owned()).as_deref() == Some(uid) {
+        return Ok(());
+    }
+    write_json(&uids_path(), &known)
+}
+
+/// The number that was kept for a member.
+pub(crate) fn uid_of(node: NodeId) -> Option<String> {
+    let known: BTreeMap<u32, String> = read_json(&uids_path()).ok()??;
+    known.get(&u32::from(node.get())).cloned()
+}
+
+/// This server is no member any more.
+pub(crate) fn forget() -> Result<(), Error> {
+    remove(&member_path())?;
+    remove(&log_path())
+}
+
+/// The records of the log, in the order in which they were written. What an interrupted append left is cut off.
+pub(crate) fn load_log() -> Result<Vec<Vec<u8>>, Error> {
+    let path = log_path();
+    let content = match fs::read(&path) {
+        Ok(content) => content,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(Error::io("read", &path)(error)),
+    };
+    let (payloads, end) = record::decode_all(&content);
+    match end {
+        ReadEnd::TornTail { offset } => {
+            let file = OpenOptions::new()
+                .write(true)
+                .open(&path)
+                .map_err(Error::io("open", &path))?;
+            file.set_len(offset as u64)
+                .and_then(|()| file.sync_all())
+                .map_err(Error::io("truncate", &path))?;
+        }
+        ReadEnd::Corrupt { offset, .. } => {
+            return Err(Error::Damaged {
+                path,
+                reason: format!("the record at byte {offset} is not what was written"),
+            });
+        }
+        _ => {}
+    }
+    Ok(payloads.into_iter().map(<[u8]>::to_vec).collect())
+}
+
+/// Appends records; durable once this returns. `begun`: there are some already.
+pub(crate) fn append_log(payloads: &[Vec<u8>], begun: bool) -> Result<(), Error> {
+    let path = ensure_directory()?.join("consensus");
+    let bytes = encoded(&path, payloads)?;
+    let is_new = !path.exists();
+    if is_new && begun {
+        return Err(Error::Damaged {
+            path,
+            reason: "it has vanished".to_owned(),
+        });
+    }
+    let mut file = private_file()
+        .append(true)
+        .create(true)
+        .open(&path)
+        .map_err(Error::io("open", &path))?;
+    file.write_all(&bytes)
+        .and_then(|()| file.sync_data())
+        .map_err(Error::io("write", &path))?;
+    if is_new && let Some(parent) = path.parent() {
+        sync_directory(parent)?;
+    }
+    Ok(())
+}
+
+/// Puts a new log in place of the old one, as one step; durable once this returns.
+pub(crate) fn replace_log(payloads: &[Vec<u8>]) -> Result<(), Error> {
+    let path = ensure_directory()?.join("consensus");
+    let bytes = encoded(&path, payloads)?;
+    let temporary = path.with_extension("new");
+    let mut file = private_file()
+        .create(true)
+        .truncate(true)
+        .open(&temporary)
+        .map_err(Error::io("create", &temporary))?;
+    file.write_all(&bytes)
+        .and_then(|()| file.sync_all())
+        .map_err(Error::io("write", &temporary))?;
+    fs::rename(&temporary, &path).map_err(Error::io("rename to", &path))?;
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
+fn encoded(path: &std::path::Path, payloads: &[Vec<u8>]) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::new();
+    for payload in payloads {
+        record::encode(payload, &mut bytes).map_err(|reason| Error::Damaged {
+            path: path.to_owned(),
+            reason: reason.to_string(),
+        })?;
+    }
+    Ok(bytes)
+}

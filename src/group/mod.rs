@@ -1,0 +1,9 @@
+//! Failover within a group: the controller, the commit fence, restart and rejoin.
+
+pub(crate) mod controller;
+pub(crate) mod fence;
+pub(crate) mod membership;
+pub(crate) mod rejoin;
+pub(crate) mod restart;
+mod restore_command;
+pub(crate) mod slot_sync;

@@ -1,0 +1,211 @@
+//! What a server had written that nobody else has is kept before it goes: the files of its WAL from where the histories
+//! part, in `discarded` of the state directory. `pg_waldump` reads them.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use pg_ha_failover::diverged_wal::{self, HEADER, Segment};
+use pg_ha_failover::rejoin::{self, parse_history};
+use pg_ha_model::group::WalEnd;
+use pg_ha_model::{Lsn, Timeline};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::json;
+
+use super::journal;
+use crate::guc;
+use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
+use crate::pg::{server, wal};
+
+/// What was copied.
+struct Kept {
+    directory: PathBuf,
+    files: usize,
+    bytes: u64,
+    /// For which there was no room.
+    left_out: u64,
+}
+
+/// Where this server parts from one of which a base backup lies in `other`.
+pub(super) fn fork_from(other: &Path) -> Option<WalEnd> {
+    let history = |directory: &Path, current: Timeline| {
+        let path = directory.join(format!("pg_wal/{:08X}.history", current.0));
+        let mut all = parse_history(&fs::read_to_string(path).unwrap_or_default());
+        all.push(WalEnd {
+            timeline: current,
+            lsn: Lsn(u64::MAX),
+        });
+        all
+    };
+    let theirs = fs::read_dir(other.join("pg_wal"))
+        .ok()?
+        .filter_map(|entry| {
+            let name = entry.ok()?.file_name().to_string_lossy().into_owned();
+            u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()
+        })
+        .max()?;
+    let own = wal::checkpoint()?.timeline;
+    let fork = rejoin::fork(
+        &history(&server::data_directory(), own),
+        &history(other, Timeline(theirs)),
+    )?;
+    (fork.lsn.0 < u64::MAX).then_some(fork)
+}
+
+/// Copies what follows the fork; where that is not known, what follows the last checkpoint. Whatever comes in the way, the
+/// server comes back.
+pub(super) fn keep(fork: Option<WalEnd>) {
+    let limit = guc::discarded_wal_max_bytes();
+    let last_checkpoint = || {
+        let checkpoint = wal::checkpoint()?;
+        Some(WalEnd {
+            timeline: checkpoint.timeline,
+            lsn: checkpoint.redo,
+        })
+    };
+    let Some(from) = fork.or_else(last_checkpoint).filter(|_| limit > 0) else {
+        return;
+    };
+    let (severity, message, details) = match copy(from, limit) {
+        Ok(kept) if kept.files == 0 && kept.left_out == 0 => return,
+        Ok(kept) => {
+            let mut message = format!(
+                "WAL that this server gives up is kept from {} on timeline {} on: {} MB in \"{}\"",
+                from.lsn,
+                from.timeline,
+                kept.bytes >> 20,
+                kept.directory.display()
+            );
+            let mut severity = Severity::Info;
+            if kept.left_out > 0 {
+                severity = Severity::Warning;
+                message.push_str(&format!(
+                    "; ha.discarded_wal_max_size left no room for the {} MB after that",
+                    kept.left_out >> 20
+                ));
+            }
+            let details = json!({
+                "directory": kept.directory,
+                "timeline": from.timeline.0,
+                "position": from.lsn.to_string(),
+                "bytes": kept.bytes,
+                "left_out": kept.left_out,
+                "to_read": format!(
+                    "pg_waldump -p '{}' -t {} -s {}",
+                    kept.directory.display(), from.timeline, from.lsn
+                ),
+            });
+            (severity, message, details)
+        }
+        Err(error) => (
+            Severity::Warning,
+            format!(
+                "WAL that this server gives up, from {} on timeline {} on, could not be kept: {error}",
+                from.lsn, from.timeline
+            ),
+            json!({ "timeline": from.timeline.0, "position": from.lsn.to_string() }),
+        ),
+    };
+    let code = match severity {
+        Severity::Info => Code::ERRCODE_SUCCESSFUL_COMPLETION,
+        _ => Code::ERRCODE_WARNING,
+    };
+    Report::new(code, format!("pg_ha: {message}")).log();
+    events::record("rejoin", severity, &message, details);
+}
+
+fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
+    let wal = server::data_directory().join("pg_wal");
+    let mut found = segments(&wal, from)?;
+    found.sort_unstable();
+    let size =
+        |segments: &[(Segment, PathBuf)]| segments.iter().map(|(segment, _)| segment.size).sum::<u64>();
+    let all = size(&found);
+    while size(&found) > limit {
+        found.pop();
+    }
+    let bytes = size(&found);
+    let home = journal::discarded_wal();
+    let directory = home.join(format!(
+        "{}-{}",
+        from.timeline,
+        from.lsn.to_string().replace('/', "-")
+    ));
+    // An attempt that was interrupted is made again.
+    if directory.exists() {
+        fs::remove_dir_all(&directory)?;
+    }
+    if !found.is_empty() {
+        make_room(&home, bytes, limit)?;
+        fs::create_dir_all(&directory)?;
+        if let Err(error) = copy_durably(&found, &directory) {
+            // A disk that is full is needed for more important things.
+            fs::remove_dir_all(&directory)?;
+            return Err(error);
+        }
+        for above in directory.ancestors().skip(1).take(2) {
+            File::open(above)?.sync_all()?;
+        }
+    }
+    Ok(Kept {
+        directory,
+        files: found.len(),
+        bytes,
+        left_out: all - bytes,
+    })
+}
+
+/// The files with WAL of this server's own.
+fn segments(wal: &Path, from: WalEnd) -> io::Result<Vec<(Segment, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(wal)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.len() != 24 {
+            continue;
+        }
+        let mut header = [0; HEADER];
+        if File::open(entry.path())?.read_exact(&mut header).is_err() {
+            continue;
+        }
+        if let Some(segment) = Segment::read(&name, &header).filter(|segment| segment.is_after(from)) {
+            found.push((segment, entry.path()));
+        }
+    }
+    Ok(found)
+}
+
+fn copy_durably(segments: &[(Segment, PathBuf)], directory: &Path) -> io::Result<()> {
+    for (_, path) in segments {
+        let target = directory.join(path.file_name().unwrap_or_default());
+        fs::copy(path, &target)?;
+        File::open(&target)?.sync_all()?;
+    }
+    File::open(directory)?.sync_all()
+}
+
+/// Removes what was kept earlier, the oldest first, as far as it has to go.
+fn make_room(home: &Path, needed: u64, limit: u64) -> io::Result<()> {
+    if !home.exists() {
+        return Ok(());
+    }
+    let mut earlier = Vec::new();
+    for entry in fs::read_dir(home)? {
+        let entry = entry?;
+        let mut size = 0;
+        for file in fs::read_dir(entry.path())? {
+            size += file?.metadata()?.len();
+        }
+        earlier.push((entry.metadata()?.modified()?, entry.path(), size));
+    }
+    earlier.sort_unstable();
+    let sizes: Vec<u64> = earlier.iter().map(|(_, _, size)| *size).collect();
+    for (_, path, _) in earlier
+        .iter()
+        .take(diverged_wal::to_remove(&sizes, needed, limit))
+    {
+        fs::remove_dir_all(path)?;
+    }
+    Ok(())
+}

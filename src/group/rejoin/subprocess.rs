@@ -1,0 +1,92 @@
+//! Running PostgreSQL's programs on the data directory of a server that has not started yet.
+
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use pg_ha_model::conninfo::Conninfo;
+
+use super::{journal, redacted};
+use crate::node::peer;
+use crate::pg::subprocess;
+
+/// Longest part of a program's output that goes into messages.
+const MAX_OUTPUT_BYTES: usize = 1500;
+/// Between two looks at a program that runs.
+const LOOK: Duration = Duration::from_millis(20);
+const STOPPED: &str = "ended, since the server was asked to stop";
+
+/// Whether a program failed because its source could not be reached or was not ready, or because there was no time for it,
+/// rather than for what it found.
+pub(super) fn is_out_of_reach(output: &str) -> bool {
+    [
+        "could not connect",
+        "connection to server",
+        "server closed the connection",
+        "could not be started",
+        STOPPED,
+    ]
+    .iter()
+    .any(|words| output.contains(words))
+}
+
+/// The connection string without its secrets, which the program gets in another way: anybody can read a command line.
+pub(super) fn without_secrets(dsn: &str, command: &mut Command) -> Result<String, String> {
+    let mut parameters = Conninfo::parse(dsn).map_err(|error| error.to_string())?;
+    // A value that cannot be set is one that the string has.
+    let _set = peer::notice_silence(&mut parameters);
+    subprocess::pass_secrets(&mut parameters, command).map_err(|error| error.to_string())?;
+    Ok(parameters.to_conninfo())
+}
+
+/// Runs a program; its output, or what it said when it failed, without the secrets of the connection string. `attend` is
+/// called all the while, and ends the program where it says false.
+///
+/// The output goes to a file of the state directory: what the program says is there whoever dies next.
+pub(super) fn run(
+    name: &str,
+    dsn: &str,
+    command: &mut Command,
+    mut attend: impl FnMut() -> bool,
+) -> Result<String, String> {
+    let not_started = |error: &dyn std::fmt::Display| format!("{name} could not be started: {error}");
+    let output = journal::new_output().map_err(|error| not_started(&error))?;
+    let for_errors = output.try_clone().map_err(|error| not_started(&error))?;
+    subprocess::end_with_us(command);
+    let mut child = command
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null())
+        .stdout(output)
+        .stderr(for_errors)
+        .spawn()
+        .map_err(|error| not_started(&error))?;
+    let mut ended = None;
+    while ended.is_none() {
+        std::thread::sleep(LOOK);
+        ended = child
+            .try_wait()
+            .map_err(|error| format!("{name} was lost: {error}"))?;
+        if ended.is_none() && !attend() {
+            let _ended_already = child.kill();
+            let _status = child.wait();
+            return Err(format!("{name}: {STOPPED}"));
+        }
+    }
+    let text = said(dsn);
+    match ended {
+        Some(status) if !status.success() => Err(format!("{name}: {status}. {text}")),
+        _ => Ok(text),
+    }
+}
+
+/// What the last program said, without the secrets of its connection string.
+pub(super) fn said(dsn: &str) -> String {
+    tail(&redacted(journal::output().unwrap_or_default().trim(), dsn))
+}
+
+fn tail(text: &str) -> String {
+    let mut start = text.len().saturating_sub(MAX_OUTPUT_BYTES);
+    while !text.is_char_boundary(start) {
+        start += 1;
+    }
+    text.get(start..).unwrap_or_default().to_owned()
+}

@@ -1,0 +1,150 @@
+//! No password in the server's log: with its own settings PostgreSQL writes each statement that fails there, and with
+//! `log_statement` every one. Those that hand us a connection string are written without its secrets, and so is the
+//! `primary_conninfo` that a reload has changed.
+
+use std::borrow::Cow;
+use std::ffi::{CStr, CString, c_char};
+use std::sync::OnceLock;
+
+use pg_ha_model::conninfo::{mask, mask_statement};
+use pgrx::{pg_guard, pg_sys};
+
+static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
+
+/// Functions that take connection strings.
+const TAKERS: [&str; 6] = [
+    "node_create",
+    "standby_create",
+    "witness_create",
+    "node_set",
+    "sub_create",
+    "node_exchange",
+];
+
+/// What controllers call to tell each other of the group. Its parameter is encoded, and has connection strings in it.
+const COURIER: &str = "ha.control(";
+
+/// Called once, in the postmaster.
+pub(crate) fn register() {
+    // SAFETY: hooks are set while libraries are loaded, before any other process exists.
+    unsafe {
+        if PREVIOUS.set(pg_sys::emit_log_hook).is_ok() {
+            pg_sys::emit_log_hook = Some(on_emit_log);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
+    // SAFETY: the server passes the message that it is about to write.
+    unsafe {
+        hide_changed_conninfo(&mut *data);
+        hide_secrets(&mut *data);
+    }
+    if let Some(Some(previous)) = PREVIOUS.get() {
+        // SAFETY: the hook that was there before, called as the server would.
+        unsafe { previous(data) };
+    }
+}
+
+/// After a reload the postmaster writes each setting that has changed, with its new value.
+///
+/// # Safety
+///
+/// As [`hide_secrets`].
+unsafe fn hide_changed_conninfo(data: &mut pg_sys::ErrorData) {
+    // As it stands in the server's source, whatever language it is written in.
+    const CHANGED: &CStr = c"parameter \"%s\" changed to \"%s\"";
+    // SAFETY: promised by the caller; the setting's value stays where it is while nobody sets it.
+    unsafe {
+        if data.message_id.is_null() || CStr::from_ptr(data.message_id) != CHANGED {
+            return;
+        }
+        let conninfo = text(pg_sys::GetConfigOption(c"primary_conninfo".as_ptr(), true, false));
+        if let Some(conninfo) = conninfo.filter(|conninfo| !conninfo.is_empty())
+            && let Some(message) = text(data.message)
+            && message.contains(&*conninfo)
+        {
+            let masked = message.replace(&*conninfo, &mask(&conninfo));
+            pg_sys::pfree(data.message.cast());
+            data.message = copied(&masked, pg_sys::CurrentMemoryContext);
+        }
+    }
+}
+
+/// # Safety
+///
+/// `data` is a message of the server's, whose texts are null or zero-terminated and palloc'ed.
+unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
+    // SAFETY: null or the session's statement, which lives as long as it runs.
+    let Some(statement) = (unsafe { text(pg_sys::debug_query_string) }) else {
+        return;
+    };
+    if statement.contains(COURIER) {
+        // SAFETY: promised by the caller.
+        unsafe { hide_parameters(data) };
+    }
+    if !TAKERS.iter().any(|name| statement.contains(name)) {
+        return;
+    }
+    let mut places = vec![&mut data.context, &mut data.internalquery];
+    if data.elevel == pg_sys::LOG.cast_signed() {
+        // What `log_statement` and `log_min_duration_statement` write.
+        places.extend([&mut data.message, &mut data.detail]);
+    }
+    for place in places {
+        // SAFETY: promised by the caller; the server frees the new text as it would have freed the old one.
+        unsafe {
+            if let Some(masked) = text(*place).as_deref().and_then(mask_statement) {
+                pg_sys::pfree(place.cast());
+                *place = copied(&masked, pg_sys::CurrentMemoryContext);
+            }
+        }
+    }
+    if let Some(masked) = mask_statement(&statement) {
+        // SAFETY: this context lives as long as the session's statement, and only the log reads the latter's text.
+        unsafe {
+            if pg_sys::MessageContext.is_null() {
+                data.hide_stmt = true;
+            } else {
+                pg_sys::debug_query_string = copied(&masked, pg_sys::MessageContext);
+            }
+        }
+    }
+}
+
+/// Parameters stand in the detail of what `log_statement` and `log_min_duration_statement` write, and in the context of
+/// errors.
+///
+/// # Safety
+///
+/// As [`hide_secrets`].
+unsafe fn hide_parameters(data: &mut pg_sys::ErrorData) {
+    let mut places = vec![&mut data.context];
+    if data.elevel == pg_sys::LOG.cast_signed() {
+        places.push(&mut data.detail);
+    }
+    for place in places.into_iter().filter(|place| !place.is_null()) {
+        // SAFETY: promised by the caller; nobody else has this text.
+        unsafe { pg_sys::pfree(place.cast()) };
+        *place = std::ptr::null_mut();
+    }
+}
+
+/// # Safety
+///
+/// `text` is null or zero-terminated, and lives as long as the result is used.
+unsafe fn text<'t>(text: *const c_char) -> Option<Cow<'t, str>> {
+    // SAFETY: promised by the caller.
+    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy())
+}
+
+/// # Safety
+///
+/// `context` is a living memory context.
+unsafe fn copied(text: &str, context: pg_sys::MemoryContext) -> *mut c_char {
+    // What came from a text of C has no zero byte.
+    let text = CString::new(text).unwrap_or_default();
+    // SAFETY: copies up to the zero byte.
+    unsafe { pg_sys::MemoryContextStrdup(context, text.as_ptr()) }
+}

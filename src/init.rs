@@ -1,0 +1,57 @@
+//! `_PG_init`: what happens when the library is loaded, in order.
+
+use pgrx::pg_guard;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode;
+
+use crate::group::fence::{self, reads};
+use crate::group::{rejoin, restart};
+use crate::guc;
+use crate::hooks::{object_access, redact_log, utility};
+use crate::logical::clock;
+use crate::logical::output::holdback;
+use crate::pg::error::{self, Report};
+use crate::pg::{bgworker, server, shmem, xact};
+
+/// Called by the server once per process that loads the library (under fork, once in the postmaster).
+#[pg_guard]
+extern "C-unwind" fn _PG_init() {
+    if !server::is_preloading() {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "pg_ha must be loaded when the server starts",
+        )
+        .detail("The library is not in shared_preload_libraries.")
+        .hint(format!(
+            "Add this line to postgresql.conf and restart the server: shared_preload_libraries = '{}'",
+            server::preload_list_with("pg_ha")
+        ))
+        .raise();
+    }
+    guc::register();
+    redact_log::register();
+    if restart::is_starting_postmaster() && server::is_ordinary() {
+        restart::register();
+        error::answer(
+            rejoin::run_pending()
+                .and_then(|()| rejoin::adopt_new_copy())
+                .and_then(|()| rejoin::forget_unused_timelines())
+                .and_then(|()| rejoin::replay_everything()),
+        );
+    }
+    xact::register();
+    clock::register();
+    object_access::register();
+    utility::register();
+    fence::register();
+    holdback::register();
+    reads::register();
+    shmem::install();
+    if server::is_ordinary() {
+        bgworker::register_supervisor();
+        bgworker::register_controller();
+    } else {
+        // There is nobody to wait for.
+        server::override_setting("synchronous_standby_names", "");
+    }
+    server::reserve_setting_prefix();
+}

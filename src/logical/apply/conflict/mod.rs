@@ -1,0 +1,9 @@
+//! Conflict metadata stored beside the rows: tombstones, row versions, parked rows and the conflict history.
+
+pub(crate) mod commit_ts_cache;
+pub(crate) mod history;
+pub(crate) mod json;
+pub(crate) mod parked_rows;
+pub(crate) mod row_versions;
+pub(crate) mod sync_versions;
+pub(crate) mod tombstones;

@@ -1,0 +1,467 @@
+//! Rows that wait: `ha.waiting_row_entries`, written and looked up past the executor, as what is remembered of rows.
+//!
+//! A row waits while a newer one has a value of its in another unique or exclusion constraint (see docs/convergence.md).
+//! Its values are kept as text with the names of their columns, so that a table may be altered meanwhile.
+//!
+//! A row is in its table, or waits, or neither. What moves it holds [`lock`] exclusively until its transaction ends; who
+//! finds no row in the table takes it shared, and looks again, before he calls the row missing.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::CStr;
+
+use pg_ha_replication::conflict::RowVersion;
+use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
+
+use super::tombstones::{add, column, each, find};
+use crate::guc;
+use crate::logical::apply::exec::{Stamp, claim_tag};
+use crate::pg::compat;
+use crate::pg::error::Report;
+use crate::shmem::tombstone_hints;
+
+const TABLE: &CStr = c"waiting_row_entries";
+const INDEX: &CStr = c"waiting_row_entries_key";
+
+thread_local! {
+    /// The open transaction has met rows that wait, or that others have to wait for.
+    static MET: Cell<bool> = const { Cell::new(false) };
+    /// What it does may let others return.
+    static FREES: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A row that waits, as it stands in the slot of its table.
+pub(crate) struct Waits {
+    pub(crate) key: Vec<u8>,
+    pub(crate) stamp: Stamp,
+    /// Counters that are NULL in its version, though others have counted.
+    pub(crate) null_columns: Vec<i16>,
+    pub(crate) rivals: Vec<Vec<u8>>,
+}
+
+/// How a row is named: by the table above all partitions and a digest of its key.
+#[derive(Clone, Copy)]
+pub(crate) struct Named<'n> {
+    pub(crate) root: pg_sys::Oid,
+    pub(crate) key: &'n [u8],
+}
+
+/// Keeps rows of a table from going aside, or returning, until the transaction ends; `moves`: this transaction is about to
+/// do that, and keeps others from calling them missing. The server sees deadlocks.
+pub(crate) fn lock(root: pg_sys::Oid, moves: bool) {
+    let mode = if moves {
+        pg_sys::ExclusiveLock
+    } else {
+        pg_sys::ShareLock
+    };
+    let tag = pg_sys::LOCKTAG {
+        locktag_field2: 0x6863,
+        locktag_field3: root.to_u32(),
+        ..claim_tag(0)
+    };
+    // SAFETY: in a transaction, whose end gives the lock back.
+    unsafe { pg_sys::LockAcquire(&tag, mode as i32, false, false) };
+}
+
+/// The open transaction has met rows that wait, or made some wait.
+pub(crate) fn met() {
+    MET.set(true);
+    FREES.set(true);
+}
+
+/// Whether it has, since the last call.
+pub(crate) fn take_met() -> bool {
+    MET.take()
+}
+
+/// The open transaction changed rows of a table of which others wait.
+pub(crate) fn may_free() {
+    FREES.set(true);
+}
+
+/// Whether [`committed`] has anything to do. Panics never.
+pub(crate) fn awaits_commit() -> bool {
+    FREES.get() || MET.get()
+}
+
+/// After a commit.
+pub(crate) fn committed() {
+    if FREES.take() {
+        tombstone_hints::wake_returner();
+    }
+    MET.set(false);
+}
+
+/// After an abort.
+pub(crate) fn forget_met() {
+    FREES.set(false);
+    MET.set(false);
+}
+
+/// Lets the row in a slot wait. In a transaction that holds [`lock`] exclusively.
+///
+/// # Safety
+/// `row` holds a row of the relation, which is open.
+pub(crate) unsafe fn set_aside(
+    name: Named<'_>,
+    relation: pg_sys::Relation,
+    row: *mut pg_sys::TupleTableSlot,
+    version: RowVersion,
+    null_columns: Vec<i16>,
+    rivals: Vec<Vec<u8>>,
+) {
+    // SAFETY: the caller's promise; both arrays have a member for each column.
+    unsafe {
+        forget(name);
+        check_room();
+        pg_sys::slot_getallattrs(row);
+        let desc = (*relation).rd_att;
+        let (mut names, mut texts, mut numbers) = (Vec::new(), Vec::new(), Vec::new());
+        for index in 0..(*desc).natts as usize {
+            let attribute = compat::attribute(desc, index);
+            if attribute.attisdropped || attribute.attgenerated != 0 {
+                continue;
+            }
+            names.push(Some(text(attribute.attname.data.as_ptr())));
+            numbers.push(attribute.attnum);
+            let value = (!*(*row).tts_isnull.add(index)).then(|| {
+                let (mut output, mut varlena) = (pg_sys::InvalidOid, false);
+                pg_sys::getTypeOutputInfo(attribute.atttypid, &mut output, &mut varlena);
+                text(pg_sys::OidOutputFunctionCall(
+                    output,
+                    *(*row).tts_values.add(index),
+                ))
+            });
+            texts.push(value);
+        }
+        let node = match version {
+            RowVersion::Known(version) => i32::from(version.origin.get()).into_datum(),
+            RowVersion::NotAfter(_) => None,
+        };
+        let fields = [
+            Some(pg_sys::Datum::from(name.root)),
+            name.key.into_datum(),
+            Some(pg_sys::Datum::from((*relation).rd_id)),
+            Some(array(&names)),
+            Some(array(&texts)),
+            version.timestamp().0.into_datum(),
+            node,
+            (!null_columns.is_empty())
+                .then(|| null_columns.into_datum())
+                .flatten(),
+            rivals.into_datum(),
+            crate::pg::now().into_datum(),
+            numbers.into_datum(),
+        ];
+        if let Some((table, _)) = find(TABLE, INDEX) {
+            add(table, fields, || {
+                tombstone_hints::count_waiting(name.root.to_u32())
+            });
+        }
+    }
+    met();
+}
+
+/// The row with this name that waits, put into a slot of its table.
+///
+/// # Safety
+/// In a transaction; `row` is a slot of the relation, which is open.
+pub(crate) unsafe fn load(
+    name: Named<'_>,
+    relation: pg_sys::Relation,
+    row: *mut pg_sys::TupleTableSlot,
+) -> Option<Waits> {
+    let mut found = None;
+    // SAFETY: columns are those of the extension's table; input functions are those of the columns' types.
+    unsafe {
+        each(find(TABLE, INDEX)?, name.root, name.key, |entry| {
+            let timestamp = column::<i64>(entry, 6).unwrap_or(i64::MIN);
+            let stamp = match column::<i32>(entry, 7) {
+                Some(node) => Stamp::True {
+                    timestamp,
+                    node: node as u16,
+                },
+                None => Stamp::NotAfter { timestamp },
+            };
+            fill(relation, row, &members(entry, 4), &members(entry, 5));
+            found = Some(Waits {
+                key: name.key.to_vec(),
+                stamp,
+                null_columns: column::<Vec<i16>>(entry, 8).unwrap_or_default(),
+                rivals: column::<pgrx::Array<'_, &[u8]>>(entry, 9)
+                    .map(|keys| keys.iter().flatten().map(<[u8]>::to_vec).collect())
+                    .unwrap_or_default(),
+            });
+        });
+    }
+    found
+}
+
+/// Lets a row wait no longer, if it does. Whoever else does the same is waited for.
+///
+/// # Safety
+/// In a transaction.
+pub(crate) unsafe fn forget(name: Named<'_>) {
+    // SAFETY: places are of entries that were read a moment ago.
+    unsafe {
+        let Some(entries) = find(TABLE, INDEX) else { return };
+        let mut left = true;
+        while left {
+            let mut places = Vec::new();
+            each(entries, name.root, name.key, |entry| {
+                places.push((*entry).tts_tid)
+            });
+            left = !remove(entries.0, places);
+        }
+    }
+}
+
+/// Removes entries. Whoever is at one is waited for: if he gives up what he does, it would be there again. False if one was
+/// changed meanwhile, and stands elsewhere.
+///
+/// # Safety
+/// In a transaction; places are of entries of the table that a snapshot has shown.
+unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) -> bool {
+    if places.is_empty() {
+        return true;
+    }
+    let mut all = true;
+    // SAFETY: the caller's promise; the relation's lock is kept until the transaction ends.
+    unsafe {
+        let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
+        for mut place in places {
+            let mut failure = pg_sys::TM_FailureData::default();
+            let command = pg_sys::GetCurrentCommandId(true);
+            let none = core::ptr::null_mut();
+            let outcome = pg_sys::heap_delete(heap, &mut place, command, none, true, &mut failure, false);
+            all &= outcome != pg_sys::TM_Result::TM_Updated;
+        }
+        pg_sys::table_close(heap, pg_sys::NoLock as i32);
+    }
+    all
+}
+
+/// Whether a row waits that has the key of one which a session is about to write.
+///
+/// # Safety
+/// In a transaction; the slot holds a row of the table, which is locked.
+pub(crate) unsafe fn is_waiting(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot) -> bool {
+    if !tombstone_hints::any_waiting() {
+        return false;
+    }
+    let mut found = false;
+    // SAFETY: the caller's promise.
+    unsafe {
+        if let Some((root, key)) = super::row_versions::name_of_slot(table, row)
+            && tombstone_hints::has_waiting(root.to_u32())
+            && let Some(entries) = find(TABLE, INDEX)
+        {
+            each(entries, root, &key, |_| found = true);
+        }
+    }
+    found
+}
+
+/// A session of this node has changed a row of a table; `left`: as it was, if its key has no row any more.
+///
+/// # Safety
+/// In a transaction; the slot holds a row of the table, which is locked.
+pub(crate) unsafe fn session_changed(table: pg_sys::Oid, left: Option<*mut pg_sys::TupleTableSlot>) {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let Some(root) = super::row_versions::root_of(table) else {
+            return;
+        };
+        if !tombstone_hints::has_waiting(root.to_u32()) {
+            return;
+        }
+        // One that waited with the key when this row was made has been replaced by it.
+        if let Some((root, key)) = left.and_then(|row| super::row_versions::name_of_slot(table, row)) {
+            forget(Named { root, key: &key });
+        }
+    }
+    may_free();
+}
+
+/// Lets no row of a table wait any longer, since a session has emptied it; or of a partition.
+///
+/// # Safety
+/// In a transaction.
+pub(crate) unsafe fn forget_all(relation: pg_sys::Oid) {
+    let mut places = Vec::new();
+    // SAFETY: an ordinary scan of the extension's table, which is small.
+    unsafe {
+        let Some((table, _)) = find(TABLE, INDEX) else {
+            return;
+        };
+        let heap = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
+        let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
+        let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+        let scan = pg_sys::table_beginscan(heap, snapshot, 0, core::ptr::null_mut());
+        while pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot) {
+            if [1, 3]
+                .into_iter()
+                .any(|number| column(slot, number) == Some(relation))
+            {
+                places.push((*slot).tts_tid);
+            }
+        }
+        pg_sys::table_endscan(scan);
+        pg_sys::UnregisterSnapshot(snapshot);
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        pg_sys::table_close(heap, pg_sys::NoLock as i32);
+        remove(table, places);
+    }
+}
+
+/// # Errors
+/// As many rows wait as may.
+///
+/// # Safety
+/// In a transaction.
+unsafe fn check_room() {
+    /// No entry is smaller.
+    const SMALLEST: i64 = 150;
+    let most = guc::max_waiting_rows();
+    // SAFETY: the relation is closed again.
+    let count = unsafe {
+        let Some((table, _)) = find(TABLE, INDEX) else {
+            return;
+        };
+        let heap = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
+        let blocks = pg_sys::RelationGetNumberOfBlocksInFork(heap, pg_sys::ForkNumber::MAIN_FORKNUM);
+        let room = i64::from(blocks) * i64::from(pg_sys::BLCKSZ) / SMALLEST;
+        // Counted only where there is room for so many.
+        let mut count = 0;
+        if room >= most {
+            let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
+            let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+            let scan = pg_sys::table_beginscan(heap, snapshot, 0, core::ptr::null_mut());
+            while pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot) {
+                count += 1;
+            }
+            pg_sys::table_endscan(scan);
+            pg_sys::UnregisterSnapshot(snapshot);
+            pg_sys::ExecDropSingleTupleTableSlot(slot);
+        }
+        pg_sys::table_close(heap, pg_sys::NoLock as i32);
+        (room >= most).then_some(count)
+    };
+    if count.is_some_and(|count| count >= most) {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "no more rows can wait for a unique value that a newer row has",
+        )
+        .detail(format!("As many as ha.max_waiting_rows allows ({most}) are in ha.waiting_rows."))
+        .hint("Delete or change the rows that have their values, or raise ha.max_waiting_rows; then ha.exception_retry.")
+        .raise();
+    }
+}
+
+/// # Safety
+/// `text` is nul-terminated.
+unsafe fn text(text: *const core::ffi::c_char) -> pg_sys::Datum {
+    // SAFETY: the caller's promise.
+    unsafe { pg_sys::Datum::from(pg_sys::cstring_to_text(text)) }
+}
+
+/// An array of texts.
+///
+/// # Safety
+/// Members are texts.
+unsafe fn array(members: &[Option<pg_sys::Datum>]) -> pg_sys::Datum {
+    let mut values: Vec<_> = members
+        .iter()
+        .map(|member| member.unwrap_or(pg_sys::Datum::from(0)))
+        .collect();
+    let mut nulls: Vec<_> = members.iter().map(Option::is_none).collect();
+    let (mut length, mut first) = (members.len() as i32, 1);
+    // SAFETY: both have as many members as is said; texts are of variable length and aligned as integers.
+    unsafe {
+        pg_sys::Datum::from(pg_sys::construct_md_array(
+            values.as_mut_ptr(),
+            nulls.as_mut_ptr(),
+            1,
+            &mut length,
+            &mut first,
+            pg_sys::TEXTOID,
+            -1,
+            false,
+            pg_sys::TYPALIGN_INT as core::ffi::c_char,
+        ))
+    }
+}
+
+/// The members of an array of texts, nul-terminated.
+///
+/// # Safety
+/// The slot's column is such an array, or NULL.
+unsafe fn members(slot: *mut pg_sys::TupleTableSlot, number: i32) -> Vec<Option<*mut core::ffi::c_char>> {
+    // SAFETY: the caller's promise; what is taken apart lives as long as the memory context.
+    unsafe {
+        let mut null = true;
+        let value = pg_sys::slot_getattr(slot, number, &mut null);
+        if null {
+            return Vec::new();
+        }
+        let array: *mut pg_sys::ArrayType = pg_sys::pg_detoast_datum(value.cast_mut_ptr()).cast();
+        let (mut values, mut nulls, mut count) = (core::ptr::null_mut(), core::ptr::null_mut(), 0);
+        pg_sys::deconstruct_array(
+            array,
+            pg_sys::TEXTOID,
+            -1,
+            false,
+            pg_sys::TYPALIGN_INT as core::ffi::c_char,
+            &mut values,
+            &mut nulls,
+            &mut count,
+        );
+        (0..count as usize)
+            .map(|place| {
+                let text = (*values.add(place)).cast_mut_ptr();
+                (!*nulls.add(place)).then(|| pg_sys::text_to_cstring(text))
+            })
+            .collect()
+    }
+}
+
+/// Puts a row into a slot; columns that the table has got since then have what it gives to rows of before.
+///
+/// # Safety
+/// `row` is a slot of the relation, which is open; texts are nul-terminated.
+unsafe fn fill(
+    relation: pg_sys::Relation,
+    row: *mut pg_sys::TupleTableSlot,
+    names: &[Option<*mut core::ffi::c_char>],
+    texts: &[Option<*mut core::ffi::c_char>],
+) {
+    // SAFETY: both arrays have a member for each column; the slot keeps a copy.
+    unsafe {
+        let desc = (*relation).rd_att;
+        let count = (*desc).natts as usize;
+        let (mut values, mut nulls) = (vec![pg_sys::Datum::from(0); count], vec![true; count]);
+        for index in 0..count {
+            let attribute = compat::attribute(desc, index);
+            if attribute.attisdropped || attribute.attgenerated != 0 {
+                continue;
+            }
+            let name = CStr::from_ptr(attribute.attname.data.as_ptr());
+            let place = names
+                .iter()
+                .position(|other| other.is_some_and(|other| CStr::from_ptr(other) == name));
+            match place.and_then(|place| texts.get(place)) {
+                Some(Some(text)) => {
+                    let (mut input, mut io_param) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
+                    pg_sys::getTypeInputInfo(attribute.atttypid, &mut input, &mut io_param);
+                    values[index] = pg_sys::OidInputFunctionCall(input, *text, io_param, attribute.atttypmod);
+                    nulls[index] = false;
+                }
+                Some(None) => {}
+                None => values[index] = pg_sys::getmissingattr(desc, index as i32 + 1, &mut nulls[index]),
+            }
+        }
+        let tuple = pg_sys::heap_form_tuple(desc, values.as_mut_ptr(), nulls.as_mut_ptr());
+        pg_sys::ExecForceStoreHeapTuple(tuple, row, true);
+        (*row).tts_tableOid = (*relation).rd_id;
+    }
+}

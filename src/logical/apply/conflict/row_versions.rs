@@ -1,0 +1,441 @@
+//! The true versions of rows that a copy brought, from `ha.row_versions`.
+//!
+//! All rows of a copy bear one commit time and one replication origin, those of the copy. Where a row is younger than the
+//! conflict horizon, its true version stands in `ha.row_versions`. It is looked up for no other rows: the origin number
+//! tells.
+//!
+//! A row is named there by the oid of its table (of the root, where that is a partition) and by a digest of its key: for
+//! each column of the replica identity or primary key its value's length in bytes, a colon and the value as text. Every
+//! server computes that alike; [`key_expression`] is the same in SQL, for the provider of a copy.
+#![allow(unsafe_code)]
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use pg_ha_replication::protocol::codec::{OldKind, Tuple};
+use pgrx::pg_sys;
+use sha2::{Digest, Sha256};
+
+use super::{sync_versions, tombstones};
+use crate::logical::apply::exec::build_tuple::datum_of;
+use crate::logical::apply::exec::target::Target;
+use crate::logical::apply::exec::{ApplyError, Dead, Stamp, lookup};
+use crate::logical::output::publication::get_partition_ancestors;
+use crate::pg::origin::Origin;
+use crate::pg::{compat, datum, inval, server};
+use crate::shmem::tombstone_hints;
+
+/// Bytes of a digest that are kept.
+const DIGEST: usize = 16;
+
+/// The columns by which a table's rows are named.
+pub(crate) struct KeyColumns {
+    /// The table itself, or the root of the partitions that it is one of.
+    pub(crate) root: pg_sys::Oid,
+    columns: Vec<KeyColumn>,
+}
+
+struct KeyColumn {
+    /// In the table itself, from 1.
+    number: i16,
+    output: pg_sys::Oid,
+    /// How it looks as text may depend on the time zone.
+    zoned: bool,
+}
+
+thread_local! {
+    // A backend has one thread, and nothing is called while one of these is borrowed.
+    /// Whether an origin number is one of copies. Numbers that are mapped are never given to another origin.
+    static COPIES: RefCell<HashMap<u16, bool>> = RefCell::new(HashMap::new());
+    /// The origin met last that is not one of copies.
+    static ORDINARY: Cell<u16> = const { Cell::new(0) };
+    static KEYS: RefCell<HashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> = RefCell::new(HashMap::new());
+    /// As of when these keys are known.
+    static GENERATION: Cell<u64> = const { Cell::new(0) };
+}
+
+fn is_of_copies(origin: u16) -> bool {
+    if origin == ORDINARY.get() {
+        return false;
+    }
+    let known = COPIES.with_borrow(|known| known.get(&origin).copied());
+    let is = known.unwrap_or_else(|| {
+        let is = Origin(origin).is_of_copies();
+        if let Some(is) = is {
+            COPIES.with_borrow_mut(|known| known.insert(origin, is));
+        }
+        is.unwrap_or(false)
+    });
+    if !is && known.is_some() {
+        ORDINARY.set(origin);
+    }
+    is
+}
+
+/// The true version of a row that the transaction `xmin` wrote last, where that is another one and is noted: of rows that
+/// a copy brought, and of others in tables of which any is noted.
+///
+/// # Safety
+/// In a transaction; `row` holds a row read from a table.
+pub(crate) unsafe fn true_version(
+    stamp: Stamp,
+    xmin: pg_sys::TransactionId,
+    row: *mut pg_sys::TupleTableSlot,
+) -> Option<Stamp> {
+    let unnoted = matches!(stamp, Stamp::Own).then(sync_versions::unnoted).flatten();
+    let copied = unnoted.is_some()
+        || matches!(stamp, Stamp::Transaction { origin, .. } if origin != 0 && is_of_copies(origin));
+    // SAFETY: the slot's table is open; its columns are read as its own definition says.
+    unsafe {
+        let table = (*row).tts_tableOid;
+        if !copied && !tombstone_hints::has_versions(table.to_u32()) {
+            return None;
+        }
+        let key = key_columns(table)?;
+        tombstones::noted_version((key.root, table), &key.name_of_row(row)?, xmin).or(unnoted)
+    }
+}
+
+/// The counters of a row that are NULL in its newest version although they show a number here, by their numbers in the
+/// table.
+///
+/// # Safety
+/// In a transaction; `row` holds a row read from a table.
+pub(crate) unsafe fn noted_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
+    // SAFETY: the slot's table is open; the system attribute is the row's raw xmin.
+    unsafe {
+        let table = (*row).tts_tableOid;
+        if !tombstone_hints::has_versions(table.to_u32()) {
+            return Vec::new();
+        }
+        let mut null = false;
+        let xmin = pg_sys::slot_getsysattr(row, pg_sys::MinTransactionIdAttributeNumber, &mut null);
+        let xmin = pg_sys::TransactionId::from(xmin.value() as u32);
+        let noted = key_columns(table).and_then(|key| Some((key.root, key.name_of_row(row)?)));
+        noted.map_or_else(Vec::new, |(root, name)| {
+            tombstones::noted_nulls(root, &name, xmin)
+        })
+    }
+}
+
+/// The name of a row that a change brought: its table and digest. None where rows have no key, or the change does not
+/// hold it. In a transaction, with an active snapshot.
+pub(crate) fn name_of(
+    target: &Target,
+    row: &Tuple<'_>,
+) -> Result<Option<(pg_sys::Oid, Vec<u8>)>, ApplyError> {
+    // Functions of the key's types are run.
+    let acting = target.act();
+    let name = name_as_owner(target, (OldKind::Full, row));
+    acting.end();
+    name
+}
+
+/// As [`name_of`], while the table's owner is acted as. Of a key row too.
+pub(crate) fn name_as_owner(
+    target: &Target,
+    (kind, row): (OldKind, &Tuple<'_>),
+) -> Result<Option<(pg_sys::Oid, Vec<u8>)>, ApplyError> {
+    // SAFETY: the table is locked; values are decoded as the target's columns say and printed as such.
+    unsafe {
+        let Some(key) = key_columns(target.oid) else {
+            return Ok(None);
+        };
+        let values: Vec<_> = row.columns().collect();
+        let mut text = Vec::new();
+        for column in &key.columns {
+            let place = target
+                .columns
+                .iter()
+                .position(|sent| sent.index as i16 + 1 == column.number);
+            let position = place.and_then(|place| match kind {
+                OldKind::Full => Some(place),
+                // A key row has the key columns alone.
+                OldKind::Key => target.key_columns.iter().position(|key| *key == place),
+            });
+            let Some((sent, value)) = place.and_then(|place| {
+                let value = values.get(position?)?;
+                Some((&target.columns[place], value))
+            }) else {
+                return Ok(None);
+            };
+            let Some(value) = datum_of(target, sent, value)? else {
+                return Ok(None);
+            };
+            column.append(value, &mut text);
+        }
+        Ok(Some((key.root, digest(&text))))
+    }
+}
+
+/// The name of a row that stands in a slot, as [`name_of`].
+///
+/// # Safety
+/// In a transaction; `row` holds a row of the table, which is locked.
+pub(crate) unsafe fn name_of_slot(
+    table: pg_sys::Oid,
+    row: *mut pg_sys::TupleTableSlot,
+) -> Option<(pg_sys::Oid, Vec<u8>)> {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let key = key_columns(table)?;
+        Some((key.root, key.name_of_row(row)?))
+    }
+}
+
+/// The relation that the rows of a table are named by. In a transaction, with the table locked.
+pub(crate) fn root_of(table: pg_sys::Oid) -> Option<pg_sys::Oid> {
+    // SAFETY: the caller's promise.
+    unsafe { key_columns(table) }.map(|key| key.root)
+}
+
+/// Remembers that a session of this node deleted a row, or took it from its key. As [`name_of`].
+///
+/// # Safety
+/// In a transaction; `row` holds a row of the table that its slot names.
+pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot, has_lives: bool) {
+    // SAFETY: the caller's promise; the table is locked by the statement that deletes.
+    unsafe {
+        if let Some(key) = key_columns(table)
+            && let Some(name) = key.name_of_row(row)
+        {
+            let step = [(key.root, &name[..]), (table, tombstones::WHOLE_TABLE)]
+                .into_iter()
+                .filter(|(relation, _)| has_lives && tombstone_hints::deaths(relation.to_u32()) != 0)
+                .filter_map(|(relation, key)| tombstones::own_death(relation, key))
+                .max()
+                .map_or(0, |step| step.saturating_add(1));
+            tombstones::remember_death(key.root, &name, step, None);
+        }
+    }
+}
+
+/// The newest delete that is remembered of a row which a session is about to write. `before`: the row that it replaces, if
+/// any; `newer`: which of two deletes it is.
+///
+/// A row may come to its key only when the transaction is through that is deleting the one there. The server finds that
+/// out when it writes the row, which is too late to tell of the delete: so whoever is at it is waited for here.
+///
+/// # Safety
+/// In a transaction; the slots hold rows of the table, which is locked.
+pub(crate) unsafe fn newest_death(
+    table: pg_sys::Oid,
+    row: *mut pg_sys::TupleTableSlot,
+    before: Option<*mut pg_sys::TupleTableSlot>,
+    newer: &mut dyn FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32),
+) -> Option<Dead> {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let key = key_columns(table)?;
+        if tombstone_hints::deaths(key.root.to_u32()) == 0 && tombstone_hints::deaths(table.to_u32()) == 0 {
+            return None;
+        }
+        let name = key.name_of_row(row)?;
+        let found = tombstones::newest_death(key.root, table, &name, newer);
+        // What this transaction deleted itself others wait for, not it for them.
+        let is_own = found.as_ref().is_some_and(|dead| dead.own.is_some());
+        let arrives = before.is_none_or(|before| !key.is_same(before, row));
+        if arrives && !is_own && tombstones::await_deaths(key.root, &name) {
+            return tombstones::newest_death(key.root, table, &name, newer);
+        }
+        found
+    }
+}
+
+/// Whether an update takes a row from its key.
+///
+/// # Safety
+/// In a transaction, with the table locked; both slots hold rows of it.
+pub(crate) unsafe fn changes_key(
+    table: pg_sys::Oid,
+    old: *mut pg_sys::TupleTableSlot,
+    new: *mut pg_sys::TupleTableSlot,
+) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe { key_columns(table).is_some_and(|key| !key.is_same(old, new)) }
+}
+
+impl KeyColumns {
+    /// Whether two rows have the same bytes in all columns of the key.
+    ///
+    /// # Safety
+    /// Both slots hold rows of the table.
+    unsafe fn is_same(&self, one: *mut pg_sys::TupleTableSlot, other: *mut pg_sys::TupleTableSlot) -> bool {
+        self.columns.iter().all(|column| {
+            let number = i32::from(column.number);
+            let (mut null, mut other_null) = (false, false);
+            // SAFETY: the columns are the table's, and their values of its types.
+            unsafe {
+                let value = pg_sys::slot_getattr(one, number, &mut null);
+                let other_value = pg_sys::slot_getattr(other, number, &mut other_null);
+                let attribute = compat::attribute((*one).tts_tupleDescriptor, column.number as usize - 1);
+                null == other_null
+                    && (null || lookup::same_image(value, other_value, attribute.attbyval, attribute.attlen))
+            }
+        })
+    }
+
+    /// # Safety
+    /// In a transaction; `row` holds a row of the table.
+    unsafe fn name_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<Vec<u8>> {
+        let mut text = Vec::new();
+        // SAFETY: the columns are the table's.
+        unsafe {
+            for column in &self.columns {
+                let mut null = false;
+                let value = pg_sys::slot_getattr(row, i32::from(column.number), &mut null);
+                if null {
+                    return None;
+                }
+                column.append(value, &mut text);
+            }
+            Some(digest(&text))
+        }
+    }
+}
+
+/// The table under which the versions of a target's rows stand, and a row's key as SQL: the columns, and the digest over
+/// their names. None where rows have no key, or not all of it is sent. In a transaction.
+pub(crate) fn key_expression(target: &Target) -> Option<KeyExpression> {
+    // SAFETY: in a transaction; the table is locked.
+    let key = unsafe { key_columns(target.oid) }?;
+    let mut columns = Vec::new();
+    let mut parts = Vec::new();
+    for column in &key.columns {
+        let sent = target
+            .columns
+            .iter()
+            .find(|sent| sent.index as i16 + 1 == column.number)?;
+        let name = pgrx::spi::quote_identifier(&sent.name);
+        let value = format!("pg_catalog.format('%s', {name})");
+        parts.push(format!("pg_catalog.octet_length({value}) || ':' || {value}"));
+        columns.push(name);
+    }
+    let text = parts.join(" || ");
+    Some(KeyExpression {
+        relation: key.root,
+        columns: columns.join(", "),
+        digest: format!(
+            "pg_catalog.substr(pg_catalog.sha256(pg_catalog.convert_to({text}, pg_catalog.getdatabaseencoding())), 1, {DIGEST})"
+        ),
+    })
+}
+
+/// How the versions of a table's rows are asked for.
+pub(crate) struct KeyExpression {
+    /// The local table under which they stand.
+    pub(crate) relation: pg_sys::Oid,
+    /// The columns of the key, quoted, with commas between.
+    pub(crate) columns: String,
+    /// The digest, over these columns.
+    pub(crate) digest: String,
+}
+
+impl KeyColumn {
+    /// # Safety
+    /// The value is one of the column's type.
+    unsafe fn append(&self, value: pg_sys::Datum, text: &mut Vec<u8>) {
+        // SAFETY: the output function of the value's own type; it returns nul-terminated text.
+        let print = || unsafe {
+            let printed = pg_sys::OidOutputFunctionCall(self.output, value);
+            core::ffi::CStr::from_ptr(printed).to_bytes().to_vec()
+        };
+        let printed = if self.zoned {
+            server::with_canonical(print)
+        } else {
+            print()
+        };
+        text.extend_from_slice(printed.len().to_string().as_bytes());
+        text.push(b':');
+        text.extend_from_slice(&printed);
+    }
+}
+
+fn digest(text: &[u8]) -> Vec<u8> {
+    Sha256::digest(text)[..DIGEST].to_vec()
+}
+
+/// By what the rows of a table are named.
+///
+/// # Safety
+/// In a transaction, with the table locked.
+unsafe fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
+    inval::register();
+    let generation = inval::generation();
+    if GENERATION.replace(generation) != generation {
+        KEYS.with_borrow_mut(HashMap::clear);
+    }
+    if let Some(known) = KEYS.with_borrow(|known| known.get(&table).cloned()) {
+        return known;
+    }
+    // SAFETY: the caller's promise.
+    let found = unsafe { read_key_columns(table) }.map(Rc::new);
+    KEYS.with_borrow_mut(|known| known.insert(table, found.clone()));
+    found
+}
+
+/// # Safety
+/// In a transaction, with the table locked.
+unsafe fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
+    // SAFETY: relations are closed before return; a table above a locked one cannot go away. Columns are those of valid
+    // indexes and descriptors.
+    unsafe {
+        let root = if pg_sys::get_rel_relispartition(table) {
+            let ancestors = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(table));
+            if ancestors.is_null() {
+                table
+            } else {
+                pg_sys::list_nth_oid(ancestors, (*ancestors).length - 1)
+            }
+        } else {
+            table
+        };
+        let relation = pg_sys::table_open(root, pg_sys::AccessShareLock as i32);
+        let mut index = pg_sys::RelationGetReplicaIndex(relation);
+        if index == pg_sys::InvalidOid {
+            index = compat::primary_key_index(relation);
+        }
+        let mut names = Vec::new();
+        if index != pg_sys::InvalidOid {
+            let index = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
+            let form = &*(*index).rd_index;
+            for attribute in form.indkey.values.as_slice(form.indnkeyatts as usize) {
+                if *attribute > 0 {
+                    let column = compat::attribute((*relation).rd_att, *attribute as usize - 1);
+                    names.push(datum::identifier(column.attname.data.as_ptr()));
+                }
+            }
+            pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
+        }
+        pg_sys::table_close(relation, pg_sys::AccessShareLock as i32);
+        if names.is_empty() {
+            return None;
+        }
+        let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
+        let descriptor = (*relation).rd_att;
+        let columns = names
+            .into_iter()
+            .map(|name| {
+                let number = (0..(*descriptor).natts as usize).find(|number| {
+                    let column = compat::attribute(descriptor, *number);
+                    !column.attisdropped && datum::identifier(column.attname.data.as_ptr()) == name
+                })?;
+                let type_oid = compat::attribute(descriptor, number).atttypid;
+                let (mut output, mut varlena) = (pg_sys::InvalidOid, false);
+                pg_sys::getTypeOutputInfo(type_oid, &mut output, &mut varlena);
+                let (mut category, mut preferred) = (0, false);
+                pg_sys::get_type_category_preferred(type_oid, &mut category, &mut preferred);
+                Some(KeyColumn {
+                    number: number as i16 + 1,
+                    output,
+                    // Strings, booleans, and numbers that are written in one way.
+                    zoned: !matches!(category as u8, b'N' | b'S' | b'B') && type_oid != pg_sys::UUIDOID
+                        || matches!(type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID | pg_sys::MONEYOID),
+                })
+            })
+            .collect::<Option<Vec<_>>>();
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        columns.map(|columns| KeyColumns { root, columns })
+    }
+}

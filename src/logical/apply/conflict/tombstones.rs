@@ -1,0 +1,525 @@
+//! What is remembered of rows beside their tables: `ha.dead_row_entries` and `ha.row_versions`, written and looked up past
+//! the executor, as the server does with its own catalogs.
+//!
+//! Entries are only ever added (and taken away when they can make no difference any more): nobody waits for anybody. What
+//! counts is the newest; so what a transaction noted of a row is taken back when it makes another one with the same key.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use pg_ha_replication::conflict::Death;
+use pgrx::{FromDatum, IntoDatum, pg_sys};
+
+use super::sync_versions;
+use crate::logical::apply::exec::lookup::{stamp_of, writer_of};
+use crate::logical::apply::exec::{Dead, Stamp};
+use crate::pg::compat;
+use crate::shmem::tombstone_hints;
+
+thread_local! {
+    /// The transaction that noted the version of a row of its own last.
+    static NOTED: Cell<pg_sys::TransactionId> = const { Cell::new(pg_sys::InvalidTransactionId) };
+    /// The row that was looked up last, and its writer, if many entries about it are of rows that were there before.
+    static CROWDED: Cell<Option<(pg_sys::Oid, Vec<u8>, pg_sys::TransactionId)>> = const { Cell::new(None) };
+}
+
+/// So many entries about one row that make no difference any more are removed by who meets them.
+const CROWD: usize = 8;
+
+/// Under this key stands what concerns all rows of a table: its TRUNCATE, or that they were written anew.
+pub(super) const WHOLE_TABLE: &[u8] = &[];
+
+/// The relation of the extension's with this name and its index over (relation, key).
+///
+/// # Safety
+/// In a transaction.
+pub(crate) unsafe fn find(
+    table: &core::ffi::CStr,
+    index: &core::ffi::CStr,
+) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    // SAFETY: look-ups by nul-terminated names.
+    unsafe {
+        let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
+        let (table, index) = (
+            pg_sys::get_relname_relid(table.as_ptr(), schema),
+            pg_sys::get_relname_relid(index.as_ptr(), schema),
+        );
+        (table != pg_sys::InvalidOid && index != pg_sys::InvalidOid).then_some((table, index))
+    }
+}
+
+/// Shows all entries about one key that are committed, or of this transaction.
+///
+/// # Safety
+/// In a transaction. `show` reads the columns of the slot as the table has them.
+pub(super) unsafe fn each(
+    entries: (pg_sys::Oid, pg_sys::Oid),
+    relation: pg_sys::Oid,
+    key: &[u8],
+    mut show: impl FnMut(*mut pg_sys::TupleTableSlot),
+) {
+    // SAFETY: the snapshot outlives the scan.
+    unsafe {
+        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+        scan(entries, relation, key, pg_sys::GetActiveSnapshot(), |slot| {
+            show(slot);
+            true
+        });
+        pg_sys::PopActiveSnapshot();
+    }
+}
+
+/// Waits for everybody who is writing an entry about this key: only then is known whether there is one, and of when. False
+/// if nobody was.
+///
+/// # Safety
+/// In a transaction.
+unsafe fn await_writers(entries: (pg_sys::Oid, pg_sys::Oid), relation: pg_sys::Oid, key: &[u8]) -> bool {
+    let (mut busy, mut waited) = (true, false);
+    while busy {
+        let mut dirty = pg_sys::SnapshotData {
+            snapshot_type: pg_sys::SnapshotType::SNAPSHOT_DIRTY,
+            ..Default::default()
+        };
+        let snapshot = &raw mut dirty;
+        let mut writer = pg_sys::InvalidTransactionId;
+        // SAFETY: the snapshot outlives the scan, which notes in it who is at the row that it shows.
+        unsafe {
+            scan(entries, relation, key, snapshot, |_| {
+                writer = (*snapshot).xmin;
+                writer == pg_sys::InvalidTransactionId
+            });
+            busy = writer != pg_sys::InvalidTransactionId;
+            if busy {
+                waited = true;
+                let none = core::ptr::null_mut();
+                pg_sys::XactLockTableWait(writer, none, none.cast(), pg_sys::XLTW_Oper::XLTW_None);
+            }
+        }
+    }
+    waited
+}
+
+/// Shows entries about one key that a snapshot sees, until `show` says false.
+///
+/// # Safety
+/// In a transaction. `show` reads the columns of the slot as the table has them; the snapshot is valid.
+unsafe fn scan(
+    (heap, index): (pg_sys::Oid, pg_sys::Oid),
+    relation: pg_sys::Oid,
+    key: &[u8],
+    snapshot: pg_sys::Snapshot,
+    mut show: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+) {
+    // SAFETY: relations are locked while they are open.
+    unsafe {
+        let Some(key) = key.into_datum() else { return };
+        let lock = pg_sys::AccessShareLock as i32;
+        let heap = pg_sys::table_open(heap, lock);
+        let index = pg_sys::index_open(index, lock);
+        let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
+        let scan = compat::index_beginscan(heap, index, snapshot, 2);
+        let mut keys: [pg_sys::ScanKeyData; 2] = core::mem::zeroed();
+        let equal = pg_sys::BTEqualStrategyNumber as u16;
+        for (place, (function, value)) in [
+            (pg_sys::F_OIDEQ, pg_sys::Datum::from(relation)),
+            (pg_sys::F_BYTEAEQ, key),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let function = pg_sys::Oid::from(function);
+            pg_sys::ScanKeyInit(&mut keys[place], place as i16 + 1, equal, function, value);
+        }
+        pg_sys::index_rescan(scan, keys.as_mut_ptr(), 2, core::ptr::null_mut(), 0);
+        while pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
+            && show(slot)
+        {}
+        pg_sys::index_endscan(scan);
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        pg_sys::index_close(index, lock);
+        pg_sys::table_close(heap, lock);
+    }
+}
+
+/// # Safety
+/// `slot` holds a row that has the column, of the type.
+pub(crate) unsafe fn column<T: FromDatum>(slot: *mut pg_sys::TupleTableSlot, number: i32) -> Option<T> {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let mut null = false;
+        let value = pg_sys::slot_getattr(slot, number, &mut null);
+        T::from_datum(value, null)
+    }
+}
+
+/// # Safety
+/// `slot` holds a row read from a table.
+unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> Stamp {
+    // SAFETY: the caller's promise.
+    unsafe { stamp_of(writer_of(slot)) }
+}
+
+/// The newest delete of a row that is remembered, or of all rows of its table: of `root` and `table`, the relation that
+/// rows are named by and the one that holds this one. `newer` says which of two it is. In a transaction.
+///
+/// Where many are, those before the newest make no difference any more and are removed: else a key that is deleted again and
+/// again would cost more each time.
+pub(crate) fn newest_death(
+    root: pg_sys::Oid,
+    table: pg_sys::Oid,
+    key: &[u8],
+    newer: &mut dyn FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32),
+) -> Option<Dead> {
+    let (mut newest, mut own) = (None, None);
+    // SAFETY: columns are those of the extension's table.
+    unsafe {
+        let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
+        for (relation, key) in [(root, key), (table, WHOLE_TABLE)] {
+            if tombstone_hints::deaths(relation.to_u32()) == 0 {
+                continue;
+            }
+            let (mut last, mut earlier) = (None, Vec::new());
+            each(entries, relation, key, |slot| {
+                let step = column::<i32>(slot, 3).unwrap_or_default().unsigned_abs();
+                let time = column::<i64>(slot, 4);
+                let stamp = match (time, column::<i32>(slot, 5)) {
+                    (Some(timestamp), Some(node)) => Stamp::True {
+                        timestamp,
+                        node: node as u16,
+                    },
+                    (Some(timestamp), None) => Stamp::NotAfter { timestamp },
+                    (None, _) => writer(slot),
+                };
+                let (death, place) = ((stamp, step), (*slot).tts_tid);
+                if matches!(stamp, Stamp::Own) {
+                    own = own.max(Some(step));
+                } else if !pg_sys::TransactionIdIsCurrentTransactionId(writer_of(slot)) {
+                    last = Some(match last {
+                        None => (death, place),
+                        Some((known, at)) => {
+                            let is_later = newer(known, death) == death;
+                            earlier.push(if is_later { at } else { place });
+                            if is_later { (death, place) } else { (known, at) }
+                        }
+                    });
+                }
+                newest = Some(match newest {
+                    None => death,
+                    Some(other) => newer(other, death),
+                });
+            });
+            if earlier.len() >= CROWD {
+                remove(entries.0, earlier);
+            }
+        }
+    }
+    newest.map(|newest| Dead { newest, own })
+}
+
+/// Which delete of a row in the open transaction was the last, if there was one. In a transaction.
+pub(super) fn own_death(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
+    let mut own = None;
+    // SAFETY: columns are those of the extension's table.
+    unsafe {
+        let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
+        each(entries, root, key, |slot| {
+            if column::<i64>(slot, 4).is_none() && matches!(writer(slot), Stamp::Own) {
+                own = own.max(Some(column::<i32>(slot, 3).unwrap_or_default().unsigned_abs()));
+            }
+        });
+    }
+    own
+}
+
+/// Waits for those who are about to remember a delete of this row; false if there was nobody. In a transaction; the server
+/// sees deadlocks.
+pub(crate) fn await_deaths(root: pg_sys::Oid, key: &[u8]) -> bool {
+    // SAFETY: in a transaction.
+    unsafe {
+        find(c"dead_row_entries", c"dead_row_entries_key")
+            .is_some_and(|entries| await_writers(entries, root, key))
+    }
+}
+
+/// Remembers that a row was deleted; `version`: when and by which node, where that is not what the open transaction will
+/// bear. In a transaction.
+pub(crate) fn remember_death(root: pg_sys::Oid, key: &[u8], step: u32, version: Option<(i64, u16)>) {
+    // SAFETY: as below.
+    unsafe {
+        let (time, node) = match version {
+            Some((time, node)) => (time.into_datum(), i32::from(node).into_datum()),
+            None => (None, None),
+        };
+        let fields = [
+            Some(pg_sys::Datum::from(root)),
+            key.into_datum(),
+            step.cast_signed().into_datum(),
+            time,
+            node,
+        ];
+        if let Some((table, _)) = find(c"dead_row_entries", c"dead_row_entries_key") {
+            add(table, fields, || tombstone_hints::count_death(root.to_u32()));
+            // Once more, now that the entry can be found: who has read the number before looks for it again.
+            tombstone_hints::count_death(root.to_u32());
+        }
+    }
+}
+
+/// Remembers that a table was emptied by the open transaction.
+pub(crate) fn remember_truncate(table: pg_sys::Oid) {
+    remember_death(table, WHOLE_TABLE, step_of_truncate(table), None);
+}
+
+/// The step that the next TRUNCATE of a table in the open transaction has.
+pub(crate) fn step_of_truncate(table: pg_sys::Oid) -> u32 {
+    Death::step_of_truncate(own_death(table, WHOLE_TABLE))
+}
+
+/// Writes an entry.
+///
+/// # Safety
+/// In a transaction; the values are of the types of the table's columns.
+pub(crate) unsafe fn add<const COLUMNS: usize>(
+    table: pg_sys::Oid,
+    fields: [Option<pg_sys::Datum>; COLUMNS],
+    count: impl FnOnce(),
+) {
+    // SAFETY: the relation is closed again with its lock kept until the end of the transaction.
+    unsafe {
+        let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
+        // With the lock held, and before anybody can see the entry.
+        count();
+        let desc = (*relation).rd_att;
+        if (*desc).natts as usize == COLUMNS {
+            let mut values = fields.map(|field| field.unwrap_or(pg_sys::Datum::from(0)));
+            let mut nulls = fields.map(|field| field.is_none());
+            let tuple = pg_sys::heap_form_tuple(desc, values.as_mut_ptr(), nulls.as_mut_ptr());
+            let indexes = pg_sys::CatalogOpenIndexes(relation);
+            pg_sys::CatalogTupleInsertWithInfo(relation, tuple, indexes);
+            pg_sys::CatalogCloseIndexes(indexes);
+            pg_sys::heap_freetuple(tuple);
+        }
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+    }
+}
+
+/// Removes entries.
+///
+/// # Safety
+/// In a transaction; places are of rows of the table.
+pub(crate) unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) {
+    if places.is_empty() {
+        return;
+    }
+    // SAFETY: the caller's promise; the relation's lock is kept until the transaction ends.
+    unsafe {
+        let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
+        for mut place in places {
+            let mut failure = pg_sys::TM_FailureData::default();
+            let command = pg_sys::GetCurrentCommandId(true);
+            let none = core::ptr::null_mut();
+            // Without waiting for anybody who removes it too.
+            pg_sys::heap_delete(heap, &mut place, command, none, false, &mut failure, false);
+        }
+        pg_sys::table_close(heap, pg_sys::NoLock as i32);
+    }
+}
+
+/// The true version of a row of `table`, which is named by `root`, that the transaction `xmin` wrote; if that is noted.
+///
+/// # Safety
+/// In a transaction.
+pub(super) unsafe fn noted_version(
+    (root, table): (pg_sys::Oid, pg_sys::Oid),
+    key: &[u8],
+    xmin: pg_sys::TransactionId,
+) -> Option<Stamp> {
+    let stamp = |(timestamp, node)| match node {
+        Some(node) => Stamp::True { timestamp, node },
+        None => Stamp::NotAfter { timestamp },
+    };
+    if let Some(row) = sync_versions::gathered(root, key) {
+        return Some(stamp(row.version));
+    }
+    let mut newest: Option<(i64, Option<u16>)> = None;
+    let mut others = 0;
+    // SAFETY: columns are those of the extension's table.
+    unsafe {
+        let entries = find(c"row_versions", c"row_versions_key")?;
+        for (relation, key) in [(root, key), (table, WHOLE_TABLE)] {
+            each(entries, relation, key, |slot| {
+                if holder(slot) != xmin {
+                    others += 1;
+                    return;
+                }
+                let time = column::<i64>(slot, 3).unwrap_or(i64::MIN);
+                let node = column::<i32>(slot, 4).map(|node| node as u16);
+                newest = newest.max(Some((time, node)));
+            });
+            if relation == root && !key.is_empty() {
+                CROWDED.set((others >= CROWD).then(|| (root, key.to_owned(), xmin)));
+            }
+            if newest.is_some() {
+                break;
+            }
+        }
+    }
+    newest.map(stamp)
+}
+
+/// The counters of a row that are NULL in its newest version although they show a number here, by their places in the
+/// table from 1; of a row that the transaction `xmin` wrote.
+///
+/// # Safety
+/// In a transaction.
+pub(crate) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::TransactionId) -> Vec<i16> {
+    if let Some(row) = sync_versions::gathered(root, key) {
+        return row.null_columns;
+    }
+    let mut newest: Option<(i64, i32, Vec<i16>)> = None;
+    // SAFETY: columns are those of the extension's table.
+    unsafe {
+        let Some(entries) = find(c"row_versions", c"row_versions_key") else {
+            return Vec::new();
+        };
+        each(entries, root, key, |slot| {
+            if holder(slot) != xmin {
+                return;
+            }
+            let time = column::<i64>(slot, 3).unwrap_or(i64::MIN);
+            let node = column::<i32>(slot, 4).unwrap_or(-1);
+            let nulls = column::<Vec<i16>>(slot, 6).unwrap_or_default();
+            // Several changes of one transaction may have noted it: what one of them found still holds.
+            match &mut newest {
+                Some((at, of, known)) if (*at, *of) == (time, node) => *known = nulls,
+                Some((at, of, _)) if (*at, *of) > (time, node) => {}
+                _ => newest = Some((time, node, nulls)),
+            }
+        });
+    }
+    newest.map(|(_, _, nulls)| nulls).unwrap_or_default()
+}
+
+/// Notes that the open transaction writes all rows of a table anew and changes none: they are not later than `time`.
+pub(crate) fn note_rewrite(table: pg_sys::Oid, time: i64) {
+    note_version((table, table), WHOLE_TABLE, time, None, Vec::new());
+}
+
+/// Notes the true version of a row that the open transaction writes to `table`, and that is named by `root`: when, and by which node; without a node the time is
+/// a bound. In a transaction.
+pub(crate) fn note_version(
+    (root, table): (pg_sys::Oid, pg_sys::Oid),
+    key: &[u8],
+    time: i64,
+    node: Option<u16>,
+    null_columns: Vec<i16>,
+) {
+    if sync_versions::unnoted().is_some() {
+        let version = (time, node);
+        return sync_versions::gather(
+            root,
+            key,
+            sync_versions::Gathered {
+                table,
+                version,
+                null_columns,
+            },
+        );
+    }
+    if let Some((of, row, holder)) = CROWDED.take()
+        && (of, row.as_slice()) == (root, key)
+    {
+        // SAFETY: in a transaction.
+        unsafe { forget_before(root, key, holder) };
+    }
+    // SAFETY: the transaction has a number, or gets one here.
+    let writer = unsafe { pg_sys::GetCurrentTransactionId() };
+    NOTED.set(writer);
+    note_version_of((root, table), key, (time, node), null_columns, writer);
+}
+
+/// Removes what is noted of rows with this key that stood before the one that `last` wrote: a counter that many nodes change
+/// would else cost more with each change.
+///
+/// # Safety
+/// In a transaction that has locked the row, whose writer is `last`.
+unsafe fn forget_before(root: pg_sys::Oid, key: &[u8], last: pg_sys::TransactionId) {
+    let mut places = Vec::new();
+    // SAFETY: columns are those of the extension's table.
+    unsafe {
+        let Some(entries) = find(c"row_versions", c"row_versions_key") else {
+            return;
+        };
+        let own = pg_sys::GetCurrentTransactionIdIfAny();
+        each(entries, root, key, |slot| {
+            if ![last, own].contains(&holder(slot)) {
+                places.push((*slot).tts_tid);
+            }
+        });
+        remove(entries.0, places);
+    }
+}
+
+/// The same for a row that another transaction wrote.
+pub(crate) fn note_version_of(
+    (root, table): (pg_sys::Oid, pg_sys::Oid),
+    key: &[u8],
+    (time, node): (i64, Option<u16>),
+    null_columns: Vec<i16>,
+    writer: pg_sys::TransactionId,
+) {
+    // SAFETY: as in `remember_death`.
+    unsafe {
+        let fields = [
+            Some(pg_sys::Datum::from(root)),
+            key.into_datum(),
+            time.into_datum(),
+            node.and_then(|node| i32::from(node).into_datum()),
+            Some(pg_sys::Datum::from(u32::from(writer))),
+            (!null_columns.is_empty())
+                .then(|| null_columns.into_datum())
+                .flatten(),
+        ];
+        if let Some((entries, _)) = find(c"row_versions", c"row_versions_key") {
+            add(entries, fields, || tombstone_hints::count_version(table.to_u32()));
+        }
+    }
+}
+
+/// Whether the open transaction has noted the true version of any row that it writes.
+pub(crate) fn has_noted() -> bool {
+    // SAFETY: a variable of this process.
+    let writer = unsafe { pg_sys::GetCurrentTransactionIdIfAny() };
+    writer != pg_sys::InvalidTransactionId && NOTED.get() == writer
+}
+
+/// Takes back what the open transaction noted of a row: the one that it writes now with this key is another one, and may be
+/// older. In a transaction.
+pub(crate) fn forget_noted(root: pg_sys::Oid, key: &[u8]) {
+    let mut places = Vec::new();
+    // SAFETY: columns are those of the extension's table; nobody else sees the entries yet.
+    unsafe {
+        let writer = pg_sys::GetCurrentTransactionIdIfAny();
+        let Some(entries) = find(c"row_versions", c"row_versions_key") else {
+            return;
+        };
+        each(entries, root, key, |slot| {
+            if holder(slot) == writer {
+                places.push((*slot).tts_tid);
+            }
+        });
+        remove(entries.0, places);
+    }
+}
+
+/// The transaction whose row an entry of `ha.row_versions` is about.
+///
+/// # Safety
+/// `slot` holds an entry.
+unsafe fn holder(slot: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
+    let mut null = false;
+    // SAFETY: the caller's promise; the column is never null.
+    let holds_for = unsafe { pg_sys::slot_getattr(slot, 5, &mut null) };
+    pg_sys::TransactionId::from(holds_for.value() as u32)
+}

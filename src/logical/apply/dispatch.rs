@@ -1,0 +1,659 @@
+//! From messages to transactions: what each message does, and the judgement of each row.
+
+mod dedup;
+mod quarantine;
+mod row;
+mod truncate;
+mod two_phase;
+
+use std::cell::OnceCell;
+use std::collections::HashMap;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pg_ha_model::{Lsn, NodeId, PgTimestamp};
+use pg_ha_replication::apply::skip::Verdict;
+use pg_ha_replication::conflict::types::{SeenVersions, Version};
+use pg_ha_replication::origin::dedup::{Arrival, Left};
+use pg_ha_replication::protocol::codec::{Begin, Commit, Decoder, Logical, Message};
+use pg_ha_replication::protocol::validate::StreamCheck;
+
+use super::error::Failure;
+use super::exec;
+use super::exec::table::Look;
+use super::log_conflict::{self, Conflicts};
+use super::paths::{Lane, Lanes, Rivals, Stray};
+use super::preimage::Kept;
+use super::quarantine::{self as ward, Ward};
+use super::relation_map::Tables;
+use super::resolve::Origins;
+use super::skip::{Passed, Skip};
+use super::stats::Counts;
+use super::toast_fetch::Completer;
+use crate::logical::catalog::messages::{self, Settled};
+use crate::logical::catalog::sequences::{self, SequenceMessage};
+use crate::logical::catalog::subscription_tables::{
+    self, CopiedMessage, CopyMessage, ExistingRows, NewTable,
+};
+use crate::logical::catalog::worker_config::PlannedSubscription;
+use crate::logical::catalog::{applied_changes, seen_origins};
+use crate::logical::clock;
+use crate::logical::output::session::{RETRIED_MESSAGE, SYNCHRONOUS_MESSAGE};
+use crate::node::peer::handshake;
+use crate::pg::bgworker;
+use crate::pg::origin::Origin;
+use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
+use dedup::row_change;
+use two_phase::opened;
+
+/// Who wants to know how far the stream is.
+pub(crate) trait Progress {
+    /// A remote transaction ending at `remote_end` is the local one whose commit record ends at `local_end`.
+    fn committed(&mut self, remote_end: u64, local_end: u64);
+    /// Everything before this position of the provider has been dealt with, and nothing was committed for it.
+    fn received(&mut self, position: u64);
+    /// Somebody waits for the provider to hear of what is done up to here.
+    fn asked(&mut self);
+    /// Whether the provider's commits wait for this subscription.
+    fn synchronous(&mut self, synchronous: bool);
+}
+
+/// A remote transaction that is being applied.
+struct Open {
+    xid: u32,
+    commit_lsn: Lsn,
+    end_lsn: u64,
+    origin_lsn: u64,
+    /// The same as other ways know it: that of a transaction which was set aside on its way may have been raised.
+    position: u64,
+    version: Version,
+    /// Nothing of it is applied: it was already, before a restart, or somebody wants it passed over.
+    skip: bool,
+    /// It does not commit yet: nothing may depend on when it will.
+    tentative: bool,
+    lane: Lane,
+    /// The provider's number for the lane, 0 for its own transactions.
+    lane_number: u16,
+    /// The nodes that it passed before the provider.
+    via: Vec<NodeId>,
+    /// Where other subscriptions can bring it too.
+    arrival: Option<Arrival>,
+    /// What is left of the present message, for each of its tables that was looked at.
+    met: Vec<(u32, Left)>,
+    /// It had been set aside on its way, and may be a part of what other ways have brought.
+    detained: bool,
+    /// Somebody wants it passed over.
+    passed: Option<Passed>,
+    /// With it ends the search for the one that was to be passed over.
+    forget_skip: bool,
+    changes: u64,
+    /// Whether all that its writer had seen is applied here, once that was asked.
+    complete: OnceCell<bool>,
+}
+
+/// The state of the stream.
+pub(crate) struct Apply {
+    place: &'static layout::Subscription,
+    subscription_id: i32,
+    replication_sets: Vec<String>,
+    /// The open transaction asked for copies.
+    asked_to_copy: bool,
+    provider: NodeId,
+    /// What commits are stamped with, and up to where transactions are applied.
+    lanes: Lanes,
+    rivals: Rivals,
+    origins: Origins,
+    check: StreamCheck,
+    /// How many messages of the current frame, or transaction from the spool, have come in this attempt, and how many
+    /// have passed the check in this or an earlier one.
+    number: u64,
+    checked: u64,
+    tables: Tables,
+    completer: Completer,
+    skip: Skip,
+    ward: Ward,
+    /// Changes are applied one by one, and those that fail are set aside.
+    by_rows: bool,
+    /// The end of the transaction that is being applied, or whose commit has failed.
+    under_way: Option<u64>,
+    /// What was set aside is being retried.
+    retry: Option<Lane>,
+    /// And that was a part of a transaction, whose rest was committed under this origin.
+    resumes: Option<Origin>,
+    open: Option<Open>,
+    conflicts: Conflicts,
+    counts: Counts,
+    /// What the transactions changed that are prepared here, by their names; known to the process that prepared them.
+    prepared_counts: HashMap<String, Counts>,
+    /// How the inserts of the current frame go about it.
+    look: Look,
+    /// How far the provider had applied the others, as the stream told.
+    seen: SeenVersions,
+    seen_changed: bool,
+    /// What was told before the change that comes next.
+    prior: Option<Kept>,
+    /// Up to when the provider had everything of everybody, as its stream told.
+    provider_settled: PgTimestamp,
+}
+
+impl Apply {
+    pub(crate) fn new(
+        place: &'static layout::Subscription,
+        subscription: &PlannedSubscription,
+        here: NodeId,
+        provider: NodeId,
+        stamp: Origin,
+        progress: u64,
+        seen: SeenVersions,
+    ) -> Apply {
+        Apply {
+            place,
+            subscription_id: subscription.id,
+            replication_sets: subscription.replication_sets.clone(),
+            asked_to_copy: false,
+            provider,
+            lanes: Lanes::new(
+                here,
+                provider,
+                &subscription.provider_uid,
+                Lane {
+                    origin: stamp,
+                    progress,
+                },
+            ),
+            rivals: Rivals::new(subscription.id, &subscription.provider_uid),
+            origins: Origins::new(here),
+            check: StreamCheck::new(),
+            number: 0,
+            checked: 0,
+            tables: Tables::new(subscription.id),
+            completer: Completer::new(&subscription.dsn, provider),
+            skip: Skip::new(subscription.id, &subscription.name, subscription.skip_lsn),
+            ward: Ward::new(
+                place,
+                subscription.id,
+                &subscription.name,
+                subscription.forward_origins.is_empty().then_some(provider),
+            ),
+            by_rows: false,
+            under_way: None,
+            retry: None,
+            resumes: None,
+            open: None,
+            conflicts: Conflicts::new(place, &subscription.name),
+            counts: Counts::default(),
+            prepared_counts: HashMap::new(),
+            look: Look::First,
+            seen,
+            seen_changed: false,
+            prior: None,
+            // Told before what comes now, whichever applier it was told to.
+            provider_settled: watermarks::told_settled(provider),
+        }
+    }
+
+    pub(crate) fn tables(&mut self) -> &mut Tables {
+        &mut self.tables
+    }
+
+    pub(super) fn in_transaction(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// What the provider had applied of others, and up to when it had everything, if that changed since the last call.
+    pub(super) fn take_changed_seen(&mut self) -> Option<(&SeenVersions, PgTimestamp)> {
+        core::mem::take(&mut self.seen_changed).then_some((&self.seen, self.provider_settled))
+    }
+
+    /// For messages: which remote transaction is being applied.
+    pub(super) fn where_it_stands(&self) -> String {
+        match &self.open {
+            Some(open) => format!(
+                " (transaction {} of node {}, ending at {}; {})",
+                open.xid,
+                open.version.origin,
+                pg_ha_model::Lsn(open.end_lsn),
+                self.skip.advice(open.end_lsn)
+            ),
+            None => String::new(),
+        }
+    }
+
+    /// After an abort: the message that began the transaction will come again.
+    pub(super) fn forget_open_transaction(&mut self) {
+        self.prior = None;
+        self.asked_to_copy = false;
+        self.ward.forget();
+        self.under_way = None;
+        self.counts.forget();
+        self.completer.forget();
+        self.conflicts.forget();
+        self.open = None;
+        self.tables.forget_open();
+    }
+
+    /// Applies one frame. `again`: it has been begun before and failed.
+    pub(super) fn frame(
+        &mut self,
+        frame: &[u8],
+        again: bool,
+        look: Look,
+        progress: &mut dyn Progress,
+    ) -> Result<(), Failure> {
+        self.start_frame(again, look);
+        let mut decoder = Decoder::new(frame);
+        while let Some(message) = decoder.next()? {
+            self.next(&message, progress)?;
+        }
+        Ok(())
+    }
+
+    /// Messages of a frame, or of a transaction from the spool, follow. `again`: the same as before; `look`: how inserts
+    /// go about it.
+    pub(super) fn start_frame(&mut self, again: bool, look: Look) {
+        self.number = 0;
+        self.look = look;
+        if !again {
+            self.checked = 0;
+        }
+    }
+
+    /// Applies one message.
+    pub(crate) fn next(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
+        self.number += 1;
+        // What came before an error has been checked in an earlier attempt.
+        if self.number > self.checked {
+            self.check.observe(message)?;
+            self.checked = self.number;
+        }
+        self.message(message, progress)
+    }
+
+    /// Whether the open transaction was applied before.
+    pub(super) fn was_applied(&self) -> bool {
+        self.open
+            .as_ref()
+            .is_some_and(|open| open.skip && open.passed.is_none())
+    }
+
+    pub(crate) fn message(
+        &mut self,
+        message: &Message<'_>,
+        progress: &mut dyn Progress,
+    ) -> Result<(), Failure> {
+        let mut doubts = false;
+        if let Some(open) = &mut self.open {
+            open.met.clear();
+            doubts = open.lane_number != 0 && open.arrival.is_some();
+        }
+        if (self.by_rows || doubts || !self.ward.is_empty()) && ward::is_change(message) {
+            return self.carefully(message, progress);
+        }
+        self.act(message, progress)
+    }
+
+    fn act(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
+        match message {
+            Message::Hello(hello) => {
+                if hello.node_id != self.provider {
+                    return Err(Failure::WrongProvider {
+                        found: hello.node_id,
+                        wanted: self.provider,
+                    });
+                }
+                let version = hello.extension_version;
+                shmem::update_node(u32::from(self.provider.get()), |view| {
+                    view.server_version_num = hello.server_version_num;
+                    view.extension_version.set(version);
+                });
+            }
+            Message::Begin(begin) => self.begin(begin)?,
+            Message::Commit(commit) => self.commit(commit, progress)?,
+            Message::Relation(relation) => self.tables.describe(relation),
+            Message::Insert(_) | Message::Update(_) | Message::Delete(_) => {
+                if let Some((relation, change)) = row_change(message, self.look) {
+                    self.row(relation, change)?;
+                }
+            }
+            Message::Truncate(truncate) => self.truncate(truncate)?,
+            Message::Logical(logical) => {
+                if logical.transactional {
+                    self.told(logical)?;
+                } else {
+                    self.told_at_once(logical, progress);
+                }
+            }
+            Message::Prior(prior) => self.prior = Some(Kept::keep(prior)?),
+            // They do not pass the check.
+            Message::StreamStart(_)
+            | Message::StreamCommit(_)
+            | Message::StreamAbort(_)
+            | Message::StreamAbortSub(_)
+            | Message::Prepare(_)
+            | Message::CommitPrepared(_)
+            | Message::RollbackPrepared(_) => {}
+        }
+        Ok(())
+    }
+
+    /// A message that belongs to no transaction.
+    fn told_at_once(&mut self, logical: &Logical<'_>, progress: &mut dyn Progress) {
+        if self.open.is_none() {
+            progress.received(logical.lsn.0);
+        }
+        match logical.prefix {
+            SYNCHRONOUS_MESSAGE => progress.synchronous(logical.content == b"on"),
+            messages::MESSAGE if self.open.is_none() => self.settles(logical.content),
+            messages::MESSAGE => {}
+            handshake::MEMBERS_MESSAGE if self.open.is_none() => {
+                // Whoever connects next asks for them anyway.
+                let taken = crate::workers::read(|| {
+                    handshake::take_members(logical.content).map_err(|report| report.message().to_owned())
+                });
+                if let Err(error) = taken {
+                    pgrx::log!("pg_ha cannot take over who the members of its provider's group are: {error}");
+                }
+            }
+            prefix @ (messages::AHEAD_MESSAGE | messages::GAP_MESSAGE) => {
+                let time = str::from_utf8(logical.content)
+                    .ok()
+                    .and_then(|time| time.parse().ok());
+                // One that cannot be read is of a version that says it otherwise: nothing is certain then.
+                let time = PgTimestamp(time.unwrap_or(i64::MAX));
+                match prefix {
+                    messages::GAP_MESSAGE => watermarks::tell_gap(self.provider, time),
+                    _ => watermarks::tell_ahead(self.provider, time),
+                }
+            }
+            _ => progress.asked(),
+        }
+    }
+
+    /// The provider told how far everything is. A message that cannot be read is of a version that says it otherwise.
+    fn settles(&mut self, content: &[u8]) {
+        let Ok(message) = serde_json::from_slice::<Settled>(content) else {
+            return;
+        };
+        watermarks::tell_floor(self.provider, PgTimestamp(message.floor));
+        watermarks::tell_settled(self.provider, PgTimestamp(message.settled));
+        // A provider that has just started says less than what was true before, and still is.
+        let newer = PgTimestamp(message.settled) > self.provider_settled;
+        self.provider_settled = self.provider_settled.max(PgTimestamp(message.settled));
+        for (node, time) in message.applied {
+            let Ok(node) = NodeId::new(u32::from(node)) else {
+                continue;
+            };
+            if let Some(time) = time {
+                // What the provider's transactions tell of it may have been lost with an earlier stream.
+                self.seen.advance(node, PgTimestamp(time));
+                self.seen_changed = true;
+                seen_history::told(self.provider, node, PgTimestamp(message.at), PgTimestamp(time));
+            }
+            // Of the others only what this provider forwards counts, and nobody else brings.
+            if self.rivals.only_forwarded(node) {
+                watermarks::reach(node, PgTimestamp(time.unwrap_or(1)));
+            }
+        }
+        // From here on the provider may say no more that it knows of deletes up to then: the next applier must not apply what
+        // follows without this, or take it for changes of who did not know them; or refuse it, where they were forgotten.
+        if newer && (tombstone_hints::any_death() || watermarks::forgotten() > PgTimestamp::BEGIN) {
+            let (id, settled) = (self.subscription_id, self.provider_settled);
+            // Where it fails it is tried again as soon as there is nothing to do.
+            self.seen_changed |=
+                crate::workers::read(|| seen_origins::save(id, self.seen.iter(), settled)).is_err();
+        }
+    }
+
+    /// A message of the transaction that is being applied.
+    fn told(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
+        if self.open.as_ref().is_none_or(|open| open.skip) {
+            return Ok(());
+        }
+        if logical.prefix == RETRIED_MESSAGE
+            && self.retry.is_none()
+            && let Some(open) = &mut self.open
+        {
+            open.detained = true;
+            let position = logical.content.try_into();
+            open.position =
+                u64::from_le_bytes(position.map_err(|_| Failure::Position(logical.content.len()))?);
+            exec::relay::retried(open.position);
+            // It is the transaction's first message.
+            self.meet_others()?;
+        }
+        let acted_upon = [
+            sequences::MESSAGE,
+            subscription_tables::COPIED_MESSAGE,
+            subscription_tables::COPY_MESSAGE,
+        ];
+        if self.open.as_ref().is_some_and(|open| open.tentative) && acted_upon.contains(&logical.prefix) {
+            return Err(Failure::NotBeforeCommit(format!(
+                "what its message {} asks for cannot wait here",
+                logical.prefix
+            )));
+        }
+        if logical.prefix == sequences::MESSAGE {
+            let message: SequenceMessage =
+                serde_json::from_slice(logical.content).map_err(Failure::Message)?;
+            if message
+                .set_names
+                .iter()
+                .any(|set| self.replication_sets.contains(set))
+            {
+                bgworker::with_latest_snapshot(|| sequences::set(&message.value))?;
+            }
+            return Ok(());
+        }
+        if logical.prefix == subscription_tables::COPIED_MESSAGE {
+            return self.told_of_copy(logical);
+        }
+        if logical.prefix != subscription_tables::COPY_MESSAGE {
+            return Ok(());
+        }
+        let message: CopyMessage = serde_json::from_slice(logical.content).map_err(Failure::Message)?;
+        if !self.replication_sets.contains(&message.set_name) {
+            return Ok(());
+        }
+        let table = NewTable {
+            schema: message.schema,
+            name: message.name,
+            expected_rows: message.expected_rows,
+            expected_bytes: message.expected_bytes,
+        };
+        let id = self.subscription_id;
+        let end = self.open.as_ref().map(|open| open.end_lsn);
+        // It may have been copied by hand since, while this message was on its way.
+        let asked = bgworker::with_latest_snapshot(|| {
+            subscription_tables::ask(id, &table, ExistingRows::Refuse, end)
+        })?;
+        if !asked {
+            return Ok(());
+        }
+        // What follows of the table in this very transaction is the copy's as well.
+        self.tables.close_gate(table.schema, table.name);
+        self.asked_to_copy = true;
+        Ok(())
+    }
+
+    /// A table was copied on the provider: those changes of its origin that came with the copy are not forwarded.
+    fn told_of_copy(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
+        let message: CopiedMessage = serde_json::from_slice(logical.content).map_err(Failure::Message)?;
+        if message
+            .set_names
+            .iter()
+            .any(|name| self.replication_sets.contains(name))
+        {
+            log_conflict::copied_on_provider(self.place, &message.schema, &message.name);
+        }
+        Ok(())
+    }
+
+    /// What a transaction says of its way and of what its writer had seen. Between two transactions.
+    fn learn(&mut self, begin: &Begin<'_>) -> Result<Lane, Failure> {
+        self.rivals.attend().map_err(Failure::Ways)?;
+        if let Some(lane) = self.retry {
+            for seen in begin.seen.iter() {
+                self.seen.advance(seen.origin, seen.timestamp);
+            }
+            return Ok(lane);
+        }
+        self.attend_quarantine().map_err(Failure::Quarantine)?;
+        let lane = *self.lanes.of(begin).map_err(|stray| match stray {
+            Stray::Origin(origin) => Failure::ForeignOrigin(origin),
+            Stray::Catalog(error) => Failure::Ways(error),
+        })?;
+        for seen in begin.seen.iter() {
+            self.seen.advance(seen.origin, seen.timestamp);
+            self.seen_changed = true;
+            if begin.lane == 0 {
+                seen_history::told(self.provider, seen.origin, begin.commit_ts, seen.timestamp);
+            }
+        }
+        Ok(lane)
+    }
+
+    fn begin(&mut self, begin: &Begin<'_>) -> Result<(), Failure> {
+        let lane = self.learn(begin)?;
+        let applied = begin.origin_lsn.0 <= lane.progress;
+        let verdict = if applied {
+            Verdict::Apply
+        } else {
+            self.skip.judge(begin).map_err(Failure::Skip)?
+        };
+        let passed = (verdict == Verdict::PassOver).then(|| Passed::new(begin));
+        let skip = applied || passed.is_some();
+        if !skip {
+            // What is looked at from here on has been met: local commits that it could meet are past it.
+            clock::raise(begin.commit_ts.0);
+            lane.origin.use_in_session();
+            exec::begin();
+            lane.origin.mark_changes();
+            if self.retry.is_some() {
+                exec::relay::retried(begin.origin_lsn.0);
+            }
+            self.conflicts.begin();
+            self.completer.begin(begin.xid);
+            self.under_way = Some(begin.end_lsn.0);
+        }
+        self.open = Some(Open {
+            skip,
+            passed,
+            forget_skip: verdict == Verdict::ApplyAndForget,
+            ..opened(begin, lane)
+        });
+        self.meet_others()
+    }
+
+    fn commit(&mut self, commit: &Commit, progress: &mut dyn Progress) -> Result<(), Failure> {
+        layout::Subscription::raise(&self.place.provider_lsn, commit.wal_end.0);
+        self.tables.close();
+        // While this can fail the transaction is there to be told of.
+        match &self.open {
+            Some(open) if open.passed.is_some() => {
+                open.lane.origin.use_in_session();
+                self.skip.begin_in_its_place()?;
+            }
+            Some(open) if open.forget_skip => self.skip.forget()?,
+            _ => {}
+        }
+        self.note_applied()?;
+        self.completer.tell_learned()?;
+        self.ward.write()?;
+        let Some(open) = self.open.take() else {
+            return Ok(());
+        };
+        if open.skip && open.passed.is_none() {
+            progress.received(commit.end_lsn.0);
+            return Ok(());
+        }
+        self.completer.rest();
+        let own = open.lane_number == 0;
+        let stamp = open.lane.origin;
+        let position = match self.retry {
+            // Positions of a way grow, also for those to whom it is forwarded.
+            Some(_) => open.origin_lsn.max(stamp.progress() + 1),
+            None => open.origin_lsn,
+        };
+        let mut local_end = exec::commit(stamp, position, open.version.timestamp.0);
+        self.under_way = None;
+        if local_end.is_none() && (!own || open.arrival.is_some() || open.changes > 0 && self.retry.is_none())
+        {
+            // What others have applied of it is before this record in the WAL: once the record is safe, so is that. And what was
+            // judged and changed nothing must not come again: the provider has told more by then than its writer knew.
+            local_end = Some(stamp.record(open.origin_lsn));
+        }
+        self.ward.publish();
+        if self.retry.is_some() {
+            self.counts.publish(self.place);
+            self.conflicts.publish();
+            return Ok(());
+        }
+        self.lanes
+            .passed(&open.version.origin, open.lane_number, open.origin_lsn);
+        if own {
+            watermarks::reach(open.version.origin, open.version.timestamp);
+        } else {
+            // The provider had it when it wrote what follows.
+            self.seen.advance(open.version.origin, open.version.timestamp);
+            self.seen_changed = true;
+        }
+        if core::mem::take(&mut self.asked_to_copy) {
+            shmem::catalog_changed();
+        }
+        match &open.passed {
+            Some(passed) => self.skip.done(passed),
+            None if open.forget_skip => self.skip.outrun(),
+            None => {}
+        }
+        self.counts.publish(self.place);
+        self.conflicts.publish();
+        self.place.transactions.fetch_add(1, Relaxed);
+        self.place.applied_commit.store(open.version.timestamp.0, Relaxed);
+        match local_end {
+            Some(local_end) if own => progress.committed(open.end_lsn, local_end),
+            // The stream starts where the provider's own progress is, which this has not moved: it is written down later.
+            _ => progress.received(open.end_lsn),
+        }
+        Ok(())
+    }
+
+    /// Where the open transaction may come again by another way: notes what was applied of it.
+    fn note_applied(&self) -> Result<(), Failure> {
+        if let Some(open) = &self.open
+            && let Some(arrival) = &open.arrival
+            && !arrival.applied().is_empty()
+            && self.rivals.bring_too(open.version.origin)
+        {
+            bgworker::with_latest_snapshot(|| applied_changes::note(open.id(), arrival.applied()))?;
+        }
+        Ok(())
+    }
+
+    /// See [`Rivals::attend`].
+    pub(super) fn attend_ways(&mut self) -> Result<(), String> {
+        self.rivals.attend()
+    }
+
+    /// See [`Rivals::claim`].
+    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, String> {
+        self.rivals.claim(frame)
+    }
+
+    /// Gives the claim back unless a transaction is open: also after a frame that left none behind, such as a PREPARE, or
+    /// others of that origin would wait for whatever comes next.
+    pub(super) fn release_claim(&mut self) {
+        if self.open.is_none() {
+            self.rivals.release();
+        }
+    }
+
+    /// See [`Rivals::forget`].
+    pub(super) fn forget_noted(&mut self, oldest: PgTimestamp) -> Result<bool, String> {
+        self.rivals.forget(oldest)
+    }
+
+    fn count_passed(&mut self) {
+        if let Some(passed) = self.open.as_mut().and_then(|open| open.passed.as_mut()) {
+            passed.changes += 1;
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! Changes that are set aside, as far as the state of the stream is concerned; see [`crate::logical::apply::quarantine`].
+
+use pg_ha_model::{Lsn, PgTimestamp};
+use pg_ha_replication::apply::quarantine::{Behaviour, Cause};
+use pg_ha_replication::conflict::types::SeenVersions;
+use pg_ha_replication::protocol::codec::{Message, Seen};
+
+use super::dedup::row_change;
+use super::two_phase::opened;
+use super::{Apply, Failure, Open, Progress};
+use crate::guc;
+use crate::logical::apply::error::Trouble;
+use crate::logical::apply::exec::{self, error_context};
+use crate::logical::apply::paths::Lane;
+use crate::logical::apply::preimage::Kept;
+use crate::logical::apply::quarantine::{Head, Replay, Why, is_change};
+use crate::logical::catalog::exceptions::Fault;
+use crate::logical::output::session::RETRIED_MESSAGE;
+use crate::pg::origin::Origin;
+use crate::pg::subxact;
+
+impl Apply {
+    /// Makes it one that retries what was set aside, under this origin; `resumes`: see the field; `seen`,
+    /// `settled`: what the writer had seen, and up to when its node had everything of everybody.
+    pub(crate) fn retries(
+        &mut self,
+        origin: Origin,
+        resumes: Option<Origin>,
+        seen: SeenVersions,
+        settled: PgTimestamp,
+    ) {
+        self.retry = Some(Lane { origin, progress: 0 });
+        self.resumes = resumes;
+        self.seen = seen;
+        self.provider_settled = settled;
+        self.check = pg_ha_replication::protocol::validate::StreamCheck::greeted();
+    }
+
+    /// The end of the transaction that is being applied, or was until an error ended it.
+    pub(crate) fn under_way(&self) -> Option<u64> {
+        self.under_way
+    }
+
+    /// How many messages of the transaction have come in this attempt: the last one is what failed.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// See [`crate::logical::apply::quarantine::Ward::attend`].
+    pub(crate) fn attend_quarantine(&mut self) -> Result<(), String> {
+        self.ward.attend(self.rivals.beside())
+    }
+
+    /// The other subscriptions whose quarantine holds changes of this one. Between two transactions.
+    pub(crate) fn beside(&mut self) -> Result<&[i32], String> {
+        self.rivals.attend()?;
+        Ok(self.rivals.beside())
+    }
+
+    /// See [`crate::logical::apply::quarantine::Ward::tidy`].
+    pub(crate) fn tidy(&self) -> Result<(), String> {
+        self.ward.tidy()
+    }
+
+    /// Changes are applied one by one from here on, and those that fail are set aside.
+    pub(crate) fn set_by_rows(&mut self, by_rows: bool) {
+        self.by_rows = by_rows;
+    }
+
+    pub(crate) fn is_by_rows(&self) -> bool {
+        self.by_rows
+    }
+
+    /// A change while others are in quarantine, or while each is to stand for itself.
+    pub(super) fn carefully(
+        &mut self,
+        message: &Message<'_>,
+        progress: &mut dyn Progress,
+    ) -> Result<(), Failure> {
+        let Some(open) = self.open.as_ref().filter(|open| !open.skip) else {
+            return self.act(message, progress);
+        };
+        let tentative = open.tentative;
+        // By itself, since the rest of its transaction must not be discarded with it.
+        if open.arrival.is_some()
+            && let Some((relation, change)) = row_change(message, self.look)
+            && !self.is_gated(message)
+            && guc::exception_behaviour() != Behaviour::Stop
+            && self
+                .meet_row(relation, change, self.prior.is_some())?
+                .doubt
+                .is_some()
+        {
+            let told = self.prior.take();
+            return self.put_aside(message, None, None, told.as_ref(), None);
+        }
+        if self.retry.is_none()
+            && let Some(mut waits_for) = self.ward.holds(&self.tables, message)?
+        {
+            if tentative {
+                return Err(Failure::NotBeforeCommit(
+                    "a row of it waits in quarantine".to_owned(),
+                ));
+            }
+            if !self.ward.is_locked() && self.ward.lock()? {
+                match self.ward.holds(&self.tables, message)? {
+                    Some(now) => waits_for = now,
+                    None => return self.act(message, progress),
+                }
+            }
+            // What a copy brings does not wait.
+            if self.is_gated(message) {
+                return self.act(message, progress);
+            }
+            let told = self.prior.take();
+            let waits_for = Some(waits_for).filter(|id| *id != i64::MAX);
+            return self.put_aside(message, None, waits_for, told.as_ref(), None);
+        }
+        if self.by_rows && !tentative {
+            return self.by_itself(message, progress);
+        }
+        self.act(message, progress)
+    }
+
+    fn is_gated(&self, message: &Message<'_>) -> bool {
+        let Some(open) = &self.open else { return false };
+        row_change(message, self.look)
+            .is_some_and(|(relation, _)| !self.tables.may_change(relation, open.end_lsn))
+    }
+
+    /// Applies one change so that it may fail, and is set aside then.
+    fn by_itself(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
+        // Nothing that is open may outlive the subtransaction that opened it.
+        self.tables.close();
+        let told = self.prior.clone();
+        let outcome = subxact::run(|| {
+            self.act(message, progress)?;
+            self.tables.close();
+            Ok(())
+        });
+        let trouble = match outcome {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(failure)) => {
+                self.tables.forget_open();
+                let trouble = Trouble::of(&failure);
+                if trouble.cause != Some(Cause::Lasting) {
+                    return Err(failure);
+                }
+                trouble
+            }
+            Err(caught) => {
+                self.tables.forget_open();
+                let trouble = Trouble::from(caught.clone());
+                if trouble.cause != Some(Cause::Lasting) {
+                    return Err(Failure::Raised(caught));
+                }
+                trouble
+            }
+        };
+        let fault = trouble.fault(error_context::take_place());
+        self.put_aside(message, Some(fault), None, told.as_ref(), None)
+    }
+
+    /// Sets one change of the open transaction aside, as far as no other way has brought it. `whole`: so it is with all of them,
+    /// which have this many bytes and were tried so often.
+    fn put_aside(
+        &mut self,
+        message: &Message<'_>,
+        fault: Option<Fault>,
+        waits_for: Option<i64>,
+        told: Option<&Kept>,
+        whole: Option<(u64, u32)>,
+    ) -> Result<(), Failure> {
+        let mut emptied = Vec::new();
+        let Some((message, refusal)) = self.left_to_set_aside(message, told.is_some(), &mut emptied)? else {
+            return Ok(());
+        };
+        let fault = refusal.map(|refusal| Trouble::of(&refusal).fault(None)).or(fault);
+        let Some(open) = &self.open else { return Ok(()) };
+        let seen = seen(&self.seen);
+        let (bytes, attempts) = whole.unwrap_or((0, u32::from(fault.is_some())));
+        let why = Why {
+            whole: whole.is_some(),
+            bytes,
+            attempts,
+            head: &head(open, &seen, self.provider_settled),
+        };
+        self.ward
+            .set_aside(&self.tables, (&message, told), fault, waits_for, &why)
+    }
+
+    /// Sets the whole transaction aside that has failed at a message of this number, and counts as applied from then on.
+    pub(crate) fn set_transaction_aside(
+        &mut self,
+        replay: &dyn Replay,
+        (failed, trouble): (u64, &Trouble),
+        attempts: u32,
+        place: Option<String>,
+        progress: &mut dyn Progress,
+    ) -> Result<(), Failure> {
+        let end = self.under_way;
+        self.forget_open_transaction();
+        // First its size, and which change it is that failed; an error at the commit stands with the last one.
+        let (mut number, mut bytes, mut last, mut at) = (0u64, 0u64, 0u64, 0u64);
+        let mut within = false;
+        replay.each(&mut |message| {
+            number += 1;
+            match message {
+                Message::Begin(begin) => within = Some(begin.end_lsn.0) == end,
+                Message::Commit(_) => within = false,
+                message if within && is_change(message) => {
+                    last = number;
+                    if number == failed {
+                        at = number;
+                    }
+                    bytes += size(message);
+                }
+                _ => {}
+            }
+            Ok(())
+        })?;
+        let at = if at == 0 { last } else { at };
+        let fault = trouble.fault(place);
+        self.number = 0;
+        replay.each(&mut |message| {
+            self.number += 1;
+            // What followed the failure has not been looked at yet.
+            if self.number > self.checked {
+                self.check.observe(message)?;
+                self.checked = self.number;
+            }
+            match message {
+                Message::Relation(relation) => self.tables.describe(relation),
+                Message::Begin(begin) if Some(begin.end_lsn.0) == end => {
+                    let lane = self.learn(begin)?;
+                    lane.origin.use_in_session();
+                    exec::begin();
+                    lane.origin.mark_changes();
+                    self.under_way = end;
+                    self.open = Some(opened(begin, lane));
+                    self.meet_others()?;
+                }
+                Message::Commit(commit) if self.open.is_some() => {
+                    replay.leave()?;
+                    self.commit(commit, progress)?;
+                }
+                Message::Logical(logical) if logical.transactional && logical.prefix == RETRIED_MESSAGE => {
+                    self.told(logical)?;
+                }
+                Message::Prior(prior) if self.open.is_some() => self.prior = Some(Kept::keep(prior)?),
+                message if self.open.is_some() && is_change(message) => {
+                    let told = self.prior.take();
+                    crate::pg::bgworker::heed_signals(0);
+                    let fault = (self.number == at).then(|| fault.clone());
+                    if let Some(open) = &mut self.open {
+                        open.met.clear();
+                    }
+                    self.put_aside(message, fault, None, told.as_ref(), Some((bytes, attempts)))?;
+                }
+                _ => {}
+            }
+            Ok(())
+        })
+    }
+
+    /// The table of the message of this number, by its name on the provider.
+    pub(crate) fn table_of(
+        &self,
+        replay: &dyn Replay,
+        wanted: u64,
+    ) -> Result<Option<(String, String)>, Failure> {
+        let (mut number, mut found) = (0, None);
+        replay.each(&mut |message| {
+            number += 1;
+            let relation = match message {
+                _ if number != wanted => None,
+                Message::Insert(insert) => Some(insert.relation),
+                Message::Update(update) => Some(update.relation),
+                Message::Delete(delete) => Some(delete.relation),
+                Message::Truncate(truncate) => truncate.relations.iter().next(),
+                _ => None,
+            };
+            if let Some(relation) = relation {
+                let table = self.tables.described(relation)?.1;
+                found = Some((table.namespace.clone(), table.name.clone()));
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// Whether another transaction failed for this reason a moment ago.
+    pub(crate) fn knows(&mut self, trouble: &Trouble, table: Option<&(String, String)>) -> bool {
+        self.ward.knows(trouble, table)
+    }
+}
+
+impl Trouble {
+    /// For `ha.exceptions`; `place`: where it was raised.
+    pub(crate) fn fault(&self, place: Option<String>) -> Fault {
+        let detail = match (&self.detail, place) {
+            (Some(detail), Some(place)) => Some(format!("{detail}; {place}")),
+            (detail, place) => detail.clone().or(place),
+        };
+        Fault {
+            sqlstate: self.sqlstate.clone(),
+            message: self.message.clone(),
+            detail,
+        }
+    }
+}
+
+fn seen(versions: &SeenVersions) -> Vec<Seen> {
+    let of = |(origin, timestamp)| Seen {
+        origin,
+        lsn: Lsn(0),
+        timestamp,
+    };
+    versions.iter().map(of).collect()
+}
+
+fn head<'h>(open: &'h Open, seen: &'h [Seen], settled: PgTimestamp) -> Head<'h> {
+    Head {
+        settled,
+        xid: open.xid,
+        commit_lsn: open.commit_lsn,
+        end_lsn: Lsn(open.end_lsn),
+        commit_ts: open.version.timestamp,
+        origin: open.version.origin,
+        origin_lsn: Lsn(open.position),
+        lane: open.lane_number,
+        via: &open.via,
+        seen,
+    }
+}
+
+/// What a change takes, about.
+fn size(message: &Message<'_>) -> u64 {
+    let bytes = match message {
+        Message::Insert(insert) => insert.new.encoded_len(),
+        Message::Update(update) => {
+            update.new.encoded_len() + update.old.as_ref().map_or(0, |(_, old)| old.encoded_len())
+        }
+        Message::Delete(delete) => delete.old.1.encoded_len(),
+        Message::Logical(logical) => logical.content.len(),
+        _ => 0,
+    };
+    bytes as u64
+}

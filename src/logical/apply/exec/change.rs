@@ -1,0 +1,510 @@
+//! The changes of one row: found, judged and carried out.
+#![allow(unsafe_code)]
+
+use pg_ha_replication::conflict::{Death, Kind, Outcome, Plan, RowVersion, Write};
+use pg_ha_replication::protocol::codec::{OldKind, Tuple};
+use pgrx::{PgSqlErrorCode, pg_sys};
+
+use super::partition::tuple_map::Routed;
+use super::table::{KeyChange, Look, OpenTable, Updated, is_incomplete};
+use super::target::{Key, Target};
+use super::{ApplyError, Found, Judge, unique_conflict};
+use crate::logical::apply::conflict::parked_rows::{self, Named};
+use crate::logical::apply::conflict::{row_versions, sync_versions, tombstones};
+use crate::pg::error::Report;
+use crate::pg::run_as::Operation;
+use crate::shmem::tombstone_hints;
+
+impl OpenTable {
+    /// A row arrives at its key; `routed`: as it stands composed for the table above.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(crate) unsafe fn insert(
+        &mut self,
+        target: &Target,
+        kind: Kind,
+        new: &Tuple<'_>,
+        look: Look,
+        routed: Option<&Routed<'_>>,
+        judge: &mut dyn Judge,
+    ) -> Result<Outcome, ApplyError> {
+        target.check(Operation::Insert)?;
+        let change = KeyChange {
+            kind,
+            search: (OldKind::Full, new),
+            new: Some(new),
+        };
+        // SAFETY: the slots belong to the open table.
+        unsafe {
+            let before = self.deaths(target);
+            let mut found = match target.key {
+                Key::Index { .. } if look == Look::First || self.has_waiting() => {
+                    self.find(target, OldKind::Full, new, true)?
+                }
+                // Without a key there is nothing that an insert could collide with.
+                Key::Index { .. } | Key::Full | Key::None => Found::Missing,
+            };
+            found = self.remembered(target, found, change.search, judge)?;
+            let outcome = self.settle(target, change, found, routed, judge)?;
+            self.nothing_died(target, before, change, outcome, judge)?;
+            Ok(outcome)
+        }
+    }
+
+    /// A row changes and keeps its key. In a partition, with the slot of the table above: a row that does not belong here
+    /// any more is deleted, and what it becomes is put there.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn update(
+        &mut self,
+        target: &Target,
+        kind: Kind,
+        search: (OldKind, &Tuple<'_>),
+        new: &Tuple<'_>,
+        routed: Option<&Routed<'_>>,
+        judge: &mut dyn Judge,
+    ) -> Result<Updated, ApplyError> {
+        let change = KeyChange {
+            kind,
+            search,
+            new: Some(new),
+        };
+        let mut direct = self.direct_updates && self.rules.is_none() && !unique_conflict::looks();
+        let mut incomplete = false;
+        target.check(Operation::Update)?;
+        // SAFETY: the slots belong to the open table.
+        unsafe {
+            loop {
+                let before = self.deaths(target);
+                let mut found = self.find_for(target, search, !direct, Some(judge))?;
+                found = self.remembered(target, found, search, judge)?;
+                direct &= self.waits.is_none();
+                if judge.returns() && self.waits.is_none() {
+                    // A session has made a new row with its key, or somebody else has put it back.
+                    if let Some((root, key)) = row_versions::name_as_owner(target, search)? {
+                        parked_rows::forget(Named { root, key: &key });
+                    }
+                    return Ok(Updated::Done(judge.judge(kind, Found::Missing, false)));
+                }
+                if !found.stands() {
+                    incomplete = is_incomplete(new);
+                }
+                let outcome = judge.judge(kind, found, incomplete);
+                if let Outcome::Ask(conflict) = outcome {
+                    self.ask(target, conflict, found, change, judge)?;
+                    continue;
+                }
+                let Outcome::Do(plan) = outcome else {
+                    return Ok(Updated::Done(outcome));
+                };
+                match plan.write {
+                    // Of a row that was replaced meanwhile the version is noted no more.
+                    Write::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
+                        direct = false;
+                        continue;
+                    }
+                    Write::Nothing => self.tell(target, &plan, found, change, judge),
+                    Write::Delete => {
+                        if direct {
+                            // It has to be locked first: look and judge again.
+                            direct = false;
+                            continue;
+                        }
+                        self.tell(target, &plan, found, change, judge);
+                        self.remove();
+                    }
+                    Write::Insert => {
+                        self.tell(target, &plan, found, change, judge);
+                        if routed.is_some() {
+                            return Ok(Updated::ToInsert(plan));
+                        }
+                        self.compose_plan(target, &plan, change, new, judge)?;
+                        self.put(target, change, plan.version, judge)?;
+                        self.nothing_died(target, before, change, outcome, judge)?;
+                    }
+                    Write::Update => {
+                        self.compose_plan(target, &plan, change, new, judge)?;
+                        if self.lacks.is_some() && !incomplete {
+                            incomplete = true;
+                            continue;
+                        }
+                        if let Some(routed) = routed
+                            && !pg_sys::ExecPartitionCheck(self.result, self.new_row, self.estate, false)
+                        {
+                            if direct {
+                                direct = false;
+                                continue;
+                            }
+                            self.tell(target, &plan, found, change, judge);
+                            routed.take(self.new_row);
+                            self.remove();
+                            return Ok(Updated::Moves(plan));
+                        }
+                        if direct && !self.null_columns.is_empty() {
+                            // What is relayed in its place could not be taken back.
+                            direct = false;
+                            continue;
+                        }
+                        if !direct {
+                            self.tell(target, &plan, found, change, judge);
+                            self.replace(target, change, plan.version, judge)?;
+                        } else if self.update_row(target, judge) {
+                            self.tell(target, &plan, found, change, judge);
+                        } else {
+                            // Somebody changed the row since it was found: look and judge again.
+                            incomplete = false;
+                            continue;
+                        }
+                    }
+                }
+                self.remember(target, &plan, change, judge)?;
+                return Ok(Updated::Done(outcome));
+            }
+        }
+    }
+
+    /// A row leaves its key.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn delete(
+        &mut self,
+        target: &Target,
+        kind: Kind,
+        search: (OldKind, &Tuple<'_>),
+        judge: &mut dyn Judge,
+    ) -> Result<Outcome, ApplyError> {
+        target.check(Operation::Delete)?;
+        let change = KeyChange {
+            kind,
+            search,
+            new: None,
+        };
+        // SAFETY: the slots belong to the open table.
+        unsafe {
+            let mut found = self.find_for(target, search, true, Some(judge))?;
+            found = self.remembered(target, found, search, judge)?;
+            self.settle(target, change, found, None, judge)
+        }
+    }
+
+    /// A row leaves its key and arrives, whole, at another one: two changes. Where it is here as it was there, and nothing
+    /// is at its new key, the row itself gets the new key, so that columns which the provider does not send stay.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn change_key(
+        &mut self,
+        target: &Target,
+        old: (OldKind, &Tuple<'_>),
+        new: &Tuple<'_>,
+        judge: &mut dyn Judge,
+    ) -> Result<Outcome, ApplyError> {
+        target.check(Operation::Update)?;
+        let (away, here) = moves(old, new);
+        // SAFETY: the slots belong to the open table.
+        unsafe {
+            let before = self.deaths(target);
+            let mut there = self.find(target, OldKind::Full, new, true)?;
+            there = self.remembered(target, there, here.search, judge)?;
+            let left = if there.stands() {
+                None
+            } else {
+                let left = self.find(target, old.0, old.1, true)?;
+                Some(self.remembered(target, left, old, judge)?)
+            };
+            let (mut arrives, mut leaves) = judge_move(judge, there, left, is_incomplete(new));
+            if let Outcome::Ask(conflict) = arrives {
+                self.ask(target, conflict, there, here, judge)?;
+                (arrives, leaves) = judge_move(judge, there, left, is_incomplete(new));
+            }
+            let Outcome::Do(arrives) = arrives else {
+                return Ok(arrives);
+            };
+            if let Some(left) = left
+                && let Some(Outcome::Do(leaves)) = leaves
+                && leaves.write == Write::Delete
+                && arrives.write == Write::Insert
+            {
+                self.tell(target, &leaves, left, away, judge);
+                self.tell(target, &arrives, there, here, judge);
+                self.compose(target, new, true)?;
+                self.replace(target, here, arrives.version, judge)?;
+                self.nothing_died(target, before, here, Outcome::Do(arrives), judge)?;
+                self.remember(target, &leaves, away, judge)?;
+                self.remember(target, &arrives, here, judge)?;
+                return Ok(Outcome::Do(arrives));
+            }
+            let left = self.delete(target, Kind::MoveAway, old, judge)?;
+            if !matches!(left, Outcome::Do(_)) {
+                return Ok(left);
+            }
+            pg_sys::CommandCounterIncrement();
+            (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+            self.insert(target, Kind::MoveHere, new, Look::First, None, judge)
+        }
+    }
+
+    /// Carries out what is decided of a row that stands locked in its slot, or of none.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    unsafe fn settle(
+        &mut self,
+        target: &Target,
+        change: KeyChange<'_, '_, '_>,
+        found: Found,
+        routed: Option<&Routed<'_>>,
+        judge: &mut dyn Judge,
+    ) -> Result<Outcome, ApplyError> {
+        let mut incomplete = false;
+        // SAFETY: the slots belong to the open table.
+        unsafe {
+            loop {
+                let outcome = judge.judge(change.kind, found, incomplete);
+                if let Outcome::Ask(conflict) = outcome {
+                    self.ask(target, conflict, found, change, judge)?;
+                    continue;
+                }
+                let Outcome::Do(plan) = outcome else {
+                    return Ok(outcome);
+                };
+                if let Some(new) = change.new
+                    && matches!(plan.write, Write::Insert | Write::Update)
+                {
+                    match routed {
+                        Some(routed) if plan.write == Write::Insert => self.lacks = routed.lacks,
+                        _ => self.compose_plan(target, &plan, change, new, judge)?,
+                    }
+                    if let Some(column) = self.lacks {
+                        if incomplete && plan.write == Write::Insert {
+                            return Err(target.incomplete(column));
+                        }
+                        if !incomplete {
+                            incomplete = true;
+                            continue;
+                        }
+                    }
+                }
+                self.tell(target, &plan, found, change, judge);
+                match (plan.write, routed) {
+                    (Write::Nothing, _) => {}
+                    (Write::Insert, Some(routed)) => {
+                        self.put_routed(target, change, plan.version, routed, judge)?;
+                    }
+                    (Write::Insert, None) => self.put(target, change, plan.version, judge)?,
+                    (Write::Update, _) => self.replace(target, change, plan.version, judge)?,
+                    (Write::Delete, _) => {
+                        // First: whoever sees that the row is going finds the delete, and tells others of it.
+                        self.remember(target, &plan, change, judge)?;
+                        self.remove();
+                    }
+                }
+                if plan.write != Write::Delete {
+                    self.remember(target, &plan, change, judge)?;
+                }
+                if change.kind.deletes() && !found.stands() && plan.death.is_some() {
+                    self.nothing_came(target, change.search)?;
+                }
+                return Ok(outcome);
+            }
+        }
+    }
+
+    /// After a delete was remembered of a key where none stood: sees that nobody has put a row there since it was looked for.
+    /// Another stream may bring an older one at this very moment. Either it is found now (whoever writes it is waited for),
+    /// or whoever writes it finds the delete, see [`Self::nothing_died`].
+    ///
+    /// # Errors
+    /// There is one: the transaction has to be tried again.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    unsafe fn nothing_came(
+        &mut self,
+        target: &Target,
+        search: (OldKind, &Tuple<'_>),
+    ) -> Result<(), ApplyError> {
+        // SAFETY: the caller's promise.
+        if unsafe { self.find(target, search.0, search.1, true)? }.stands() {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+                format!("a row of table {} came while its delete was applied", target.name),
+            )
+            .detail("Another node's change brought it.")
+            .hint("The transaction is tried again.")
+            .raise();
+        }
+        Ok(())
+    }
+
+    /// Keeps what a plan wants remembered beside the row: a delete; the true version, where the open transaction's is
+    /// another one.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn remember(
+        &mut self,
+        target: &Target,
+        plan: &Plan,
+        change: KeyChange<'_, '_, '_>,
+        judge: &mut dyn Judge,
+    ) -> Result<(), ApplyError> {
+        if plan.write == Write::Delete
+            && self.has_waiting()
+            && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
+        {
+            // One may have been waiting with this key when a session made the row that is gone now.
+            // SAFETY: in a transaction.
+            unsafe { parked_rows::forget(Named { root, key: &key }) };
+        }
+        // What is noted of the row before it, of a life that ended in this transaction, is not true of this one.
+        let begins = plan.write == Write::Insert || plan.write == Write::Update && !plan.merge_local;
+        if begins
+            && tombstones::has_noted()
+            && let Some(new) = change.new
+            && let Some((root, key)) = row_versions::name_as_owner(target, (OldKind::Full, new))?
+        {
+            tombstones::forget_noted(root, &key);
+        }
+        let own = judge.own();
+        let writes = matches!(plan.write, Write::Insert | Write::Update);
+        let version = plan.version.filter(|version| {
+            writes
+                && !self.steps_aside
+                && (*version != RowVersion::Known(own)
+                    || !self.null_columns.is_empty()
+                    || sync_versions::unnoted().is_some())
+        });
+        // In tables with lives each delete is noted, also where a later one is known: what follows it in its transaction
+        // belongs to the life after it.
+        let noted = (change.kind.deletes() && !target.merges.is_empty()).then(|| Death {
+            version: own,
+            step: judge.step(),
+        });
+        if plan.write == Write::Nothing && plan.death.is_some() {
+            // SAFETY: the caller's promise; nothing is written.
+            unsafe { self.relay_missed_delete(target, change.search)? };
+        }
+        let death = plan
+            .death
+            .or(noted)
+            // A later life is told from an earlier one by it, also between two nodes.
+            .filter(|death| {
+                death.version != own || tombstone_hints::wants_remote() || !target.merges.is_empty()
+            });
+        if version.is_none() && death.is_none() || self.root.is_none() {
+            return Ok(());
+        }
+        if let Some(death) = death
+            && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
+        {
+            let version = (death.version != own || sync_versions::catches_up())
+                .then(|| (death.version.timestamp.0, death.version.origin.get()));
+            tombstones::remember_death(root, &key, death.step, version);
+        }
+        if let (Some(version), Some(new)) = (version, change.new)
+            && let Some((root, key)) = row_versions::name_as_owner(target, (OldKind::Full, new))?
+        {
+            let node = match version {
+                RowVersion::Known(version) => Some(version.origin.get()),
+                RowVersion::NotAfter(_) => None,
+            };
+            let nulls = self.null_columns.clone();
+            tombstones::note_version((root, target.oid), &key, version.timestamp().0, node, nulls);
+        }
+        Ok(())
+    }
+
+    /// After a row came to a key where none was found: sees that nobody has inserted and deleted one with its key since it
+    /// was looked for. The insert waited for whoever was at it, so that from here on nobody can.
+    ///
+    /// # Errors
+    /// Somebody has, and that decides: the transaction has to be tried again.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    unsafe fn nothing_died(
+        &self,
+        target: &Target,
+        before: u64,
+        change: KeyChange<'_, '_, '_>,
+        outcome: Outcome,
+        judge: &mut dyn Judge,
+    ) -> Result<(), ApplyError> {
+        if !self.may_have_died(target, before, outcome) {
+            return Ok(());
+        }
+        // SAFETY: the caller's promise.
+        unsafe { self.judge_again(target, change, judge) }
+    }
+
+    /// Whether a row came, and deletes were remembered since [`Self::deaths`] said `before`.
+    pub(super) fn may_have_died(&self, target: &Target, before: u64, outcome: Outcome) -> bool {
+        matches!(outcome, Outcome::Do(plan) if plan.write == Write::Insert) && self.deaths(target) != before
+    }
+
+    /// The look of [`Self::nothing_died`], by the table that holds the row.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn judge_again(
+        &self,
+        target: &Target,
+        change: KeyChange<'_, '_, '_>,
+        judge: &mut dyn Judge,
+    ) -> Result<(), ApplyError> {
+        // SAFETY: the caller's promise.
+        let found = unsafe { self.missing(target, change.search, judge)? };
+        match judge.judge(change.kind, found, false) {
+            Outcome::Do(plan) if plan.write == Write::Insert => Ok(()),
+            _ => Report::new(
+                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+                format!(
+                    "a row of table {} was deleted while its insert was applied",
+                    target.name
+                ),
+            )
+            .detail("The delete is the newer change.")
+            .hint("The transaction is tried again.")
+            .raise(),
+        }
+    }
+}
+
+/// The two changes that a changed key is.
+pub(crate) fn moves<'c, 't, 'a>(
+    old: (OldKind, &'c Tuple<'a>),
+    new: &'t Tuple<'a>,
+) -> (KeyChange<'c, 't, 'a>, KeyChange<'t, 't, 'a>) {
+    (
+        KeyChange {
+            kind: Kind::MoveAway,
+            search: old,
+            new: None,
+        },
+        KeyChange {
+            kind: Kind::MoveHere,
+            search: (OldKind::Full, new),
+            new: Some(new),
+        },
+    )
+}
+
+/// Judges both halves of a changed key, the arriving one first: it may have to be asked for. `left`: what stands at the
+/// old key, if that is known yet.
+pub(super) fn judge_move(
+    judge: &mut dyn Judge,
+    there: Found,
+    left: Option<Found>,
+    incomplete: bool,
+) -> (Outcome, Option<Outcome>) {
+    let leaves = left.map(|left| judge.judge(Kind::MoveAway, left, false));
+    let is_moved =
+        matches!(leaves, Some(Outcome::Do(plan)) if plan.write == Write::Delete) && !there.stands();
+    // What the row had before it moved is here.
+    let taken = is_moved && left.is_some_and(|left| judge.same_before(left));
+    (judge.judge(Kind::MoveHere, there, incomplete && !taken), leaves)
+}

@@ -1,0 +1,244 @@
+//! Tables that stay prepared from one transaction to the next.
+//!
+//! Most transactions change a row or two, of the same few tables. Half of what it costs to open a table is to build what
+//! depends on its definition alone: the executor's state, slots, what is known of each index. So that is kept, apart from
+//! the transaction's memory, while everything that belongs to a transaction is closed and opened again as always: the
+//! references to relations and the locks, through which one hears of changes. Any change of any relation's definition
+//! puts an end to all that was kept before it: cheaper than to tell which one matters (an index that becomes ready for
+//! inserts is not announced as a change of its table), and definitions do not change often.
+//!
+//! Only of plain tables, with nothing that holds more than it shows: no triggers that fire, no checks, generated columns or
+//! defaults that have to be computed here, no partitions, and only B-tree indexes of columns.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys;
+
+use super::table::{self, OpenTable};
+use super::target::{Key, Target};
+use crate::logical::apply::conflict::parked_rows;
+use crate::pg::{inval, unguarded};
+
+/// The most memory of one that is kept on, in bytes; beyond it a table is opened anew. (What is fresh takes some 16 KiB.)
+const MAX_MEMORY: usize = 128 << 10;
+
+/// A table between two transactions.
+pub(crate) struct Kept {
+    table: Box<OpenTable>,
+    /// When it was opened, see [`inval::generation`].
+    generation: u64,
+}
+
+impl Kept {
+    /// Locks a table in a new transaction ([`super::lock_table`]) and opens it, if one is kept and nothing has changed
+    /// since. Otherwise nothing is kept any more; but where the lock could not be had, that raises, and all stays.
+    pub(crate) fn resume(kept: &mut Option<Kept>, target: &Target) -> Option<super::Opened> {
+        let (oid, generation) = (target.oid, kept.as_ref()?.generation);
+        // SAFETY: in a transaction. Once the table is locked its definition stays; where it is what it was, so is all that is
+        // kept, in a memory of its own. Numbers and plain pointers cross the guard.
+        unsafe {
+            let relation = unguarded::guarded(|| {
+                unguarded::LockRelationOid(oid, pg_sys::RowExclusiveLock as i32);
+                if inval::nothing_since(generation) {
+                    unguarded::table_open(oid, pg_sys::NoLock as i32)
+                } else {
+                    core::ptr::null_mut()
+                }
+            });
+            let mut table = kept.take()?.table;
+            if relation.is_null() {
+                table.abandon();
+                return None;
+            }
+            table.relation = relation;
+            (*table.result).ri_RelationDesc = relation;
+            Some(super::Opened::Plain(table))
+        }
+    }
+
+    /// Lets go of it.
+    pub(crate) fn forget(self) {
+        self.table.abandon();
+    }
+}
+
+/// Whether an open table may be kept, as far as its relation shows.
+///
+/// # Safety
+/// The relation is open.
+pub(super) unsafe fn may_be_kept(target: &Target, relation: pg_sys::Relation) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let constraints = (*(*relation).rd_att).constr;
+        let plain =
+            constraints.is_null() || (*constraints).num_check == 0 && !(*constraints).has_generated_stored;
+        plain
+            && !target.partitioned
+            && target.defaulted.is_empty()
+            && !matches!(target.key, Key::Full)
+            && !triggers_matter((*relation).trigdesc)
+            && !(*(*relation).rd_rel).relispartition
+    }
+}
+
+/// Whether a table has triggers that fire where changes are applied, or are made to, see [`table::fire_as_replica`].
+///
+/// # Safety
+/// `triggers` is null or valid.
+unsafe fn triggers_matter(triggers: *const pg_sys::TriggerDesc) -> bool {
+    // SAFETY: the array has as many members as the descriptor says.
+    unsafe {
+        !triggers.is_null()
+            && (table::fires(triggers)
+                || (0..(*triggers).numtriggers as usize).any(|index| {
+                    let function = (*(*triggers).triggers.add(index)).tgfoid;
+                    function.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK
+                }))
+    }
+}
+
+impl OpenTable {
+    /// Closes it, and keeps what can be kept. Before the commit.
+    pub(crate) fn close_and_keep(mut self: Box<Self>) -> Option<Kept> {
+        if !self.lasts {
+            self.close();
+            return None;
+        }
+        if self.has_waiting() {
+            parked_rows::may_free();
+        }
+        // SAFETY: what belongs to the transaction is closed once, and the rest is looked at before it is kept.
+        unsafe {
+            let memory = (*self.estate).es_query_cxt;
+            // It raises nothing.
+            if !self.plain_indexes() || unguarded::MemoryContextMemAllocated(memory, true) > MAX_MEMORY {
+                self.close();
+                return None;
+            }
+            if let Some(index) = self.index.take() {
+                index.close();
+            }
+            let (relation, result) = (self.relation, self.result);
+            let indexes = if core::mem::take(&mut self.indexes_open) {
+                self.indexes.len()
+            } else {
+                0
+            };
+            unguarded::guarded(|| {
+                release(result, indexes);
+                unguarded::table_close(relation, pg_sys::NoLock as i32);
+            });
+            self.relation = core::ptr::null_mut();
+        }
+        let generation = self.generation;
+        Some(Kept {
+            table: self,
+            generation,
+        })
+    }
+
+    /// Gives its memory back after an abort, which has released everything else, or between two transactions.
+    pub(crate) fn abandon(self) {
+        if self.lasts {
+            // SAFETY: the memory is its own, nothing else leads there; contexts may be deleted at any time.
+            unsafe { pg_sys::MemoryContextDelete((*self.estate).es_query_cxt) };
+        }
+    }
+
+    /// Opens the indexes for writing.
+    ///
+    /// # Safety
+    /// In a transaction; the table is open.
+    pub(super) unsafe fn open_indexes(&mut self) {
+        if core::mem::replace(&mut self.indexes_open, true) {
+            return;
+        }
+        // SAFETY: the state outlives the indexes; its memory is where they are kept.
+        unsafe {
+            if !self.indexes.is_empty() && self.reopen_indexes() {
+                return;
+            }
+            let (result, memory) = (self.result, (*self.estate).es_query_cxt);
+            unguarded::guarded(|| {
+                let previous = pg_sys::MemoryContextSwitchTo(memory);
+                unguarded::ExecOpenIndices(result, false);
+                pg_sys::MemoryContextSwitchTo(previous);
+            });
+            if self.lasts {
+                let count = usize::try_from((*result).ri_NumIndices).unwrap_or(0);
+                let opened = (0..count).map(|place| (**(*result).ri_IndexRelationDescs.add(place)).rd_id);
+                self.indexes = opened.collect();
+            }
+        }
+    }
+
+    /// Opens those that were open in an earlier transaction; what is known of them stands. False if that is not so any
+    /// more, since taking the locks may tell of changes: then none is open.
+    ///
+    /// # Safety
+    /// As [`Self::open_indexes`].
+    unsafe fn reopen_indexes(&mut self) -> bool {
+        let (result, oids, count) = (self.result, self.indexes.as_ptr(), self.indexes.len());
+        // SAFETY: the server's array has a place for each of ours.
+        unsafe {
+            unguarded::guarded(|| {
+                for place in 0..count {
+                    let index = unguarded::index_open(*oids.add(place), pg_sys::RowExclusiveLock as i32);
+                    *(*result).ri_IndexRelationDescs.add(place) = index;
+                }
+            });
+            let unchanged = inval::generation() == self.generation;
+            if !unchanged {
+                unguarded::guarded(|| release(result, count));
+            }
+            unchanged
+        }
+    }
+
+    /// Whether what is known of the indexes is all there is to them.
+    ///
+    /// # Safety
+    /// The arrays are those that ExecOpenIndices made, or there are none.
+    unsafe fn plain_indexes(&self) -> bool {
+        // SAFETY: the caller's promise; each member describes an index.
+        (0..self.indexes.len()).all(|place| unsafe {
+            let known = *(*self.result).ri_IndexRelationInfo.add(place);
+            (*known).ii_Am == pg_sys::BTREE_AM_OID
+                && (*known).ii_Expressions.is_null()
+                && (*known).ii_Predicate.is_null()
+                && (*known).ii_ExclusionOps.is_null()
+        })
+    }
+}
+
+/// Lets go of the indexes, whose locks stay until the end of the transaction.
+///
+/// # Safety
+/// In the transaction that opened that many of them; within [`unguarded::guarded`].
+unsafe fn release(result: *mut pg_sys::ResultRelInfo, count: usize) {
+    // SAFETY: each was opened once.
+    unsafe {
+        for place in 0..count {
+            unguarded::index_close(*(*result).ri_IndexRelationDescs.add(place), pg_sys::NoLock as i32);
+        }
+    }
+}
+
+impl super::Opened {
+    /// Closes it, and keeps what can be kept for the next transaction.
+    pub(crate) fn close_and_keep(self) -> Option<Kept> {
+        match self {
+            super::Opened::Plain(table) => table.close_and_keep(),
+            super::Opened::Partitioned(table) => {
+                table.close();
+                None
+            }
+        }
+    }
+
+    /// After an abort: gives back what the transaction did not own.
+    pub(crate) fn abandon(self) {
+        if let super::Opened::Plain(table) = self {
+            table.abandon();
+        }
+    }
+}

@@ -1,0 +1,622 @@
+//! Finding the local row that a remote change is about.
+//!
+//! A scan with a dirty snapshot sees uncommitted rows too, so that the applier waits for their writers instead of
+//! missing them. But it can miss a row that is there all the time: it reads an index page, then a concurrent update
+//! moves the row to a new place whose index entry it has passed already, and the old version is dead by the time it
+//! gets to it. A scan with an ordinary snapshot cannot: whatever version was committed when the snapshot was taken has
+//! its index entry. So nothing is called missing before such a scan agrees; when it does not, the search starts over.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys;
+
+use super::Stamp;
+use super::target::LocalColumn;
+use crate::pg::compat;
+
+/// The index by which a table's rows are found, opened for the current transaction.
+pub(crate) struct OpenIndex {
+    index: pg_sys::Relation,
+    /// Lives in the transaction's memory: the scan keeps a pointer to it.
+    dirty: *mut pg_sys::SnapshotData,
+    scan: pg_sys::IndexScanDesc,
+    /// The target's scan keys.
+    keys: *mut pg_sys::ScanKeyData,
+    count: usize,
+}
+
+impl OpenIndex {
+    /// # Safety
+    /// In a transaction, with `relation` open; the current memory context lives as long as the open table.
+    pub(crate) unsafe fn open(
+        relation: pg_sys::Relation,
+        oid: pg_sys::Oid,
+        keys: *mut pg_sys::ScanKeyData,
+        count: usize,
+    ) -> OpenIndex {
+        // SAFETY: the server's own way to scan an index; a dirty snapshot is just its type.
+        unsafe {
+            let index = pg_sys::index_open(oid, pg_sys::RowExclusiveLock as i32);
+            let dirty: *mut pg_sys::SnapshotData =
+                pg_sys::palloc0(core::mem::size_of::<pg_sys::SnapshotData>()).cast();
+            (*dirty).snapshot_type = pg_sys::SnapshotType::SNAPSHOT_DIRTY;
+            let scan = compat::index_beginscan(relation, index, dirty, count as i32);
+            OpenIndex {
+                index,
+                dirty,
+                scan,
+                keys,
+                count,
+            }
+        }
+    }
+
+    /// # Safety
+    /// Once, in the transaction that opened it.
+    pub(super) unsafe fn close(self) {
+        // SAFETY: the lock stays until the end of the transaction.
+        unsafe {
+            pg_sys::index_endscan(self.scan);
+            pg_sys::pfree(self.dirty.cast());
+            pg_sys::index_close(self.index, pg_sys::NoLock as i32);
+        }
+    }
+
+    /// The buffer in which the last row was found; 0 in a table that is no heap.
+    pub(crate) fn buffer(&self) -> pg_sys::Buffer {
+        // SAFETY: the scan is open, and has the state of its table's access method.
+        unsafe {
+            match (*(*(*self.scan).heapRelation).rd_rel).relam == pg_sys::HEAP_TABLE_AM_OID {
+                true => (*(*self.scan).xs_heapfetch.cast::<pg_sys::IndexFetchHeapData>()).xs_cbuf,
+                false => 0,
+            }
+        }
+    }
+}
+
+/// Whether a row has these values in the columns of these numbers, by their bytes.
+///
+/// # Safety
+/// `row` holds a row of a table that has such columns.
+pub(super) unsafe fn has_values(
+    row: *mut pg_sys::TupleTableSlot,
+    mut values: impl Iterator<Item = (i16, pg_sys::Datum)>,
+) -> bool {
+    values.all(|(attribute, value)| {
+        let mut null = false;
+        // SAFETY: the caller's promise.
+        unsafe {
+            let other = pg_sys::slot_getattr(row, i32::from(attribute), &mut null);
+            let column = compat::attribute((*row).tts_tupleDescriptor, attribute as usize - 1);
+            !null && same_image(value, other, column.attbyval, column.attlen)
+        }
+    })
+}
+
+/// Finds the row with the index's keys and locks it, if wanted; it then stands in `row`.
+///
+/// # Safety
+/// In a transaction with an active snapshot; `row` is a slot of the table.
+pub(super) unsafe fn by_index(
+    relation: pg_sys::Relation,
+    index: &mut OpenIndex,
+    row: *mut pg_sys::TupleTableSlot,
+    locked: bool,
+) -> bool {
+    // SAFETY: scans of an open index; slots are materialised before the scan moves on.
+    unsafe {
+        loop {
+            pgrx::check_for_interrupts!();
+            let count = index.count as i32;
+            pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
+            if !pg_sys::index_getnext_slot(index.scan, pg_sys::ScanDirection::ForwardScanDirection, row) {
+                if exists_by_index(relation, index, row) {
+                    continue;
+                }
+                return false;
+            }
+            pg_sys::ExecMaterializeSlot(row);
+            let busy = if (*index.dirty).xmin != pg_sys::InvalidTransactionId {
+                (*index.dirty).xmin
+            } else {
+                (*index.dirty).xmax
+            };
+            if busy != pg_sys::InvalidTransactionId {
+                pg_sys::XactLockTableWait(
+                    busy,
+                    core::ptr::null_mut(),
+                    core::ptr::null_mut(),
+                    pg_sys::XLTW_Oper::XLTW_None,
+                );
+                continue;
+            }
+            if !locked || lock(relation, row) {
+                return true;
+            }
+        }
+    }
+}
+
+/// A key of a table's rows, to look there later in the transaction.
+pub(crate) struct Key {
+    index: pg_sys::Oid,
+    /// The numbers of its columns.
+    attributes: Vec<i16>,
+    values: Vec<pg_sys::Datum>,
+    /// Those of them that are copies in the transaction's memory.
+    copies: Vec<pg_sys::Datum>,
+}
+
+impl Key {
+    /// Gives its memory back. It is not to be used any more.
+    ///
+    /// # Safety
+    /// Once, in the transaction in which it was taken.
+    pub(crate) unsafe fn free(&self) {
+        for copy in &self.copies {
+            // SAFETY: the caller's promise.
+            unsafe { pg_sys::pfree(copy.cast_mut_ptr()) };
+        }
+    }
+
+    /// Whether a row has it, by the bytes of its columns.
+    ///
+    /// # Safety
+    /// In that transaction; `row` holds a row of the table.
+    pub(crate) unsafe fn is_of(&self, row: *mut pg_sys::TupleTableSlot) -> bool {
+        let values = self.attributes.iter().copied().zip(self.values.iter().copied());
+        // SAFETY: the caller's promise: the columns are the table's.
+        unsafe { has_values(row, values) }
+    }
+
+    /// Shows a row that has the key and nothing else.
+    ///
+    /// # Safety
+    /// In that transaction; the relation is the table, open and locked.
+    pub(crate) unsafe fn as_row<T>(
+        &self,
+        relation: pg_sys::Relation,
+        show: impl FnOnce(*mut pg_sys::TupleTableSlot) -> T,
+    ) -> T {
+        // SAFETY: a slot of the relation's own descriptor, whose arrays have a member for each column.
+        unsafe {
+            let row = pg_sys::MakeSingleTupleTableSlot((*relation).rd_att, &raw const pg_sys::TTSOpsVirtual);
+            pg_sys::ExecClearTuple(row);
+            for column in 0..(*(*relation).rd_att).natts as usize {
+                *(*row).tts_isnull.add(column) = true;
+            }
+            for (attribute, value) in self.attributes.iter().zip(&self.values) {
+                *(*row).tts_isnull.add(*attribute as usize - 1) = false;
+                *(*row).tts_values.add(*attribute as usize - 1) = *value;
+            }
+            pg_sys::ExecStoreVirtualTuple(row);
+            let shown = show(row);
+            pg_sys::ExecDropSingleTupleTableSlot(row);
+            shown
+        }
+    }
+}
+
+/// The key that a session is about to write a row to, unless one of its own stands there, which is nobody else's to delete.
+/// Whoever is writing or deleting one there is waited for, as the server will do. (One that is being moved may be missed.)
+///
+/// # Safety
+/// In a transaction; the relation is open and locked, `new` holds a row of it.
+pub(crate) unsafe fn free_key(relation: pg_sys::Relation, new: *mut pg_sys::TupleTableSlot) -> Option<Key> {
+    // SAFETY: the index is one of the relation's, whose keys are set from the row's values.
+    unsafe {
+        let mut oid = pg_sys::RelationGetReplicaIndex(relation);
+        if oid == pg_sys::InvalidOid {
+            oid = compat::primary_key_index(relation);
+        }
+        if oid == pg_sys::InvalidOid {
+            return None;
+        }
+        let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
+        let form = &*(*index).rd_index;
+        let attributes = form.indkey.values.as_slice(form.indnkeyatts as usize).to_vec();
+        pg_sys::index_close(index, pg_sys::NoLock as i32);
+        let mut values = Vec::with_capacity(attributes.len());
+        for attribute in &attributes {
+            let mut null = false;
+            values.push(pg_sys::slot_getattr(new, i32::from(*attribute), &mut null));
+            if null {
+                return None;
+            }
+        }
+        let own = scan_key(relation, oid, &values, |writer, busy| {
+            if busy != pg_sys::InvalidTransactionId {
+                let none = core::ptr::null_mut();
+                pg_sys::XactLockTableWait(busy, none, none.cast(), pg_sys::XLTW_Oper::XLTW_None);
+                return None;
+            }
+            Some(pg_sys::TransactionIdIsCurrentTransactionId(writer))
+        });
+        if own == Some(true) {
+            return None;
+        }
+        let previous = pg_sys::MemoryContextSwitchTo(pg_sys::TopTransactionContext);
+        let mut copies = Vec::new();
+        for (attribute, value) in attributes.iter().zip(&mut values) {
+            let column = compat::attribute((*relation).rd_att, *attribute as usize - 1);
+            let length = i32::from(column.attlen);
+            if column.attbyval {
+                continue;
+            }
+            *value = if length == -1 {
+                // Whole: before a commit nothing can be fetched that is stored out of line.
+                pg_sys::Datum::from(pg_sys::pg_detoast_datum_copy(value.cast_mut_ptr()))
+            } else {
+                pg_sys::ffi::pg_guard_ffi_boundary(|| datumCopy(*value, false, length))
+            };
+            copies.push(*value);
+        }
+        pg_sys::MemoryContextSwitchTo(previous);
+        Some(Key {
+            index: oid,
+            attributes,
+            values,
+            copies,
+        })
+    }
+}
+
+/// Whether a row of the open transaction stands at a key.
+///
+/// # Safety
+/// In the transaction in which the key was taken; the relation is the same one, open and locked.
+pub(crate) unsafe fn is_own(relation: pg_sys::Relation, key: &Key) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe {
+        // Without the index nobody can tell.
+        if pg_sys::get_rel_relkind(key.index) == 0 {
+            return true;
+        }
+        let own = |writer, _| Some(pg_sys::TransactionIdIsCurrentTransactionId(writer));
+        scan_key(relation, key.index, &key.values, own).unwrap_or(false)
+    }
+}
+
+/// Shows the row at a key, uncommitted ones too, by who wrote it and who is at it; again where `show` says None. None if there
+/// is none.
+///
+/// # Safety
+/// In a transaction; the relation is open and locked, and the index one of its own, with values of its columns' types.
+unsafe fn scan_key(
+    relation: pg_sys::Relation,
+    index: pg_sys::Oid,
+    values: &[pg_sys::Datum],
+    mut show: impl FnMut(pg_sys::TransactionId, pg_sys::TransactionId) -> Option<bool>,
+) -> Option<bool> {
+    // SAFETY: the caller's promise; the keys outlive the scan, and all is closed before return.
+    unsafe {
+        let mut keys = [pg_sys::ScanKeyData::default(); pg_sys::INDEX_MAX_KEYS as usize];
+        let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
+        let usable = equality_keys(opened, &mut keys);
+        pg_sys::index_close(opened, pg_sys::NoLock as i32);
+        if !usable {
+            return None;
+        }
+        for (key, value) in keys.iter_mut().zip(values) {
+            key.sk_argument = *value;
+        }
+        let index = OpenIndex::open(relation, index, keys.as_mut_ptr(), values.len());
+        let row = pg_sys::table_slot_create(relation, core::ptr::null_mut());
+        let mut shown = None;
+        loop {
+            pgrx::check_for_interrupts!();
+            let count = index.count as i32;
+            pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
+            if !pg_sys::index_getnext_slot(index.scan, pg_sys::ScanDirection::ForwardScanDirection, row) {
+                break;
+            }
+            let (writer, dirty) = (writer_of(row), &*index.dirty);
+            let busy = if dirty.xmin == pg_sys::InvalidTransactionId {
+                dirty.xmax
+            } else {
+                dirty.xmin
+            };
+            pg_sys::ExecClearTuple(row);
+            if busy != pg_sys::InvalidTransactionId {
+                // Nothing of the pages is held while somebody is waited for.
+                pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
+            }
+            shown = show(writer, busy);
+            if shown.is_some() {
+                break;
+            }
+        }
+        pg_sys::ExecDropSingleTupleTableSlot(row);
+        index.close();
+        shown
+    }
+}
+
+/// Makes the keys for a search in an index by equality in all of its key columns, with their values to be set. False if it
+/// cannot be searched so.
+///
+/// # Safety
+/// The index is open; the functions of the keys keep things of their own in the current memory context.
+pub(super) unsafe fn equality_keys(index: pg_sys::Relation, keys: &mut [pg_sys::ScanKeyData]) -> bool {
+    // SAFETY: index metadata is read while the index is open; operators come from its own operator families.
+    unsafe {
+        // Of another access method's strategies it is not known which one is equality.
+        if (*(*index).rd_rel).relam != pg_sys::BTREE_AM_OID {
+            return false;
+        }
+        let count = (*(*index).rd_index).indnkeyatts as usize;
+        for (position, key) in keys.iter_mut().take(count).enumerate() {
+            let input_type = *(*index).rd_opcintype.add(position);
+            let operator = pg_sys::get_opfamily_member(
+                *(*index).rd_opfamily.add(position),
+                input_type,
+                input_type,
+                pg_sys::BTEqualStrategyNumber as i16,
+            );
+            if operator == pg_sys::InvalidOid {
+                return false;
+            }
+            pg_sys::ScanKeyEntryInitialize(
+                key,
+                0,
+                position as i16 + 1,
+                pg_sys::BTEqualStrategyNumber as u16,
+                pg_sys::InvalidOid,
+                *(*index).rd_indcollation.add(position),
+                pg_sys::get_opcode(operator),
+                pg_sys::Datum::from(0),
+            );
+        }
+        true
+    }
+}
+
+/// Whether a committed row with the keys exists, by a snapshot taken now.
+///
+/// # Safety
+/// As [`by_index`].
+unsafe fn exists_by_index(
+    relation: pg_sys::Relation,
+    index: &mut OpenIndex,
+    row: *mut pg_sys::TupleTableSlot,
+) -> bool {
+    // SAFETY: the snapshot is registered for as long as the scan lives.
+    unsafe {
+        let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+        let count = index.count as i32;
+        let scan = compat::index_beginscan(relation, index.index, snapshot, count);
+        pg_sys::index_rescan(scan, index.keys, count, core::ptr::null_mut(), 0);
+        let found = pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, row);
+        pg_sys::ExecClearTuple(row);
+        pg_sys::index_endscan(scan);
+        pg_sys::UnregisterSnapshot(snapshot);
+        found
+    }
+}
+
+/// Finds a row by comparing all columns that the provider sends, and locks it; it then stands in `row`.
+///
+/// # Safety
+/// As [`by_index`]; `search` holds the row to look for.
+pub(super) unsafe fn by_whole_row(
+    relation: pg_sys::Relation,
+    search: *mut pg_sys::TupleTableSlot,
+    row: *mut pg_sys::TupleTableSlot,
+    columns: &[LocalColumn],
+) -> bool {
+    // SAFETY: the dirty snapshot lives through the scan that uses it; slots are materialised before it ends.
+    unsafe {
+        let mut dirty = pg_sys::SnapshotData {
+            snapshot_type: pg_sys::SnapshotType::SNAPSHOT_DIRTY,
+            ..Default::default()
+        };
+        loop {
+            pgrx::check_for_interrupts!();
+            // An identical row rather than one that is merely equal (1.0 and 1.00).
+            let dirty_snapshot = &raw mut dirty;
+            if !scan_for(relation, dirty_snapshot, search, row, columns, true)
+                && !scan_for(relation, dirty_snapshot, search, row, columns, false)
+            {
+                // As for an index: the scan may have passed where a concurrent update put the row.
+                let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+                let exists = scan_for(relation, snapshot, search, row, columns, false);
+                pg_sys::ExecClearTuple(row);
+                pg_sys::UnregisterSnapshot(snapshot);
+                if exists {
+                    continue;
+                }
+                return false;
+            }
+            let busy = if dirty.xmin != pg_sys::InvalidTransactionId {
+                dirty.xmin
+            } else {
+                dirty.xmax
+            };
+            if busy != pg_sys::InvalidTransactionId {
+                pg_sys::XactLockTableWait(
+                    busy,
+                    core::ptr::null_mut(),
+                    core::ptr::null_mut(),
+                    pg_sys::XLTW_Oper::XLTW_None,
+                );
+                continue;
+            }
+            if lock(relation, row) {
+                return true;
+            }
+        }
+    }
+}
+
+/// Scans the table for a row equal (`exact`: identical) to the one in `search`; materialises it in `row`.
+///
+/// # Safety
+/// The snapshot lives through the call.
+unsafe fn scan_for(
+    relation: pg_sys::Relation,
+    snapshot: pg_sys::Snapshot,
+    search: *mut pg_sys::TupleTableSlot,
+    row: *mut pg_sys::TupleTableSlot,
+    columns: &[LocalColumn],
+    exact: bool,
+) -> bool {
+    // SAFETY: an ordinary table scan, ended before return.
+    unsafe {
+        let scan = pg_sys::table_beginscan(relation, snapshot, 0, core::ptr::null_mut());
+        let mut found = false;
+        while !found && pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, row)
+        {
+            found = rows_equal(search, row, columns, exact);
+        }
+        if found {
+            pg_sys::ExecMaterializeSlot(row);
+        }
+        pg_sys::table_endscan(scan);
+        found
+    }
+}
+
+unsafe extern "C-unwind" {
+    /// utils/datum.h: a copy in the current memory context.
+    pub(super) fn datumCopy(value: pg_sys::Datum, by_value: bool, length: core::ffi::c_int) -> pg_sys::Datum;
+
+    /// utils/datum.h: whether two values are the same bytes, TOAST aside.
+    fn datum_image_eq(
+        first: pg_sys::Datum,
+        second: pg_sys::Datum,
+        by_value: bool,
+        length: core::ffi::c_int,
+    ) -> bool;
+}
+
+/// Whether two values are the same bytes, TOAST aside.
+///
+/// # Safety
+/// Both are values of a type of this length.
+pub(crate) unsafe fn same_image(
+    first: pg_sys::Datum,
+    second: pg_sys::Datum,
+    by_value: bool,
+    length: i16,
+) -> bool {
+    if by_value {
+        return first.value() == second.value();
+    }
+    // SAFETY: the caller's promise.
+    unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| datum_image_eq(first, second, false, i32::from(length))) }
+}
+
+/// Whether two rows of a table are equal in all columns that the provider sends. Where a type has no equality operator
+/// its values' bytes are compared (native replication stops at such a column); `exact`: for all types.
+///
+/// # Safety
+/// Both slots hold rows of the same table.
+unsafe fn rows_equal(
+    first: *mut pg_sys::TupleTableSlot,
+    second: *mut pg_sys::TupleTableSlot,
+    columns: &[LocalColumn],
+    exact: bool,
+) -> bool {
+    // SAFETY: both arrays have a member per column; equality functions come from the type's own operator class.
+    unsafe {
+        pg_sys::slot_getallattrs(first);
+        pg_sys::slot_getallattrs(second);
+        let desc = (*first).tts_tupleDescriptor;
+        for index in columns.iter().map(|column| column.index) {
+            let attribute = compat::attribute(desc, index);
+            let null = *(*first).tts_isnull.add(index);
+            if null != *(*second).tts_isnull.add(index) {
+                return false;
+            }
+            if null {
+                continue;
+            }
+            let (one, other) = (*(*first).tts_values.add(index), *(*second).tts_values.add(index));
+            let equality = if exact {
+                core::ptr::null_mut()
+            } else {
+                let type_entry =
+                    pg_sys::lookup_type_cache(attribute.atttypid, pg_sys::TYPECACHE_EQ_OPR_FINFO as i32);
+                &raw mut (*type_entry).eq_opr_finfo
+            };
+            let equal = if equality.is_null() || (*equality).fn_oid == pg_sys::InvalidOid {
+                pg_sys::ffi::pg_guard_ffi_boundary(|| {
+                    datum_image_eq(one, other, attribute.attbyval, i32::from(attribute.attlen))
+                })
+            } else {
+                pg_sys::FunctionCall2Coll(equality, attribute.attcollation, one, other).value() as u8 != 0
+            };
+            if !equal {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Locks the row in the slot in its newest version; false when it changed meanwhile and has to be searched again.
+///
+/// # Safety
+/// `row` holds a row of the relation.
+pub(crate) unsafe fn lock(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlot) -> bool {
+    let mut failure = pg_sys::TM_FailureData::default();
+    // SAFETY: an active snapshot stands for as long as the lock call needs it.
+    unsafe {
+        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+        let result = pg_sys::table_tuple_lock(
+            relation,
+            &raw mut (*row).tts_tid,
+            pg_sys::GetActiveSnapshot(),
+            row,
+            pg_sys::GetCurrentCommandId(false),
+            pg_sys::LockTupleMode::LockTupleExclusive,
+            pg_sys::LockWaitPolicy::LockWaitBlock,
+            0,
+            &mut failure,
+        );
+        pg_sys::PopActiveSnapshot();
+        result == pg_sys::TM_Result::TM_Ok
+    }
+}
+
+/// The number of the transaction that wrote the row in the slot last.
+///
+/// # Safety
+/// `row` holds a row read from the table.
+pub(crate) unsafe fn writer_of(row: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
+    // SAFETY: the system attribute is the row's raw xmin, also when frozen.
+    unsafe {
+        let mut null = false;
+        let xmin = pg_sys::slot_getsysattr(row, pg_sys::MinTransactionIdAttributeNumber, &mut null);
+        pg_sys::TransactionId::from(xmin.value() as u32)
+    }
+}
+
+/// Who wrote the row in the slot last.
+///
+/// # Safety
+/// `row` holds a row read from the table.
+pub(super) unsafe fn version_of(row: *mut pg_sys::TupleTableSlot) -> Stamp {
+    // SAFETY: the caller's promise; the commit-timestamp store answers for any transaction id, with "unknown" for those it no
+    // longer has.
+    unsafe {
+        let xmin = writer_of(row);
+        let stamp = stamp_of(xmin);
+        crate::logical::apply::conflict::row_versions::true_version(stamp, xmin, row).unwrap_or(stamp)
+    }
+}
+
+/// Who a transaction was.
+pub(crate) fn stamp_of(xid: pg_sys::TransactionId) -> Stamp {
+    // SAFETY: answers for any number.
+    unsafe {
+        if pg_sys::TransactionIdIsCurrentTransactionId(xid) {
+            return Stamp::Own;
+        }
+        let (mut timestamp, mut origin) = (0, 0);
+        let known = pg_sys::TransactionIdGetCommitTsData(xid, &mut timestamp, &mut origin);
+        Stamp::Transaction {
+            timestamp: known.then_some(timestamp),
+            origin,
+        }
+    }
+}

@@ -1,0 +1,405 @@
+//! Merging columns: what a plan says of each becomes a value, by the column's type.
+//!
+//! Whole numbers are added up without an intermediate overflow; only a sum that the type cannot hold is refused. Other
+//! types are added by their own operators. See docs/convergence.md for what NULL means.
+#![allow(unsafe_code)]
+
+use pg_ha_replication::conflict::{MergeRule, Plan, Take, Whose, Write, shown_sum};
+use pg_ha_replication::protocol::codec::{Column as Value, Prior, Tuple};
+use pgrx::{FromDatum, PgSqlErrorCode, pg_sys};
+
+use super::build_tuple::datum_of;
+use super::table::{KeyChange, OpenTable};
+use super::target::Target;
+use super::{ApplyError, Judge};
+use crate::logical::apply::conflict::row_versions;
+use crate::logical::catalog::merge_columns::{self, MergeColumn};
+use crate::pg::error::Report;
+
+/// A merge column among those that come.
+pub(crate) struct MergePlace {
+    /// Its place among the columns that come.
+    place: usize,
+    /// Its place in the local row, from 0.
+    index: usize,
+    typmod: i32,
+    column: MergeColumn,
+    /// The provider tells what its updates found there. One that does not has no rule for it yet, or not any more: what it sends
+    /// is a value like any other.
+    pub(super) counted: bool,
+}
+
+/// The merge columns of a table that come. In a transaction, with the table open and locked; `indexes`: for each column
+/// that comes its local place and type modifier.
+///
+/// # Safety
+/// `relation` is open and locked.
+pub(crate) unsafe fn places(
+    relation: pg_sys::Relation,
+    indexes: impl Iterator<Item = (usize, i32)> + Clone,
+) -> Vec<MergePlace> {
+    // SAFETY: the caller's promise.
+    let columns = unsafe { merge_columns::of(relation) };
+    columns
+        .iter()
+        .filter_map(|column| {
+            let (place, (index, typmod)) = indexes
+                .clone()
+                .enumerate()
+                .find(|(_, (index, _))| *index as i16 + 1 == column.number)?;
+            Some(MergePlace {
+                place,
+                index,
+                typmod,
+                column: *column,
+                counted: true,
+            })
+        })
+        .collect()
+}
+
+impl MergePlace {
+    /// Its place among the columns that come.
+    pub(crate) fn place(&self) -> usize {
+        self.place
+    }
+
+    fn out_of_range(&self, target: &Target) -> ApplyError {
+        ApplyError::SumOutOfRange {
+            table: target.name.clone(),
+            column: target.columns[self.place].name.clone(),
+        }
+    }
+}
+
+impl OpenTable {
+    /// Composes what a plan writes, merged.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`]; where the plan updates, `local_row` holds the row.
+    pub(super) unsafe fn compose_plan(
+        &mut self,
+        target: &Target,
+        plan: &Plan,
+        change: KeyChange<'_, '_, '_>,
+        new: &Tuple<'_>,
+        judge: &dyn Judge,
+    ) -> Result<(), ApplyError> {
+        let over = plan.write == Write::Update;
+        // SAFETY: the caller's promise.
+        unsafe {
+            if over && plan.plain == Whose::Local {
+                self.keep_local();
+            } else {
+                self.compose(target, new, over)?;
+            }
+            self.merge(target, plan, change, new, judge)
+        }
+    }
+
+    /// Puts merged values into the row that is composed in its slot.
+    ///
+    /// # Safety
+    /// As [`Self::compose_plan`].
+    pub(super) unsafe fn merge(
+        &mut self,
+        target: &Target,
+        plan: &Plan,
+        change: KeyChange<'_, '_, '_>,
+        new: &Tuple<'_>,
+        judge: &dyn Judge,
+    ) -> Result<(), ApplyError> {
+        self.null_columns.clear();
+        if judge.returns() {
+            let waits = self.waits.as_ref();
+            self.null_columns = waits.map_or_else(Vec::new, |waits| waits.null_columns.clone());
+            return Ok(());
+        }
+        if target.merges.is_empty() {
+            return Ok(());
+        }
+        self.counts_on = plan.merge_local;
+        // Counters that are NULL in the version which is the newest so far, and show a number all the same.
+        let noted = if plan.plain == Whose::Local && plan.write == Write::Update {
+            match &self.waits {
+                Some(waits) => waits.null_columns.clone(),
+                // SAFETY: the caller's promise.
+                None => unsafe { row_versions::noted_nulls(self.local_row) },
+            }
+        } else {
+            Vec::new()
+        };
+        for merged in &target.merges {
+            let prior = judge.prior();
+            // SAFETY: the slots have as many columns as the table; datums live as long as the per-tuple memory.
+            unsafe {
+                let noted = noted.contains(&merged.column.number);
+                let value = self.merged(target, merged, plan, change, new, (prior.as_ref(), noted))?;
+                let slot = self.new_row;
+                *(*slot).tts_isnull.add(merged.index) = value.is_none();
+                *(*slot).tts_values.add(merged.index) = value.unwrap_or(pg_sys::Datum::from(0));
+            }
+        }
+        Ok(())
+    }
+
+    /// # Safety
+    /// As [`Self::compose_plan`].
+    unsafe fn merged(
+        &mut self,
+        target: &Target,
+        merged: &MergePlace,
+        plan: &Plan,
+        change: KeyChange<'_, '_, '_>,
+        new: &Tuple<'_>,
+        (prior, noted): (Option<&Prior<'_>>, bool),
+    ) -> Result<Option<pg_sys::Datum>, ApplyError> {
+        let column = &target.columns[merged.place];
+        // SAFETY: values are of the column's type; where the plan looks at the local row, it stands in its slot.
+        unsafe {
+            let here = plan.merge_local && plan.write == Write::Update;
+            let local = if here {
+                self.local_value(merged.index)
+            } else {
+                None
+            };
+            let value = sent(new, merged.place);
+            // A value that was not sent is one that the writer left alone: it adds nothing.
+            let unchanged = matches!(value, Value::Unchanged);
+            let remote = datum_of(target, column, &value)?;
+            let rule = match merged.column.rule {
+                MergeRule::Delta if !merged.counted => MergeRule::LastUpdate,
+                rule => rule,
+            };
+            match plan.take(change.kind, rule) {
+                Take::Remote | Take::Greater | Take::Lesser | Take::Sum { .. } if unchanged => Ok(local),
+                Take::Remote => Ok(remote),
+                Take::Local => Ok(local),
+                Take::Greater => Ok(kept(&merged.column, local, remote, true)),
+                Take::Lesser => Ok(kept(&merged.column, local, remote, false)),
+                Take::Sum { minus_old, .. } => {
+                    let old = match prior
+                        .and_then(|prior| prior.old.as_ref())
+                        .map(|old| sent(old, merged.place))
+                    {
+                        _ if !minus_old => None,
+                        None | Some(Value::Unchanged) => remote,
+                        Some(old) => datum_of(target, column, &old)?,
+                    };
+                    if plan.plain == Whose::Remote
+                        && minus_old
+                        && remote.is_some()
+                        && same(&merged.column, local, old)
+                    {
+                        // What the writer saw is here: its value is the sum, as it wrote it.
+                        return Ok(remote);
+                    }
+                    let (sum, is_zero) =
+                        sum(merged, local, remote, old).ok_or_else(|| merged.out_of_range(target))?;
+                    let newest_is_null = match plan.plain {
+                        Whose::Remote => remote.is_none(),
+                        Whose::Local => local.is_none() || noted,
+                    };
+                    if newest_is_null && !is_zero {
+                        self.null_columns.push(merged.column.number);
+                    }
+                    Ok(shown_sum(sum, is_zero, newest_is_null))
+                }
+            }
+        }
+    }
+
+    /// For each counter, by its number, the old value of an update that adds what the composed row adds here: to its value
+    /// there, or to NULL where its newest version has that. `replaces`: it takes the place of `local_row`.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`]; the slots hold these rows.
+    pub(super) unsafe fn counted_from(
+        &mut self,
+        target: &Target,
+        replaces: bool,
+    ) -> Vec<(u16, Option<Vec<u8>>)> {
+        let mut told = Vec::new();
+        for merged in target
+            .merges
+            .iter()
+            .filter(|merged| merged.column.rule == MergeRule::Delta)
+        {
+            // SAFETY: the caller's promise; values are of the column's type.
+            unsafe {
+                let mut old = (replaces && self.counts_on)
+                    .then(|| self.local_value(merged.index))
+                    .flatten();
+                if self.null_columns.contains(&merged.column.number) {
+                    let shown = *(*self.new_row).tts_values.add(merged.index);
+                    let Some((difference, _)) = sum(merged, old, None, Some(shown)) else {
+                        let error = merged.out_of_range(target).to_string();
+                        Report::new(PgSqlErrorCode::ERRCODE_NUMERIC_VALUE_OUT_OF_RANGE, error).raise()
+                    };
+                    old = Some(difference);
+                }
+                told.push((
+                    merged.column.number as u16,
+                    old.map(|old| merged.column.raw(old).into_owned()),
+                ));
+            }
+        }
+        told
+    }
+
+    /// Composes the row as it stands here.
+    ///
+    /// # Safety
+    /// `local_row` holds a row; what is composed points into it.
+    unsafe fn keep_local(&mut self) {
+        self.lacks = None;
+        // SAFETY: both slots have as many columns as the table.
+        unsafe {
+            let slot = self.new_row;
+            pg_sys::ExecClearTuple(slot);
+            pg_sys::slot_getallattrs(self.local_row);
+            let count = (*(*slot).tts_tupleDescriptor).natts as usize;
+            core::ptr::copy_nonoverlapping((*self.local_row).tts_values, (*slot).tts_values, count);
+            core::ptr::copy_nonoverlapping((*self.local_row).tts_isnull, (*slot).tts_isnull, count);
+            pg_sys::ExecStoreVirtualTuple(slot);
+        }
+    }
+
+    /// # Safety
+    /// `local_row` holds a row of the table.
+    unsafe fn local_value(&mut self, index: usize) -> Option<pg_sys::Datum> {
+        let mut null = true;
+        // SAFETY: the caller's promise.
+        let value = unsafe { pg_sys::slot_getattr(self.local_row, index as i32 + 1, &mut null) };
+        (!null).then_some(value)
+    }
+}
+
+/// A column of a row that came.
+fn sent<'a>(row: &Tuple<'a>, place: usize) -> Value<'a> {
+    row.columns().nth(place).unwrap_or(Value::Unchanged)
+}
+
+/// # Safety
+/// Both are values of the column.
+unsafe fn same(column: &MergeColumn, one: Option<pg_sys::Datum>, other: Option<pg_sys::Datum>) -> bool {
+    match (one, other) {
+        (None, None) => true,
+        // SAFETY: the caller's promise.
+        (Some(one), Some(other)) => unsafe { column.raw(one) == column.raw(other) },
+        _ => false,
+    }
+}
+
+/// The greater or lesser; NULL is no value.
+///
+/// # Safety
+/// Both are values of the column.
+unsafe fn kept(
+    column: &MergeColumn,
+    local: Option<pg_sys::Datum>,
+    remote: Option<pg_sys::Datum>,
+    greater: bool,
+) -> Option<pg_sys::Datum> {
+    match (local, remote) {
+        (Some(local), Some(remote)) => {
+            // SAFETY: the caller's promise.
+            let order = unsafe { column.compare(local, remote) };
+            Some(if order.is_lt() == greater { remote } else { local })
+        }
+        (local, remote) => local.or(remote),
+    }
+}
+
+// Functions of the server, by their numbers in pg_proc, which all versions share.
+const NUMERIC_ADD: u32 = 1724;
+const NUMERIC_SUB: u32 = 1725;
+const NUMERIC_EQ: u32 = 1718;
+const NUMERIC_OF_LENGTH: u32 = 1703;
+const NUMERIC_OF_INT4: u32 = 1740;
+const INTERVAL_ADD: u32 = 1169;
+const INTERVAL_SUB: u32 = 1170;
+
+/// local + new - old, where NULL counts as 0, and whether that is 0. None: it leaves the type's range.
+///
+/// # Safety
+/// Values are of the column's type; in a transaction.
+unsafe fn sum(
+    merged: &MergePlace,
+    local: Option<pg_sys::Datum>,
+    new: Option<pg_sys::Datum>,
+    old: Option<pg_sys::Datum>,
+) -> Option<(pg_sys::Datum, bool)> {
+    let whole = |number: fn(pg_sys::Datum) -> i64| {
+        let number = |value: Option<pg_sys::Datum>| i128::from(value.map_or(0, number));
+        number(local) + number(new) - number(old)
+    };
+    // SAFETY: the caller's promise; functions are called with values of their types.
+    unsafe {
+        match merged.column.type_oid {
+            pg_sys::INT2OID => {
+                let sum = i16::try_from(whole(|value| i64::from(value.value() as i16))).ok()?;
+                Some((pg_sys::Datum::from(sum), sum == 0))
+            }
+            pg_sys::INT4OID => {
+                let sum = i32::try_from(whole(|value| i64::from(value.value() as i32))).ok()?;
+                Some((pg_sys::Datum::from(sum), sum == 0))
+            }
+            // Money is a number of the smallest units.
+            pg_sys::INT8OID | pg_sys::MONEYOID => {
+                let sum = i64::try_from(whole(|value| value.value() as i64)).ok()?;
+                Some((pg_sys::Datum::from(sum), sum == 0))
+            }
+            pg_sys::FLOAT4OID => {
+                let number = |value: Option<pg_sys::Datum>| {
+                    value.map_or(0.0, |value| f32::from_bits(value.value() as u32))
+                };
+                let (local, new, old) = (number(local), number(new), number(old));
+                let sum = (f64::from(local) + f64::from(new) - f64::from(old)) as f32;
+                let overflows = sum.is_infinite() && [local, new, old].iter().all(|part| part.is_finite());
+                (!overflows).then(|| (pg_sys::Datum::from(sum.to_bits()), sum == 0.0))
+            }
+            pg_sys::FLOAT8OID => {
+                let number = |value: Option<pg_sys::Datum>| {
+                    value.map_or(0.0, |value| f64::from_bits(value.value() as u64))
+                };
+                let (local, new, old) = (number(local), number(new), number(old));
+                let sum = local + new - old;
+                let overflows = sum.is_infinite() && [local, new, old].iter().all(|part| part.is_finite());
+                (!overflows).then(|| (pg_sys::Datum::from(sum.to_bits() as i64), sum == 0.0))
+            }
+            pg_sys::NUMERICOID => {
+                let zero = call(NUMERIC_OF_INT4, &[pg_sys::Datum::from(0)]);
+                let mut sum = call(NUMERIC_ADD, &[local.unwrap_or(zero), new.unwrap_or(zero)]);
+                sum = call(NUMERIC_SUB, &[sum, old.unwrap_or(zero)]);
+                if merged.typmod >= 0 {
+                    sum = call(NUMERIC_OF_LENGTH, &[sum, pg_sys::Datum::from(merged.typmod)]);
+                }
+                let is_zero = bool::from_datum(call(NUMERIC_EQ, &[sum, zero]), false)?;
+                Some((sum, is_zero))
+            }
+            _ => {
+                let mut zero = pg_sys::Interval::default();
+                let zero = pg_sys::Datum::from(&raw mut zero);
+                let mut sum = call(INTERVAL_ADD, &[local.unwrap_or(zero), new.unwrap_or(zero)]);
+                sum = call(INTERVAL_SUB, &[sum, old.unwrap_or(zero)]);
+                let is_zero = merged.column.raw(sum).iter().all(|byte| *byte == 0);
+                Some((sum, is_zero))
+            }
+        }
+    }
+}
+
+/// # Safety
+/// The function exists and takes these values.
+unsafe fn call(function: u32, arguments: &[pg_sys::Datum]) -> pg_sys::Datum {
+    let function = pg_sys::Oid::from_u32(function);
+    // SAFETY: the caller's promise.
+    unsafe {
+        match arguments {
+            [one] => pg_sys::OidFunctionCall1Coll(function, pg_sys::InvalidOid, *one),
+            [one, other, ..] => pg_sys::OidFunctionCall2Coll(function, pg_sys::InvalidOid, *one, *other),
+            [] => pg_sys::Datum::from(0),
+        }
+    }
+}

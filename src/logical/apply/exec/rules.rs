@@ -1,0 +1,308 @@
+//! Rules (`CREATE RULE`) that are `ENABLE REPLICA` or `ENABLE ALWAYS`.
+//!
+//! Rules rewrite statements, and rows are written here without any. So for a table that has such a rule the statement that
+//! would write the one row is made and rewritten by the server. What the rules add to it is run. The statement itself is not: it
+//! only tells whether `INSTEAD` rules have left anything of it, and the row is written as all others are.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString};
+use std::rc::Rc;
+
+use pg_ha_replication::conflict::types::Operation;
+use pgrx::pg_sys;
+use pgrx::spi::quote_identifier;
+
+use super::lookup;
+use super::table::OpenTable;
+use super::target::Target;
+use crate::pg::run_as::Actor;
+use crate::pg::{compat, datum, unguarded};
+
+/// A table with rules that act where changes are applied. As in SQL, they are those of the table that is named: for all its
+/// partitions, and none of theirs.
+pub(super) struct Ruled {
+    name: String,
+    partitioned: bool,
+    actor: Actor,
+    events: Vec<pg_sys::CmdType::Type>,
+}
+
+impl Ruled {
+    /// None: it has no such rule.
+    ///
+    /// # Safety
+    /// `relation` is the target's, and open.
+    pub(crate) unsafe fn of(target: &Target, relation: pg_sys::Relation) -> Option<Rc<Ruled>> {
+        // SAFETY: the caller's promise; the array has as many members as its descriptor says.
+        let events: Vec<_> = unsafe {
+            let rules = (*relation).rd_rules.as_ref()?;
+            (0..rules.numLocks as usize)
+                .map(|index| &**rules.rules.add(index))
+                .filter(|rule| matches!(rule.enabled as u8, b'A' | b'R'))
+                .map(|rule| rule.event)
+                .collect()
+        };
+        (!events.is_empty()).then(|| {
+            Rc::new(Ruled {
+                name: target.name.clone(),
+                partitioned: target.partitioned,
+                actor: target.actor,
+                events,
+            })
+        })
+    }
+
+    fn acts_on(&self, operation: Operation) -> bool {
+        self.events.contains(&match operation {
+            Operation::Insert => pg_sys::CmdType::CMD_INSERT,
+            Operation::Update => pg_sys::CmdType::CMD_UPDATE,
+            Operation::Delete => pg_sys::CmdType::CMD_DELETE,
+        })
+    }
+}
+
+/// The values of a statement's `$1`, `$2` and so on.
+#[derive(Default)]
+struct Parameters(Vec<pg_sys::ParamExternData>);
+
+impl Parameters {
+    /// What stands for the value in the statement.
+    fn add(&mut self, ptype: pg_sys::Oid, value: Option<pg_sys::Datum>) -> String {
+        self.0.push(pg_sys::ParamExternData {
+            value: value.unwrap_or(pg_sys::Datum::null()),
+            isnull: value.is_none(),
+            pflags: pg_sys::PARAM_FLAG_CONST as u16,
+            ptype,
+        });
+        format!("${}", self.0.len())
+    }
+}
+
+/// What rules have made of a statement; in the memory of the present change.
+struct Rewritten {
+    text: CString,
+    parameters: pg_sys::ParamListInfo,
+    /// What is left of the statement, as a query that finds a row if that is to be written.
+    own: Option<*mut pg_sys::Query>,
+    actions: Vec<*mut pg_sys::Query>,
+    actor: Actor,
+}
+
+impl OpenTable {
+    /// Does `write` unless a rule acts instead, and what rules add: as the server does, after an insert and before all else.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`]; the slots hold what `operation` needs, and the old row is locked.
+    #[inline]
+    pub(super) unsafe fn by_rules(&mut self, operation: Operation, write: impl FnOnce(&mut Self)) {
+        let Some(ruled) = self.rules.as_ref().filter(|ruled| ruled.acts_on(operation)) else {
+            return write(self);
+        };
+        // SAFETY: the caller's promise.
+        unsafe {
+            let rewritten = self.rewrite(ruled, operation);
+            let (before, after) = match operation {
+                Operation::Insert => (&[][..], &rewritten.actions[..]),
+                _ => (&rewritten.actions[..], &[][..]),
+            };
+            for action in before {
+                rewritten.run(*action);
+                self.follow_row(operation);
+            }
+            if rewritten.own.is_some_and(|own| rewritten.run(own) > 0) {
+                (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+                write(self);
+            }
+            for action in after {
+                rewritten.run(*action);
+            }
+        }
+    }
+
+    /// An action may have updated the old row: what follows means its newest version, and finds it by the slot's place.
+    ///
+    /// # Safety
+    /// As [`Self::by_rules`].
+    unsafe fn follow_row(&mut self, operation: Operation) {
+        let own_changes = &raw mut pg_sys::SnapshotSelfData;
+        // SAFETY: the row is locked, so that all newer versions are of this transaction.
+        unsafe {
+            let mut place = (*self.local_row).tts_tid;
+            let scan = pg_sys::table_beginscan_tid(self.relation, own_changes);
+            pg_sys::table_tuple_get_latest_tid(scan, &mut place);
+            pg_sys::table_endscan(scan);
+            if pg_sys::ItemPointerEquals(&mut place, &raw mut (*self.local_row).tts_tid) {
+                return;
+            }
+            if operation == Operation::Update {
+                // Its values may lie in the old row's page.
+                pg_sys::ExecMaterializeSlot(self.new_row);
+            }
+            pg_sys::table_tuple_fetch_row_version(self.relation, &mut place, own_changes, self.local_row);
+        }
+    }
+
+    /// # Safety
+    /// As [`Self::by_rules`].
+    unsafe fn rewrite(&self, ruled: &Ruled, operation: Operation) -> Rewritten {
+        let mut parameters = Parameters::default();
+        // SAFETY: the caller's promise; the text is one statement, and the lists hold what the server says they do.
+        unsafe {
+            let text = CString::new(self.statement(ruled, operation, &mut parameters)).unwrap_or_default();
+            let types: Vec<_> = parameters.0.iter().map(|parameter| parameter.ptype).collect();
+            let list = pg_sys::makeParamList(types.len() as i32);
+            (*list)
+                .params
+                .as_mut_slice(types.len())
+                .copy_from_slice(&parameters.0);
+            let acting = ruled.actor.begin();
+            let queries = pg_sys::pg_analyze_and_rewrite_fixedparams(
+                pg_sys::list_nth(pg_sys::pg_parse_query(text.as_ptr()), 0).cast(),
+                text.as_ptr(),
+                types.as_ptr(),
+                types.len() as i32,
+                core::ptr::null_mut(),
+            );
+            acting.end();
+            let (own, actions): (Vec<*mut pg_sys::Query>, _) =
+                (0..queries.as_ref().map_or(0, |list| list.length))
+                    .map(|place| pg_sys::list_nth(queries, place).cast::<pg_sys::Query>())
+                    .partition(|query| (**query).querySource == pg_sys::QuerySource::QSRC_ORIGINAL);
+            for query in &own {
+                (**query).commandType = pg_sys::CmdType::CMD_SELECT;
+                (**query).resultRelation = 0;
+                (**query).targetList = core::ptr::null_mut();
+            }
+            Rewritten {
+                text,
+                parameters: list,
+                own: own.first().copied(),
+                actions,
+                actor: ruled.actor,
+            }
+        }
+    }
+
+    /// The statement that would write the row.
+    ///
+    /// # Safety
+    /// As [`Self::by_rules`].
+    unsafe fn statement(&self, ruled: &Ruled, operation: Operation, parameters: &mut Parameters) -> String {
+        let table = &ruled.name;
+        // SAFETY: the caller's promise.
+        let (columns, values) = unsafe { self.assignments(operation, parameters) };
+        if operation == Operation::Insert {
+            return match columns.is_empty() {
+                true => format!("INSERT INTO {table} DEFAULT VALUES"),
+                false => format!("INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE VALUES ({values})"),
+            };
+        }
+        // SAFETY: the relation is open, and the slot outlives the statement.
+        let (oid, place) = unsafe { ((*self.relation).rd_id, &raw mut (*self.local_row).tts_tid) };
+        let row = format!(
+            "tableoid OPERATOR(pg_catalog.=) {} AND ctid OPERATOR(pg_catalog.=) {}",
+            parameters.add(pg_sys::OIDOID, Some(oid.into())),
+            parameters.add(pg_sys::TIDOID, Some(place.into())),
+        );
+        let only = if ruled.partitioned { "" } else { "ONLY" };
+        match operation {
+            Operation::Delete => format!("DELETE FROM {only} {table} WHERE {row}"),
+            _ => format!("UPDATE {only} {table} SET ({columns}) = ROW({values}) WHERE {row}"),
+        }
+    }
+
+    /// The columns of the new row that a statement can set, and their values, as lists.
+    ///
+    /// # Safety
+    /// As [`Self::by_rules`].
+    unsafe fn assignments(&self, operation: Operation, parameters: &mut Parameters) -> (String, String) {
+        let (mut columns, mut values, mut fixed) = (Vec::new(), Vec::new(), None);
+        if operation == Operation::Delete {
+            return Default::default();
+        }
+        // SAFETY: the slot has the relation's columns. Values are copied, since triggers may put another row into it.
+        unsafe {
+            let desc = (*self.relation).rd_att;
+            for index in 0..(*desc).natts as usize {
+                let column = compat::attribute(desc, index);
+                if column.attisdropped {
+                    continue;
+                }
+                let name = quote_identifier(datum::identifier(column.attname.data.as_ptr()));
+                let numbered = column.attidentity as u8 == pg_sys::ATTRIBUTE_IDENTITY_ALWAYS;
+                if column.attgenerated != 0 || numbered && operation == Operation::Update {
+                    fixed = Some(name);
+                    continue;
+                }
+                let mut null = false;
+                let value = pg_sys::slot_getattr(self.new_row, index as i32 + 1, &mut null);
+                let copy = || lookup::datumCopy(value, column.attbyval, column.attlen.into());
+                let value = (!null).then(|| unguarded::guarded(copy));
+                columns.push(name);
+                values.push(parameters.add(column.atttypid, value));
+            }
+        }
+        match fixed.filter(|_| columns.is_empty()) {
+            Some(column) => (column, "DEFAULT".to_owned()),
+            None => (columns.join(", "), values.join(", ")),
+        }
+    }
+}
+
+impl Rewritten {
+    /// Runs one of the queries, which sees all that was written before; returns the number of its rows.
+    ///
+    /// # Safety
+    /// Within the change that it was made for; once for each query.
+    unsafe fn run(&self, query: *mut pg_sys::Query) -> u64 {
+        let text: &CStr = &self.text;
+        let acting = self.actor.begin();
+        // SAFETY: as the server runs each of the queries of a rewritten statement; an abort releases what is left.
+        let rows = unsafe {
+            pg_sys::CommandCounterIncrement();
+            pg_sys::PushCopiedSnapshot(pg_sys::GetLatestSnapshot());
+            let one = pg_sys::lappend(core::ptr::null_mut(), query.cast());
+            let plans = pg_sys::pg_plan_queries(one, text.as_ptr(), 0, self.parameters);
+            let plan: *mut pg_sys::PlannedStmt = pg_sys::list_nth(plans, 0).cast();
+            let (nowhere, none) = (pg_sys::None_Receiver, core::ptr::null_mut::<()>());
+            let mut rows = 0;
+            if (*plan).commandType == pg_sys::CmdType::CMD_UTILITY {
+                // NOTIFY.
+                let context = pg_sys::ProcessUtilityContext::PROCESS_UTILITY_QUERY;
+                pg_sys::ProcessUtility(
+                    plan,
+                    text.as_ptr(),
+                    false,
+                    context,
+                    self.parameters,
+                    none.cast(),
+                    nowhere,
+                    none.cast(),
+                );
+            } else {
+                let snapshot = pg_sys::GetActiveSnapshot();
+                let state = pg_sys::CreateQueryDesc(
+                    plan,
+                    text.as_ptr(),
+                    snapshot,
+                    none.cast(),
+                    nowhere,
+                    self.parameters,
+                    none.cast(),
+                    0,
+                );
+                pg_sys::ExecutorStart(state, 0);
+                compat::run_executor(state);
+                rows = (*(*state).estate).es_processed;
+                pg_sys::ExecutorFinish(state);
+                pg_sys::ExecutorEnd(state);
+                pg_sys::FreeQueryDesc(state);
+            }
+            pg_sys::PopActiveSnapshot();
+            pg_sys::CommandCounterIncrement();
+            rows
+        };
+        acting.end();
+        rows
+    }
+}

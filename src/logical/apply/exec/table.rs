@@ -1,0 +1,673 @@
+//! A target table, opened for the current transaction, and the three changes of a row.
+#![allow(unsafe_code)]
+
+use std::hash::Hasher;
+use std::rc::Rc;
+
+use pg_ha_replication::conflict::types as conflict_types;
+use pg_ha_replication::conflict::{Kind, Outcome, Plan};
+use pg_ha_replication::protocol::codec::{Column, OldKind, Tuple};
+use pgrx::pg_sys;
+use rustc_hash::FxHasher;
+
+use super::build_tuple::datum_of;
+use super::deferred_triggers::{self, Deferred};
+use super::lookup::{self, OpenIndex};
+use super::rules::Ruled;
+use super::target::{Key, Target};
+use super::tid_cache::Search;
+use super::{ApplyError, Found, Judge, estate_cache};
+use crate::logical::apply::conflict::parked_rows::{self, Named, Waits};
+use crate::logical::apply::conflict::{commit_ts_cache, row_versions, tombstones};
+use crate::pg::run_as::{Acting, Actor};
+use crate::pg::{compat, inval, unguarded};
+use crate::shmem::tombstone_hints;
+
+/// Everything here is allocated in the transaction's memory and released by [`OpenTable::close`], or by the abort of
+/// the transaction.
+pub(crate) struct OpenTable {
+    pub(crate) relation: pg_sys::Relation,
+    pub(crate) estate: *mut pg_sys::EState,
+    pub(crate) result: *mut pg_sys::ResultRelInfo,
+    pub(super) epq: *mut pg_sys::EPQState,
+    /// The row as it will be.
+    pub(super) new_row: *mut pg_sys::TupleTableSlot,
+    /// The row as it stands here.
+    pub(crate) local_row: *mut pg_sys::TupleTableSlot,
+    /// What to look for, when whole rows are compared.
+    pub(super) search_row: *mut pg_sys::TupleTableSlot,
+    /// What rows are found by, from the first search on.
+    pub(crate) index: Option<OpenIndex>,
+    /// The last search by it.
+    pub(crate) search: Search,
+    pub(super) defaults: Vec<(usize, *mut pg_sys::ExprState)>,
+    /// A column whose value did not come with the row composed last, by its place among those that come.
+    pub(super) lacks: Option<usize>,
+    /// Counters of the row composed last that are NULL in its newest version and show a number, by their numbers in the
+    /// table.
+    pub(crate) null_columns: Vec<i16>,
+    /// What was counted in `local_row` is part of the row composed last.
+    pub(super) counts_on: bool,
+    /// What `local_row` holds does not stand in the table but waits.
+    pub(super) waits: Option<Waits>,
+    /// The row composed last was not written, since it has to wait.
+    pub(super) steps_aside: bool,
+    /// As whom its rows are changed.
+    actor: Actor,
+    has_triggers: bool,
+    /// Those of them that are kept apart.
+    pub(super) deferred: Option<Deferred>,
+    /// The rules that act on its rows: of a partition those of the table that it was opened for.
+    pub(super) rules: Option<Rc<Ruled>>,
+    /// Updates may go straight to the table: nothing of the table's definition wants to see them first.
+    pub(super) direct_updates: bool,
+    pub(super) indexes_open: bool,
+    /// Its memory is its own, so that it can be kept for the next transaction, see `kept.rs`.
+    pub(super) lasts: bool,
+    /// Of which definitions it was opened.
+    pub(crate) generation: u64,
+    /// The indexes of which it is known what they are.
+    pub(crate) indexes: Vec<pg_sys::Oid>,
+    /// By which relation its rows are named where something is remembered of them.
+    pub(crate) root: Option<pg_sys::Oid>,
+}
+
+/// Whether an insert looks for the row that it may collide with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Look {
+    First,
+    /// It does not, which saves two scans of the index: a unique violation then says that the row is there, and the
+    /// transaction has to be tried again with a look.
+    Never,
+}
+
+/// A change of one row, as it came.
+#[derive(Clone, Copy)]
+pub(crate) enum RowChange<'t, 'a> {
+    Insert(&'t Tuple<'a>, Look),
+    Update(Option<(OldKind, &'t Tuple<'a>)>, &'t Tuple<'a>),
+    Delete(OldKind, &'t Tuple<'a>),
+}
+
+impl<'t, 'a> RowChange<'t, 'a> {
+    /// For messages: "INSERT into" and the like.
+    pub(super) fn verb(&self) -> &'static str {
+        match self {
+            RowChange::Insert(..) => "INSERT into",
+            RowChange::Update(..) => "UPDATE of",
+            RowChange::Delete(..) => "DELETE from",
+        }
+    }
+
+    pub(crate) fn operation(&self) -> conflict_types::Operation {
+        match self {
+            RowChange::Insert(..) => conflict_types::Operation::Insert,
+            RowChange::Update(..) => conflict_types::Operation::Update,
+            RowChange::Delete(..) => conflict_types::Operation::Delete,
+        }
+    }
+
+    /// The old and the new row, as far as they came.
+    pub(crate) fn rows(&self) -> (Option<(OldKind, &'t Tuple<'a>)>, Option<&'t Tuple<'a>>) {
+        match *self {
+            RowChange::Insert(new, _) => (None, Some(new)),
+            RowChange::Update(old, new) => (old, Some(new)),
+            RowChange::Delete(kind, old) => (Some((kind, old)), None),
+        }
+    }
+}
+
+/// Whether a column's value did not come.
+pub(super) fn is_incomplete(row: &Tuple<'_>) -> bool {
+    row.columns().any(|value| matches!(value, Column::Unchanged))
+}
+
+/// What became of an update.
+pub(super) enum Updated {
+    Done(Outcome),
+    /// The row is to be inserted, in a partition that has to be found.
+    ToInsert(Plan),
+    /// The row was deleted here, and what it becomes stands in the slot of the table above.
+    Moves(Plan),
+}
+
+/// A change of one key.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyChange<'c, 't, 'a> {
+    pub(crate) kind: Kind,
+    /// What the row is looked for by.
+    pub(crate) search: (OldKind, &'c Tuple<'a>),
+    /// What it becomes; None for a delete.
+    pub(crate) new: Option<&'t Tuple<'a>>,
+}
+
+/// To be given back to [`OpenTable::leave`].
+#[must_use]
+pub(super) struct Entered {
+    memory: pg_sys::MemoryContext,
+    acting: Acting,
+}
+
+impl OpenTable {
+    /// Opens the table and an executor state, in the current transaction. `locked`: it has been locked already
+    /// ([`super::lock_table`]).
+    ///
+    /// # Errors
+    /// Its deferred triggers and those of another owner cannot be told apart.
+    pub(crate) fn open(target: &Target, locked: bool) -> Result<OpenTable, ApplyError> {
+        let acting = target.actor.begin();
+        let opened = Self::open_as_owner(target, locked);
+        acting.end();
+        opened
+    }
+
+    fn open_as_owner(target: &Target, locked: bool) -> Result<OpenTable, ApplyError> {
+        // SAFETY: in a transaction; the objects belong to the state's memory context, which lives as long as the
+        // transaction does.
+        unsafe {
+            let lock = if locked {
+                pg_sys::NoLock
+            } else {
+                pg_sys::RowExclusiveLock
+            };
+            let relation = pg_sys::table_open(target.oid, lock as i32);
+            // Planning a default may run a function that reads.
+            let plans = !target.defaulted.is_empty();
+            if plans {
+                pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+            }
+            let generation = inval::generation();
+            let lasts = estate_cache::may_be_kept(target, relation);
+            let transaction = pg_sys::CurrentMemoryContext;
+            if lasts {
+                pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
+            }
+            let estate = compat::executor_state(relation);
+            pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);
+            let result: *mut pg_sys::ResultRelInfo =
+                pg_sys::palloc0(core::mem::size_of::<pg_sys::ResultRelInfo>()).cast();
+            (*result).type_ = pg_sys::NodeTag::T_ResultRelInfo;
+            pg_sys::InitResultRelInfo(result, relation, 1, core::ptr::null_mut(), 0);
+            fire_as_replica((*result).ri_TrigDesc);
+            let defers = !target.partitioned && deferred_triggers::settle((*result).ri_TrigDesc);
+            let deferred =
+                (defers && target.actor.restricted).then(|| Deferred::take_from((*result).ri_TrigDesc));
+            if defers {
+                target.actor.may_defer(&target.name)?;
+            }
+            // Triggers that fire at the end of the statement find the table here instead of opening it again.
+            (*estate).es_opened_result_relations =
+                pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
+            let epq: *mut pg_sys::EPQState = pg_sys::palloc0(core::mem::size_of::<pg_sys::EPQState>()).cast();
+            compat::eval_plan_qual_init(epq, estate);
+            // What lasts must not hold on to the relation's own description.
+            let desc = if lasts {
+                pg_sys::CreateTupleDescCopyConstr((*relation).rd_att)
+            } else {
+                (*relation).rd_att
+            };
+            let virtual_row =
+                || pg_sys::ExecInitExtraTupleSlot(estate, desc, &raw const pg_sys::TTSOpsVirtual);
+            let new_row = virtual_row();
+            let search_row = if matches!(target.key, Key::Full) {
+                virtual_row()
+            } else {
+                core::ptr::null_mut()
+            };
+            let local_row =
+                pg_sys::ExecInitExtraTupleSlot(estate, desc, pg_sys::table_slot_callbacks(relation));
+            let defaults = target
+                .defaulted
+                .iter()
+                .filter_map(|column| {
+                    let expression = pg_sys::build_column_default(relation, *column as i32 + 1);
+                    (!expression.is_null()).then(|| {
+                        let planned = pg_sys::expression_planner(expression.cast());
+                        (*column, pg_sys::ExecInitExpr(planned, core::ptr::null_mut()))
+                    })
+                })
+                .collect();
+            pg_sys::MemoryContextSwitchTo(transaction);
+            if plans {
+                pg_sys::PopActiveSnapshot();
+            }
+            // Those of a partitioned table fire for its partitions, which have copies of their own.
+            let has_triggers = !target.partitioned && fires((*result).ri_TrigDesc);
+            if !has_triggers && !target.partitioned {
+                (*result).ri_TrigDesc = core::ptr::null_mut();
+            }
+            let constraints = (*(*relation).rd_att).constr;
+            let generates = !constraints.is_null() && (*constraints).has_generated_stored;
+            Ok(OpenTable {
+                relation,
+                estate,
+                result,
+                epq,
+                new_row,
+                local_row,
+                search_row,
+                index: None,
+                search: Search::default(),
+                defaults,
+                lacks: None,
+                null_columns: Vec::new(),
+                counts_on: false,
+                waits: None,
+                steps_aside: false,
+                actor: target.actor,
+                has_triggers,
+                deferred,
+                rules: Ruled::of(target, relation),
+                direct_updates: !has_triggers
+                    && !generates
+                    && !target.partitioned
+                    && matches!(target.key, Key::Index { .. }),
+                indexes_open: false,
+                lasts,
+                generation,
+                indexes: Vec::new(),
+                root: match target.key {
+                    Key::Index { .. } => row_versions::root_of(target.oid),
+                    Key::Full | Key::None => None,
+                },
+            })
+        }
+    }
+
+    /// Closes everything; the lock on the table stays until the end of the transaction.
+    pub(crate) fn close(self) {
+        if self.has_waiting() {
+            parked_rows::may_free();
+        }
+        // SAFETY: each object is closed once, in the order PostgreSQL's own worker does it.
+        unsafe {
+            if let Some(index) = self.index {
+                index.close();
+            }
+            pg_sys::ExecResetTupleTable((*self.estate).es_tupleTable, false);
+            if self.indexes_open {
+                pg_sys::ExecCloseIndices(self.result);
+            }
+            pg_sys::table_close(self.relation, pg_sys::NoLock as i32);
+            pg_sys::FreeExecutorState(self.estate);
+        }
+    }
+
+    /// Applies one change. `judge` is told what stands where it goes and decides; it may be asked again when that
+    /// changed meanwhile. Nothing is done where it says neither [`Outcome::Do`] nor anything to write.
+    ///
+    /// # Errors
+    /// What the change cannot be applied to; PostgreSQL's own errors come as panics.
+    pub(crate) fn apply(
+        &mut self,
+        target: &Target,
+        change: &RowChange<'_, '_>,
+        judge: &mut dyn Judge,
+    ) -> Result<Outcome, ApplyError> {
+        // SAFETY: in a transaction; the snapshot is popped and the per-tuple memory reset before return. On an
+        // error both are released by the abort.
+        unsafe {
+            let entered = self.enter();
+            let outcome = match change {
+                RowChange::Insert(new, look) => self.insert(target, Kind::Insert, new, *look, None, judge),
+                RowChange::Update(old, new) => match target.leaves_key(*old, new) {
+                    Some(old) => self.change_key(target, old, new, judge),
+                    None => {
+                        let search = old.unwrap_or((OldKind::Full, new));
+                        match self.update(target, Kind::Update, search, new, None, judge) {
+                            Ok(Updated::Done(outcome)) => Ok(outcome),
+                            Ok(Updated::ToInsert(plan) | Updated::Moves(plan)) => Ok(Outcome::Do(plan)),
+                            Err(error) => Err(error),
+                        }
+                    }
+                },
+                RowChange::Delete(kind, old) => self.delete(target, Kind::Delete, (*kind, old), judge),
+            };
+            self.leave(entered);
+            outcome
+        }
+    }
+
+    /// Before a change.
+    ///
+    /// # Safety
+    /// In a transaction; every call is followed by [`Self::leave`], or by the abort.
+    pub(super) unsafe fn enter(&mut self) -> Entered {
+        self.null_columns.clear();
+        self.waits = None;
+        self.steps_aside = false;
+        // SAFETY: the state lives as long as the open table; plain pointers and numbers cross the guard.
+        unsafe {
+            let acting = self.actor.begin();
+            let (estate, has_triggers) = (self.estate, self.has_triggers);
+            let memory = unguarded::guarded(|| {
+                unguarded::PushActiveSnapshot(unguarded::GetTransactionSnapshot());
+                (*estate).es_output_cid = unguarded::GetCurrentCommandId(true);
+                if (*estate).es_per_tuple_exprcontext.is_null() {
+                    unguarded::MakePerTupleExprContext(estate);
+                }
+                let memory = (*(*estate).es_per_tuple_exprcontext).ecxt_per_tuple_memory;
+                let previous = pg_sys::MemoryContextSwitchTo(memory);
+                if has_triggers {
+                    unguarded::AfterTriggerBeginQuery();
+                }
+                previous
+            });
+            Entered { memory, acting }
+        }
+    }
+
+    /// After a change.
+    ///
+    /// # Safety
+    /// Once after each [`Self::enter`].
+    pub(super) unsafe fn leave(&mut self, entered: Entered) {
+        // SAFETY: undoes what `enter` did, in reverse; plain pointers and numbers cross the guard.
+        unsafe {
+            let (estate, has_triggers) = (self.estate, self.has_triggers);
+            let (local_row, new_row) = (self.local_row, self.new_row);
+            let Entered { memory, acting } = entered;
+            unguarded::guarded(|| {
+                if has_triggers {
+                    unguarded::AfterTriggerEndQuery(estate);
+                }
+                unguarded::clear_slot(local_row);
+                unguarded::clear_slot(new_row);
+                unguarded::PopActiveSnapshot();
+                pg_sys::MemoryContextSwitchTo(memory);
+                unguarded::MemoryContextReset((*(*estate).es_per_tuple_exprcontext).ecxt_per_tuple_memory);
+                unguarded::CommandCounterIncrement();
+                acting.end_unguarded();
+            });
+        }
+    }
+
+    /// Finds the row with the key of `row`, and locks it if wanted; it then stands in `local_row`.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(crate) unsafe fn find(
+        &mut self,
+        target: &Target,
+        kind: OldKind,
+        row: &Tuple<'_>,
+        lock: bool,
+    ) -> Result<Found, ApplyError> {
+        // SAFETY: the caller's promise.
+        unsafe { self.find_for(target, (kind, row), lock, None) }
+    }
+
+    /// The same. With a judge the row's version is only as exact as its verdict needs it.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn find_for(
+        &mut self,
+        target: &Target,
+        (kind, row): (OldKind, &Tuple<'_>),
+        lock: bool,
+        judge: Option<&mut dyn Judge>,
+    ) -> Result<Found, ApplyError> {
+        self.waits = None;
+        // A change of another life is a conflict whatever its writer had seen, and is told of with the version.
+        let judge = judge.filter(|_| target.merges.is_empty() || self.deaths(target) == 0);
+        // SAFETY: called with the row that was found.
+        let version = |row| unsafe {
+            match judge {
+                Some(judge) => commit_ts_cache::version_for(row, judge),
+                None => lookup::version_of(row),
+            }
+        };
+        // SAFETY: keys are decoded into the per-tuple memory, which outlives the search.
+        unsafe {
+            let found = match &target.key {
+                Key::Index {
+                    oid,
+                    columns,
+                    scan_keys,
+                } if !target.partitioned => {
+                    let keys = core::slice::from_raw_parts_mut(*scan_keys, columns.len());
+                    let Some(hash) = set_keys(target, columns, keys, (kind, row))? else {
+                        return Ok(Found::Missing);
+                    };
+                    self.search = Search { hash, buffer: 0 };
+                    let numbers = columns
+                        .iter()
+                        .map(|position| target.columns[*position].index as i16 + 1);
+                    if !lock
+                        && self.search.guess(self.relation, self.local_row)
+                        && lookup::has_values(
+                            self.local_row,
+                            numbers.zip(keys.iter().map(|key| key.sk_argument)),
+                        )
+                    {
+                        return Ok(Found::Row(version(self.local_row)));
+                    }
+                    let index = match &mut self.index {
+                        Some(index) => index,
+                        none => {
+                            let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
+                            let opened = OpenIndex::open(self.relation, *oid, *scan_keys, columns.len());
+                            pg_sys::MemoryContextSwitchTo(previous);
+                            none.insert(opened)
+                        }
+                    };
+                    // The scan keeps what it allocates from row to row.
+                    let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
+                    let found = lookup::by_index(self.relation, index, self.local_row, lock);
+                    pg_sys::MemoryContextSwitchTo(previous);
+                    self.search.buffer = index.buffer();
+                    found
+                }
+                Key::Full => {
+                    self.fill(target, row, self.search_row, false)?;
+                    lookup::by_whole_row(self.relation, self.search_row, self.local_row, &target.columns)
+                }
+                _ => return Err(target.no_key()),
+            };
+            if found {
+                return Ok(Found::Row(version(self.local_row)));
+            }
+            if self.has_waiting() {
+                return self.find_waiting(target, (kind, row), lock);
+            }
+            Ok(Found::Missing)
+        }
+    }
+
+    /// Whether rows of the table may be waiting.
+    pub(crate) fn has_waiting(&self) -> bool {
+        self.root
+            .is_some_and(|root| tombstone_hints::has_waiting(root.to_u32()))
+    }
+
+    /// Looks for a row that does not stand in the table among those that wait.
+    ///
+    /// # Safety
+    /// Within [`Self::find`], with the keys set.
+    unsafe fn find_waiting(
+        &mut self,
+        target: &Target,
+        row: (OldKind, &Tuple<'_>),
+        lock: bool,
+    ) -> Result<Found, ApplyError> {
+        let (Some((root, key)), Some(index)) = (row_versions::name_as_owner(target, row)?, &mut self.index)
+        else {
+            return Ok(Found::Missing);
+        };
+        let name = Named { root, key: &key };
+        // SAFETY: the caller's promise.
+        unsafe {
+            for moves in [false, true] {
+                parked_rows::lock(root, moves);
+                // It may have returned a moment ago.
+                let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
+                let found = lookup::by_index(self.relation, index, self.local_row, lock);
+                pg_sys::MemoryContextSwitchTo(previous);
+                if found {
+                    return Ok(Found::Row(lookup::version_of(self.local_row)));
+                }
+                let Some(waits) = parked_rows::load(name, self.relation, self.local_row) else {
+                    return Ok(Found::Missing);
+                };
+                if moves {
+                    parked_rows::met();
+                    let stamp = waits.stamp;
+                    self.waits = Some(waits);
+                    return Ok(Found::Row(stamp));
+                }
+            }
+        }
+        Ok(Found::Missing)
+    }
+}
+
+impl OpenTable {
+    /// Something that changes when a delete of the table's rows is remembered, 0 as long as none is.
+    pub(crate) fn deaths(&self, target: &Target) -> u64 {
+        self.root.map_or(0, |root| {
+            let whole = tombstone_hints::deaths(target.oid.to_u32());
+            match root == target.oid {
+                true => whole,
+                false => whole.wrapping_add(tombstone_hints::deaths(root.to_u32())),
+            }
+        })
+    }
+
+    /// What was found, with what is remembered of deletes of its key.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn remembered(
+        &self,
+        target: &Target,
+        found: Found,
+        search: (OldKind, &Tuple<'_>),
+        judge: &mut dyn Judge,
+    ) -> Result<Found, ApplyError> {
+        if found.stands() && target.merges.is_empty() {
+            return Ok(found);
+        }
+        // SAFETY: the caller's promise.
+        let missing = unsafe { self.missing(target, search, judge)? };
+        Ok(match (found, missing) {
+            (Found::Row(row), Found::Deleted(dead)) => Found::Reborn(row, dead),
+            (Found::Missing, missing) => missing,
+            (found, _) => found,
+        })
+    }
+
+    /// What is to be said of a key without a row: whether its delete is remembered.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn missing(
+        &self,
+        target: &Target,
+        search: (OldKind, &Tuple<'_>),
+        judge: &mut dyn Judge,
+    ) -> Result<Found, ApplyError> {
+        let (Some(root), true) = (self.root, self.deaths(target) != 0) else {
+            return Ok(Found::Missing);
+        };
+        let Some((_, key)) = row_versions::name_as_owner(target, search)? else {
+            return Ok(Found::Missing);
+        };
+        // Another stream may be bringing one: when that was, its commit tells.
+        tombstones::await_deaths(root, &key);
+        let mut newest = |one, other| judge.newest(one, other);
+        let death = tombstones::newest_death(root, target.oid, &key, &mut newest);
+        Ok(death.map_or(Found::Missing, Found::Deleted))
+    }
+}
+
+/// Sets what to look for in an index over these of the columns that come, and returns a hash of it. None: a null, which is never
+/// found.
+///
+/// # Safety
+/// Within [`OpenTable::apply`].
+unsafe fn set_keys(
+    target: &Target,
+    columns: &[usize],
+    keys: &mut [pg_sys::ScanKeyData],
+    (kind, row): (OldKind, &Tuple<'_>),
+) -> Result<Option<u32>, ApplyError> {
+    let mut hash = FxHasher::default();
+    hash.write_u32(target.oid.to_u32());
+    let mut left = columns.len();
+    for (position, value) in row.columns().enumerate() {
+        // A key row has the key columns alone.
+        let position = match kind {
+            OldKind::Full => position,
+            OldKind::Key => target.key_columns.get(position).copied().unwrap_or(usize::MAX),
+        };
+        if let Some(place) = columns.iter().position(|remote| *remote == position) {
+            // SAFETY: the caller's promise.
+            let Some(datum) = (unsafe { datum_of(target, &target.columns[position], &value) })? else {
+                return Ok(None);
+            };
+            keys[place].sk_argument = datum;
+            hash.write(value.bytes().unwrap_or_default());
+            left -= 1;
+            if left == 0 {
+                break;
+            }
+        }
+    }
+    Ok(Some(hash.finish() as u32))
+}
+
+/// Adapts a table's own copy of its triggers to changes that come from elsewhere: which columns an update set is not
+/// known, so that triggers of certain columns fire at every update; and deferrable unique constraints are checked also
+/// under `session_replication_role = replica`, or duplicates would stand in a unique index.
+///
+/// # Safety
+/// `triggers` is null or a copy that nobody else uses (InitResultRelInfo makes one).
+pub(super) unsafe fn fire_as_replica(triggers: *mut pg_sys::TriggerDesc) {
+    // SAFETY: the caller's promise; the array has as many members as the descriptor says.
+    unsafe {
+        if triggers.is_null() {
+            return;
+        }
+        for index in 0..(*triggers).numtriggers as usize {
+            let trigger = &mut *(*triggers).triggers.add(index);
+            trigger.tgnattr = 0;
+            if trigger.tgfoid.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK {
+                trigger.tgenabled = pg_sys::TRIGGER_FIRES_ALWAYS as core::ffi::c_char;
+            }
+        }
+    }
+}
+
+/// Whether any trigger can fire where changes are applied.
+///
+/// # Safety
+/// `triggers` is null or valid.
+pub(super) unsafe fn fires(triggers: *const pg_sys::TriggerDesc) -> bool {
+    // SAFETY: the array has as many members as the descriptor says.
+    unsafe {
+        !triggers.is_null()
+            && (0..(*triggers).numtriggers as usize).any(|index| {
+                let trigger = &*(*triggers).triggers.add(index);
+                let enabled = trigger.tgenabled as u8;
+                // See `fire_as_replica`.
+                trigger.tgfoid.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK
+                    || enabled == pg_sys::TRIGGER_FIRES_ALWAYS
+                    || enabled == pg_sys::TRIGGER_FIRES_ON_REPLICA
+            })
+    }
+}
+
+/// # Safety
+/// `estate` is valid.
+pub(super) unsafe fn per_tuple_context(estate: *mut pg_sys::EState) -> *mut pg_sys::ExprContext {
+    // SAFETY: made at the first call, then kept in the state.
+    unsafe {
+        let context = (*estate).es_per_tuple_exprcontext;
+        if context.is_null() {
+            pg_sys::MakePerTupleExprContext(estate)
+        } else {
+            context
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! TRUNCATE, as one command and as the tables' owners.
+#![allow(unsafe_code)]
+
+pub(crate) mod delete_rows;
+pub(crate) mod scan;
+
+use std::collections::HashSet;
+
+use pgrx::pg_sys;
+
+use super::ApplyError;
+use super::partition::inheritors;
+use super::target::Target;
+use crate::logical::apply::conflict::tombstones;
+use crate::pg::compat;
+use crate::pg::run_as::{Actor, Operation};
+use crate::shmem::tombstone_hints;
+
+/// Whether foreign keys of others lead to one of these tables: those are not emptied with them, since their rows are nobody's that
+/// sent this.
+pub(crate) fn is_referenced_by_others(tables: &[&Target]) -> bool {
+    let mut oids: Vec<pg_sys::Oid> = Vec::new();
+    for table in tables {
+        match table.partitioned {
+            true => oids.extend(inheritors(table.oid, pg_sys::AccessExclusiveLock as i32)),
+            false => oids.push(table.oid),
+        }
+    }
+    // SAFETY: in a transaction; lists of oids, which belong to its memory.
+    unsafe {
+        let list = oids
+            .iter()
+            .fold(core::ptr::null_mut(), |list, oid| pg_sys::lappend_oid(list, *oid));
+        !pg_sys::heap_truncate_find_FKs(list).is_null()
+    }
+}
+
+/// Truncates tables as one command.
+///
+/// # Errors
+/// What the acting user may not do; PostgreSQL's own errors come as panics.
+pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<(), ApplyError> {
+    for table in tables {
+        table.check(Operation::Truncate)?;
+    }
+    // SAFETY: in a transaction; relations are locked as TRUNCATE locks them, until the transaction ends.
+    unsafe {
+        pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        let lock = pg_sys::AccessExclusiveLock as i32;
+        let mut wanted: Vec<pg_sys::Oid> = Vec::new();
+        let mut met = HashSet::new();
+        for table in tables {
+            // A partitioned table means all that is below it.
+            let below = if table.partitioned {
+                inheritors(table.oid, lock)
+            } else {
+                vec![table.oid]
+            };
+            for oid in below {
+                if met.insert(oid) {
+                    wanted.push(oid);
+                }
+            }
+        }
+        for (actor, oids) in groups(wanted, lock) {
+            let acting = actor.map(Actor::begin);
+            command(&oids, restart_sequences, lock);
+            if let Some(acting) = acting {
+                acting.end();
+            }
+        }
+        pg_sys::PopActiveSnapshot();
+    }
+    Ok(())
+}
+
+/// Locks a table, and what is below it, as its TRUNCATE does: from then on nobody else writes to it.
+pub(crate) fn lock_to_truncate(table: &Target) {
+    let lock = pg_sys::AccessExclusiveLock as i32;
+    // SAFETY: in a transaction; locking an oid that is gone is harmless.
+    unsafe { pg_sys::LockRelationOid(table.oid, lock) };
+    if table.partitioned {
+        inheritors(table.oid, lock);
+    }
+}
+
+/// Remembers that a table, and what is below it, was emptied by the open transaction, where older changes of its rows may
+/// still come.
+pub(crate) fn remember_truncated(table: &Target) {
+    if !tombstone_hints::wants_remote() && table.merges.is_empty() {
+        return;
+    }
+    with_partitions(table)
+        .into_iter()
+        .for_each(tombstones::remember_truncate);
+}
+
+/// A table and what is below it.
+pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
+    if table.partitioned {
+        inheritors(table.oid, pg_sys::AccessShareLock as i32)
+    } else {
+        vec![table.oid]
+    }
+}
+
+/// Which relations are truncated together, and as whom. Where the server itself switches to their owners (from 16 on),
+/// and where no trigger of theirs fires, all of them as the worker: nothing else of theirs is run.
+///
+/// # Safety
+/// In a transaction.
+unsafe fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<Actor>, Vec<pg_sys::Oid>)> {
+    if compat::TRUNCATES_AS_OWNER {
+        return vec![(None, oids)];
+    }
+    // SAFETY: each relation is opened with its lock and closed again; lists hold oids.
+    unsafe {
+        let mut owned = Vec::new();
+        let mut fires = false;
+        for oid in &oids {
+            let relation = pg_sys::table_open(*oid, lock);
+            owned.push((Actor::for_owner((*(*relation).rd_rel).relowner), *oid));
+            let triggers = (*relation).trigdesc;
+            fires |= !triggers.is_null()
+                && ((*triggers).trig_truncate_before_statement || (*triggers).trig_truncate_after_statement);
+            pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        }
+        if !fires {
+            return vec![(None, oids)];
+        }
+        let mut groups: Vec<(Option<Actor>, Vec<pg_sys::Oid>)> = Vec::new();
+        for (actor, oid) in owned {
+            match groups.iter_mut().find(|(other, _)| *other == Some(actor)) {
+                Some((_, members)) => members.push(oid),
+                None => groups.push((Some(actor), vec![oid])),
+            }
+        }
+        groups
+    }
+}
+
+/// # Safety
+/// In a transaction with an active snapshot.
+unsafe fn command(oids: &[pg_sys::Oid], restart_sequences: bool, lock: pg_sys::LOCKMODE) {
+    // SAFETY: the relations are opened with the lock that TRUNCATE takes, and closed again with the locks kept.
+    unsafe {
+        let (mut relations, mut list, mut logged) = (
+            core::ptr::null_mut(),
+            core::ptr::null_mut(),
+            core::ptr::null_mut(),
+        );
+        for oid in oids {
+            let relation = pg_sys::table_open(*oid, lock);
+            relations = pg_sys::lappend(relations, relation.cast());
+            list = pg_sys::lappend_oid(list, *oid);
+            if compat::is_logically_logged(relation) {
+                logged = pg_sys::lappend_oid(logged, *oid);
+            }
+        }
+        let opened: Vec<pg_sys::Relation> = (0..oids.len())
+            .map(|index| pg_sys::list_nth(relations, index as i32).cast())
+            .collect();
+        compat::truncate(
+            relations,
+            list,
+            logged,
+            pg_sys::DropBehavior::DROP_RESTRICT,
+            restart_sequences,
+            Actor::switches(),
+        );
+        for relation in opened {
+            pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        }
+        pg_sys::CommandCounterIncrement();
+    }
+}

@@ -1,0 +1,195 @@
+//! Removing a table's rows where a copy or a TRUNCATE wants it: all of them, or those that are older than it.
+
+use pg_ha_replication::conflict::types::Version;
+
+use crate::logical::apply::conflict::row_versions::KeyExpression;
+use crate::logical::apply::exec::ApplyError;
+use crate::logical::catalog::subscription_tables::{as_owner, rows_of};
+use crate::logical::catalog::tombstones::{LaterLives, time as sql_time};
+use crate::pg::relation::with_partitions;
+use crate::pg::run_as::Operation;
+use crate::pg::server;
+use crate::pg::spi::{Error, read, read_one};
+use crate::shmem;
+
+/// Whether foreign keys of other tables lead to the table or its partitions.
+pub(crate) fn is_referenced(qualified_name: &str) -> Result<bool, Error> {
+    read_one(
+        // By what depends on them: no index leads to constraints by the table that they refer to.
+        &format!(
+            "SELECT pg_catalog.count(*) > 0 FROM pg_catalog.pg_depend d \
+              WHERE refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND refobjid = ANY ({}) \
+                AND classid = 'pg_catalog.pg_constraint'::pg_catalog.regclass \
+                AND (SELECT confrelid = d.refobjid AND conrelid <> confrelid \
+                       FROM pg_catalog.pg_constraint WHERE oid = d.objid)",
+            with_partitions("$1::pg_catalog.regclass")
+        ),
+        &[qualified_name.into()],
+        |row| row.get(1),
+    )?
+    .ok_or(Error::Null { column: 1 })
+}
+
+/// Why a table could not be emptied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EmptyError {
+    #[error(transparent)]
+    Table(#[from] ApplyError),
+    #[error(transparent)]
+    Catalog(#[from] Error),
+}
+
+/// Removes all rows of the local table, as its owner: by TRUNCATE, which waits for its readers, or row by row where
+/// foreign keys of other tables lead to it and TRUNCATE would take these along.
+pub(crate) fn empty(qualified_name: &str) -> Result<(), EmptyError> {
+    let rows = rows_of(qualified_name)?;
+    let (operation, statement) = if is_referenced(qualified_name)? {
+        (Operation::Delete, format!("DELETE FROM {rows}"))
+    } else {
+        (Operation::Truncate, format!("TRUNCATE {rows}"))
+    };
+    as_owner(qualified_name, operation, &statement)
+}
+
+/// The true versions of a table's rows, where their writers do not tell them, as far as it matters what is newer than a time.
+pub(crate) struct Noted {
+    /// Digest and writer of rows that are newer, as hexadecimal and decimal digits. With the expression for a row's digest.
+    newer: Vec<String>,
+    /// The same of rows that are older than their writer: those that returned after they had waited, for instance.
+    older: Vec<String>,
+    digest: String,
+    /// Transactions that wrote all rows anew: these are older.
+    rewriters: Vec<String>,
+    /// The replication origins that win where times are equal; 0: what is written here.
+    winners: Vec<i64>,
+}
+
+/// Looks what is noted of a table's rows.
+pub(crate) fn noted(
+    qualified_name: &str,
+    key: Option<&KeyExpression>,
+    version: Version,
+) -> Result<Noted, Error> {
+    let rows = |which: &str| match key {
+        Some(key) => read(
+            &format!(
+                "SELECT pg_catalog.encode(key, 'hex') || holds_for::text FROM ha.row_versions \
+                  WHERE relation = $1 AND key <> '' AND {which}"
+            ),
+            &[key.relation.into()],
+            |row| row.get(1),
+        ),
+        None => Ok(Vec::new()),
+    };
+    let time = sql_time(version.timestamp.0);
+    let newer = rows(&format!("committed_at > {time}"))?;
+    let older = rows(&format!(
+        "committed_at <= {time} AND pg_catalog.pg_xact_commit_timestamp(holds_for) > {time}"
+    ))?;
+    let rewriters = read(
+        "SELECT holds_for::text FROM ha.row_versions \
+          WHERE key = '' AND relation IN (SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass) \
+                                          UNION ALL SELECT $1::pg_catalog.regclass)",
+        &[qualified_name.into()],
+        |row| row.get(1),
+    )?;
+    let here = shmem::area().map_or(0, |area| area.local.read(|local| local.origin_id));
+    let winners = read(
+        "SELECT roident::bigint FROM ha.origin_ids WHERE node_id > $1 AND ordinal >= 0 \
+         UNION ALL SELECT 0 WHERE $2 > $1",
+        &[i32::from(version.origin.get()).into(), here.cast_signed().into()],
+        |row| row.get(1),
+    )?;
+    Ok(Noted {
+        winners,
+        newer,
+        older,
+        digest: key.map(|key| key.digest.clone()).unwrap_or_default(),
+        rewriters,
+    })
+}
+
+impl Noted {
+    /// The condition that a row is older than a time (TimestampTz), or as old if that is `included`.
+    fn older(&self, time: i64, included: bool) -> String {
+        let mut condition = format!(
+            "coalesce(pg_catalog.pg_xact_commit_timestamp(xmin), '-infinity') {} {}",
+            if included { "<=" } else { "<" },
+            sql_time(time)
+        );
+        if included && !self.winners.is_empty() {
+            let winners: Vec<String> = self.winners.iter().map(i64::to_string).collect();
+            condition = format!(
+                "({condition} AND (pg_catalog.pg_xact_commit_timestamp(xmin) IS DISTINCT FROM {} \
+                                   OR (pg_catalog.pg_xact_commit_timestamp_origin(xmin)).roident::bigint <> ALL ('{{{}}}')))",
+                sql_time(time),
+                winners.join(",")
+            );
+        }
+        if !self.rewriters.is_empty() {
+            condition = format!("({condition} OR xmin::text = ANY ({}))", list(&self.rewriters));
+        }
+        let named = self.named();
+        if !self.older.is_empty() {
+            condition = format!("({condition} OR {named} = ANY ({}))", list(&self.older));
+        }
+        if !self.newer.is_empty() {
+            condition = format!("{condition} AND {named} <> ALL ({})", list(&self.newer));
+        }
+        condition
+    }
+
+    /// What a row is called in these lists.
+    fn named(&self) -> String {
+        format!("pg_catalog.encode({}, 'hex') || xmin::text", self.digest)
+    }
+}
+
+/// Texts of digits as an array of SQL.
+fn list(texts: &[String]) -> String {
+    format!("'{{{}}}'::text[]", texts.join(","))
+}
+
+/// Removes the rows of the local table that were committed before a time (TimestampTz), or at it if that is `included`,
+/// and those that the current transaction has written, as the table's owner.
+pub(crate) fn empty_of_older(
+    qualified_name: &str,
+    time: i64,
+    included: bool,
+    noted: &Noted,
+) -> Result<(), EmptyError> {
+    let rows = rows_of(qualified_name)?;
+    let statement = format!("DELETE FROM {rows} WHERE {}", noted.older(time, included));
+    if noted.newer.is_empty() && noted.older.is_empty() {
+        return as_owner(qualified_name, Operation::Delete, &statement);
+    }
+    // The digests are of keys as they are written so. Triggers may raise: the abort gives the settings back too.
+    server::with_canonical(|| as_owner(qualified_name, Operation::Delete, &statement))
+}
+
+/// Removes the rows of the local table but those of later lives, as the table's owner. `digest`: of a row's key, as SQL.
+pub(crate) fn empty_of_others(
+    qualified_name: &str,
+    digest: &str,
+    later: &LaterLives,
+) -> Result<(), EmptyError> {
+    let rows = rows_of(qualified_name)?;
+    let keys = later.keys.iter().map(|key| {
+        let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("'\\x{hex}'")
+    });
+    let keys: Vec<String> = keys.collect();
+    let tables: Vec<String> = later
+        .tables
+        .iter()
+        .map(|table| table.to_u32().to_string())
+        .collect();
+    let statement = format!(
+        "DELETE FROM {rows} WHERE {digest} <> ALL (ARRAY[{}]::pg_catalog.bytea[]) \
+            AND tableoid <> ALL (ARRAY[{}]::pg_catalog.oid[])",
+        keys.join(", "),
+        tables.join(", ")
+    );
+    // The digests are of keys as they are written so. Triggers may raise: the abort gives the settings back too.
+    server::with_canonical(|| as_owner(qualified_name, Operation::Delete, &statement))
+}

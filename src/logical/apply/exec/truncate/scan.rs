@@ -1,0 +1,96 @@
+//! The rows that a TRUNCATE meets: whether some have to stay, and what is lost with the others.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys;
+
+use crate::logical::apply::conflict::json::{self, Rows};
+use crate::logical::apply::conflict::row_versions;
+use crate::logical::apply::exec::target::Target;
+use crate::logical::apply::exec::{ApplyError, Stamp, lookup, truncate};
+
+/// A row that stands in a table or in one of its partitions.
+pub(crate) struct StandingRow<'r> {
+    table: &'r Target,
+    slot: *mut pg_sys::TupleTableSlot,
+}
+
+impl StandingRow<'_> {
+    /// The table or partition that has it.
+    pub(crate) fn table(&self) -> pg_sys::Oid {
+        self.table.oid
+    }
+
+    /// Its true version.
+    pub(crate) fn stamp(&self) -> Stamp {
+        // SAFETY: the slot holds a row that was read from the table.
+        self.as_owner(|| unsafe { lookup::version_of(self.slot) })
+    }
+
+    /// The digest of its key.
+    pub(crate) fn key(&self) -> Option<Vec<u8>> {
+        // SAFETY: as above.
+        let name = self.as_owner(|| unsafe { row_versions::name_of_slot(self.table.oid, self.slot) });
+        name.map(|(_, key)| key)
+    }
+
+    /// For the history of conflicts; None where none is kept.
+    pub(crate) fn shown(&self) -> Option<Rows> {
+        // SAFETY: as above; `each_row` has set a snapshot, and memory that it resets.
+        self.as_owner(|| unsafe { json::of_local(self.table, self.slot) })
+    }
+
+    /// Output functions are the owner's code.
+    fn as_owner<T>(&self, work: impl FnOnce() -> T) -> T {
+        let acting = self.table.actor.begin();
+        let done = work();
+        acting.end();
+        done
+    }
+}
+
+/// Shows each row of a table that [`truncate::lock_to_truncate`] has locked, until `meet` fails.
+pub(crate) fn each_row<E: From<ApplyError>>(
+    target: &Target,
+    mut meet: impl FnMut(&StandingRow<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    if !target.partitioned {
+        return scan(target, &mut meet);
+    }
+    for oid in truncate::with_partitions(target) {
+        // SAFETY: a look-up of a relation that is locked.
+        if unsafe { pg_sys::get_rel_relkind(oid) } as u8 == pg_sys::RELKIND_RELATION {
+            scan(&*target.partition(oid)?, &mut meet)?;
+        }
+    }
+    Ok(())
+}
+
+fn scan<E>(table: &Target, meet: &mut impl FnMut(&StandingRow<'_>) -> Result<(), E>) -> Result<(), E> {
+    // SAFETY: in a transaction that has the table locked, and whose abort releases what an error leaves of this. Only
+    // what is made of one row lives in the memory that is reset.
+    unsafe {
+        let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+        pg_sys::PushActiveSnapshot(snapshot);
+        let relation = pg_sys::table_open(table.oid, pg_sys::NoLock as i32);
+        let slot = pg_sys::table_slot_create(relation, core::ptr::null_mut());
+        let scan = pg_sys::table_beginscan(relation, snapshot, 0, core::ptr::null_mut());
+        let context = pg_sys::CreateStandaloneExprContext();
+        let memory = (*context).ecxt_per_tuple_memory;
+        let mut outcome = Ok(());
+        while outcome.is_ok()
+            && pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
+        {
+            let previous = pg_sys::MemoryContextSwitchTo(memory);
+            outcome = meet(&StandingRow { table, slot });
+            pg_sys::MemoryContextSwitchTo(previous);
+            pg_sys::MemoryContextReset(memory);
+        }
+        pg_sys::FreeExprContext(context, true);
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        pg_sys::table_endscan(scan);
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        pg_sys::PopActiveSnapshot();
+        pg_sys::UnregisterSnapshot(snapshot);
+        outcome
+    }
+}

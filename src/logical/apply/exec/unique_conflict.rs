@@ -1,0 +1,398 @@
+//! Rows of other keys that have a value which a row wants, in another unique or exclusion constraint.
+//!
+//! Nobody looks for them as long as all goes well: the server's own check raises an error, and the transaction is tried
+//! again with a look before each row is written ([`look`]). The newest stand, and the others wait (`waiting.rs`); which
+//! ones those are is the judge's to say.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use pg_ha_replication::conflict::{Placement, RowVersion};
+use pgrx::pg_sys;
+
+use super::table::{KeyChange, OpenTable, per_tuple_context};
+use super::target::{Key, Target};
+use super::{ApplyError, Judge, Stamp, lookup};
+use crate::logical::apply::conflict::parked_rows::{self, Named};
+use crate::logical::apply::conflict::{row_versions, tombstones};
+use crate::pg::{compat, origin};
+
+// Exported by the server and not bound by pgrx.
+unsafe extern "C-unwind" {
+    fn ExecComputeStoredGenerated(
+        result: *mut pg_sys::ResultRelInfo,
+        estate: *mut pg_sys::EState,
+        slot: *mut pg_sys::TupleTableSlot,
+        command: pg_sys::CmdType::Type,
+    );
+}
+
+thread_local! {
+    static LOOKS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this process looks, before it writes a row, who has its unique values.
+pub(crate) fn look(looks: bool) {
+    LOOKS.set(looks);
+}
+
+/// Whether it does.
+pub(crate) fn looks() -> bool {
+    LOOKS.get()
+}
+
+/// A row in the way of another one.
+pub(crate) struct Rival {
+    pub(crate) version: RowVersion,
+    /// Its key's digest.
+    pub(crate) key: Vec<u8>,
+    /// The open transaction wrote it.
+    pub(crate) own: bool,
+}
+
+/// The same, with the row locked in a slot of its own.
+struct Held {
+    slot: *mut pg_sys::TupleTableSlot,
+    stamp: Stamp,
+    writer: pg_sys::TransactionId,
+}
+
+/// Tries to get hold of all rivals before the server is left to refuse the row.
+const TRIES: usize = 100;
+
+impl OpenTable {
+    /// Whether the row that is composed may stand. If so, those that had its values wait from now on, if not, it does.
+    /// `replaces`: the row in `local_row` is the one that it will be put in place of.
+    ///
+    /// # Safety
+    /// Within [`Self::apply`].
+    pub(super) unsafe fn may_stand(
+        &mut self,
+        target: &Target,
+        change: KeyChange<'_, '_, '_>,
+        version: Option<RowVersion>,
+        replaces: bool,
+        judge: &mut dyn Judge,
+    ) -> Result<bool, ApplyError> {
+        let (Some(version), true) = (version, looks() || self.waits.is_some()) else {
+            return Ok(true);
+        };
+        // SAFETY: the caller's promise; slots are dropped once they are done with.
+        unsafe {
+            let own = (replaces && self.waits.is_none()).then(|| (*self.local_row).tts_tid);
+            let Some((rivals, held)) = self.hold_rivals(target, own, judge) else {
+                return Ok(true);
+            };
+            let Some((root, key)) = row_versions::name_of_slot(target.oid, self.new_row) else {
+                return Ok(true);
+            };
+            let (placement, conflict) = judge.place(change.kind, (version, &key), &rivals);
+            let newest = rivals
+                .iter()
+                .zip(&held)
+                .max_by_key(|(rival, _)| pg_ha_replication::conflict::ranked(rival.version));
+            if let (Some(conflict), Some((_, held))) = (conflict, newest) {
+                self.tell_rival(target, conflict, held.slot, change, judge);
+            }
+            match placement {
+                Placement::Stands => {
+                    for (rival, held) in rivals.iter().zip(&held) {
+                        let nulls = row_versions::noted_nulls(held.slot);
+                        let name = Named {
+                            root,
+                            key: &rival.key,
+                        };
+                        let relation = self.relation;
+                        parked_rows::set_aside(
+                            name,
+                            relation,
+                            held.slot,
+                            rival.version,
+                            nulls,
+                            vec![key.clone()],
+                        );
+                        let local = core::mem::replace(&mut self.local_row, held.slot);
+                        // Nobody else has to hear of it: each node finds out by itself.
+                        origin::unsent(|| self.delete_locked_row());
+                        self.local_row = local;
+                    }
+                    pg_sys::CommandCounterIncrement();
+                    (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+                }
+                Placement::Waits => self.waits_for(target, (root, &key), version, (&rivals, &held), judge),
+            }
+            for held in held {
+                pg_sys::ExecDropSingleTupleTableSlot(held.slot);
+            }
+            self.steps_aside = placement == Placement::Waits;
+            Ok(!self.steps_aside)
+        }
+    }
+
+    /// # Safety
+    /// As [`Self::may_stand`].
+    unsafe fn waits_for(
+        &self,
+        target: &Target,
+        (root, key): (pg_sys::Oid, &[u8]),
+        version: RowVersion,
+        (rivals, held): (&[Rival], &[Held]),
+        judge: &dyn Judge,
+    ) {
+        // SAFETY: the caller's promise.
+        unsafe {
+            for (rival, held) in rivals.iter().zip(held) {
+                // The server may forget who wrote it, and then it would count as newer than it is.
+                if let (Stamp::Transaction { .. }, RowVersion::Known(known)) = (held.stamp, rival.version) {
+                    let node = Some(known.origin.get());
+                    let time = known.timestamp.0;
+                    let name = (root, target.oid);
+                    tombstones::note_version_of(name, &rival.key, (time, node), Vec::new(), held.writer);
+                }
+            }
+            let mut keys: Vec<Vec<u8>> = rivals.iter().map(|rival| rival.key.clone()).collect();
+            keys.sort_unstable();
+            let as_before = self.waits.as_ref().is_some_and(|waits| waits.rivals == keys);
+            if !(judge.returns() && as_before) {
+                let nulls = self.null_columns.clone();
+                parked_rows::set_aside(
+                    Named { root, key },
+                    self.relation,
+                    self.new_row,
+                    version,
+                    nulls,
+                    keys,
+                );
+            }
+        }
+    }
+
+    /// Finds and locks the rows that have values which the composed row wants; None: there are none, or they do not stand
+    /// still.
+    ///
+    /// # Safety
+    /// As [`Self::may_stand`].
+    unsafe fn hold_rivals(
+        &mut self,
+        target: &Target,
+        own: Option<pg_sys::ItemPointerData>,
+        judge: &mut dyn Judge,
+    ) -> Option<(Vec<Rival>, Vec<Held>)> {
+        // SAFETY: the caller's promise; each slot is of this table.
+        unsafe {
+            for _ in 0..TRIES {
+                let places = self.rivals(target, own);
+                if places.is_empty() {
+                    return None;
+                }
+                parked_rows::lock(self.root?, true);
+                let (mut rivals, mut held) = (Vec::new(), Vec::new());
+                for place in &places {
+                    let slot = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
+                    (*slot).tts_tid = *place;
+                    let stands = lookup::lock(self.relation, slot);
+                    let stamp = stands.then(|| lookup::version_of(slot));
+                    let name = stamp.and_then(|_| row_versions::name_of_slot(target.oid, slot));
+                    let (Some(stamp), Some((_, key))) = (stamp, name) else {
+                        pg_sys::ExecDropSingleTupleTableSlot(slot);
+                        break;
+                    };
+                    rivals.push(Rival {
+                        version: judge.version_of(stamp),
+                        key,
+                        own: matches!(stamp, Stamp::Own),
+                    });
+                    held.push(Held {
+                        slot,
+                        stamp,
+                        writer: lookup::writer_of(slot),
+                    });
+                }
+                if held.len() == places.len() {
+                    return Some((rivals, held));
+                }
+                for held in held {
+                    pg_sys::ExecDropSingleTupleTableSlot(held.slot);
+                }
+            }
+            None
+        }
+    }
+
+    /// Where rows stand that have a value which the composed row wants.
+    ///
+    /// # Safety
+    /// As [`Self::may_stand`].
+    unsafe fn rivals(
+        &mut self,
+        target: &Target,
+        own: Option<pg_sys::ItemPointerData>,
+    ) -> Vec<pg_sys::ItemPointerData> {
+        let key_index = match target.key {
+            Key::Index { oid, .. } => oid,
+            Key::Full | Key::None => pg_sys::InvalidOid,
+        };
+        let mut found = Vec::new();
+        // SAFETY: the arrays are those that ExecOpenIndices made.
+        unsafe {
+            self.open_indexes();
+            let (result, estate, row) = (self.result, self.estate, self.new_row);
+            let constraints = (*(*self.relation).rd_att).constr;
+            if !constraints.is_null() && (*constraints).has_generated_stored {
+                let insert = pg_sys::CmdType::CMD_INSERT;
+                pg_sys::ffi::pg_guard_ffi_boundary(|| {
+                    ExecComputeStoredGenerated(result, estate, row, insert);
+                });
+            }
+            for place in 0..usize::try_from((*result).ri_NumIndices).unwrap_or(0) {
+                let index = *(*result).ri_IndexRelationDescs.add(place);
+                let info = *(*result).ri_IndexRelationInfo.add(place);
+                if index.is_null() || (*index).rd_id == key_index {
+                    continue;
+                }
+                let form = &*(*index).rd_index;
+                if (form.indisunique || form.indisexclusion) && (*info).ii_ReadyForInserts {
+                    self.rivals_by(index, info, own, &mut found);
+                }
+            }
+        }
+        found
+    }
+
+    /// # Safety
+    /// As [`Self::may_stand`]; the index is one of the table's, which keeps rows apart.
+    unsafe fn rivals_by(
+        &self,
+        index: pg_sys::Relation,
+        info: *mut pg_sys::IndexInfo,
+        own: Option<pg_sys::ItemPointerData>,
+        found: &mut Vec<pg_sys::ItemPointerData>,
+    ) {
+        const MOST: usize = pg_sys::INDEX_MAX_KEYS as usize;
+        // SAFETY: what is kept with the index lives as long as the executor's state; the server's own way to look for such
+        // rows (check_exclusion_or_unique_constraint).
+        unsafe {
+            let (estate, row) = (self.estate, self.new_row);
+            let context = per_tuple_context(estate);
+            let excludes = !(*info).ii_ExclusionOps.is_null();
+            let previous = pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);
+            if !excludes && (*info).ii_UniqueProcs.is_null() {
+                pg_sys::BuildSpeculativeIndexInfo(index, info);
+            }
+            if !(*info).ii_Predicate.is_null() && (*info).ii_PredicateState.is_null() {
+                (*info).ii_PredicateState = pg_sys::ExecPrepareQual((*info).ii_Predicate, estate);
+            }
+            pg_sys::MemoryContextSwitchTo(previous);
+            (*context).ecxt_scantuple = row;
+            if !(*info).ii_PredicateState.is_null() {
+                let mut null = false;
+                let holds = pg_sys::ExecEvalExpr((*info).ii_PredicateState, context, &mut null);
+                if null || holds.value() as u8 == 0 {
+                    return;
+                }
+            }
+            let (mut values, mut nulls) = ([pg_sys::Datum::from(0); MOST], [false; MOST]);
+            pg_sys::FormIndexDatum(info, row, estate, values.as_mut_ptr(), nulls.as_mut_ptr());
+            let count = (*info).ii_NumIndexKeyAttrs as usize;
+            if nulls.iter().take(count).any(|null| *null) && !(*info).ii_NullsNotDistinct {
+                return;
+            }
+            let (functions, strategies) = if excludes {
+                ((*info).ii_ExclusionProcs, (*info).ii_ExclusionStrats)
+            } else {
+                ((*info).ii_UniqueProcs, (*info).ii_UniqueStrats)
+            };
+            let mut keys: [pg_sys::ScanKeyData; MOST] = core::mem::zeroed();
+            for place in 0..count {
+                let flags = match nulls[place] {
+                    true => pg_sys::SK_ISNULL | pg_sys::SK_SEARCHNULL,
+                    false => 0,
+                };
+                pg_sys::ScanKeyEntryInitialize(
+                    &mut keys[place],
+                    flags as i32,
+                    place as i16 + 1,
+                    *strategies.add(place),
+                    pg_sys::InvalidOid,
+                    *(*index).rd_indcollation.add(place),
+                    *functions.add(place),
+                    values[place],
+                );
+            }
+            let slot = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
+            let is_same = || {
+                (*context).ecxt_scantuple = slot;
+                let (mut theirs, mut null) = ([pg_sys::Datum::from(0); MOST], [false; MOST]);
+                pg_sys::FormIndexDatum(info, slot, estate, theirs.as_mut_ptr(), null.as_mut_ptr());
+                (*context).ecxt_scantuple = row;
+                (0..count).all(|place| {
+                    if null[place] || nulls[place] {
+                        return null[place] == nulls[place];
+                    }
+                    let collation = *(*index).rd_indcollation.add(place);
+                    let (theirs, ours) = (theirs[place], values[place]);
+                    pg_sys::OidFunctionCall2Coll(*functions.add(place), collation, theirs, ours).value() as u8
+                        != 0
+                })
+            };
+            let before = found.len();
+            while let Some(busy) = self.scan(index, &mut keys[..count], slot, |slot, recheck| {
+                let place = (*slot).tts_tid;
+                let known = own
+                    .iter()
+                    .chain(found.iter())
+                    .any(|other| same_place(*other, place));
+                if !known && (!recheck || is_same()) {
+                    found.push(place);
+                    return true;
+                }
+                false
+            }) {
+                found.truncate(before);
+                let none = core::ptr::null_mut();
+                pg_sys::XactLockTableWait(busy, none, none.cast(), pg_sys::XLTW_Oper::XLTW_None);
+            }
+            pg_sys::ExecDropSingleTupleTableSlot(slot);
+        }
+    }
+
+    /// Shows what an index has for these keys, committed or not; ends with whom to wait for, if `matters` says so of a row
+    /// that somebody is at.
+    ///
+    /// # Safety
+    /// As [`Self::rivals_by`].
+    unsafe fn scan(
+        &self,
+        index: pg_sys::Relation,
+        keys: &mut [pg_sys::ScanKeyData],
+        slot: *mut pg_sys::TupleTableSlot,
+        mut matters: impl FnMut(*mut pg_sys::TupleTableSlot, bool) -> bool,
+    ) -> Option<pg_sys::TransactionId> {
+        let mut dirty = pg_sys::SnapshotData {
+            snapshot_type: pg_sys::SnapshotType::SNAPSHOT_DIRTY,
+            ..Default::default()
+        };
+        let (snapshot, count) = (&raw mut dirty, keys.len() as i32);
+        let mut busy = None;
+        // SAFETY: the snapshot outlives the scan.
+        unsafe {
+            let scan = compat::index_beginscan(self.relation, index, snapshot, count);
+            pg_sys::index_rescan(scan, keys.as_mut_ptr(), count, core::ptr::null_mut(), 0);
+            while busy.is_none()
+                && pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
+            {
+                let at_it = [(*snapshot).xmin, (*snapshot).xmax];
+                if matters(slot, (*scan).xs_recheck) {
+                    busy = at_it.into_iter().find(|xid| *xid != pg_sys::InvalidTransactionId);
+                }
+            }
+            pg_sys::index_endscan(scan);
+        }
+        busy
+    }
+}
+
+fn same_place(one: pg_sys::ItemPointerData, other: pg_sys::ItemPointerData) -> bool {
+    (one.ip_blkid.bi_hi, one.ip_blkid.bi_lo, one.ip_posid)
+        == (other.ip_blkid.bi_hi, other.ip_blkid.bi_lo, other.ip_posid)
+}

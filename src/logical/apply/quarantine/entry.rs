@@ -1,0 +1,131 @@
+//! What is kept of a change beside its frame: digests of what it touches, and what people are shown.
+
+use pg_ha_replication::apply::quarantine;
+use pg_ha_replication::origin::dedup::Shape;
+use pg_ha_replication::protocol::codec::{Message, OldKind, Tuple};
+
+use super::TRUNCATE;
+use super::json::{self, Part};
+use crate::guc;
+use crate::logical::apply::error::Failure;
+use crate::logical::apply::relation_map::Tables;
+use crate::logical::catalog::exceptions::NewChange;
+use crate::pg::bgworker;
+
+/// The tables of a change, as the stream numbers them.
+pub(super) fn relations(message: &Message<'_>) -> Vec<u32> {
+    match message {
+        Message::Insert(insert) => vec![insert.relation],
+        Message::Update(update) => vec![update.relation],
+        Message::Delete(delete) => vec![delete.relation],
+        Message::Truncate(truncate) => truncate.relations.iter().collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Digests of what a change touches.
+pub(super) struct Touched {
+    pub(super) tables: Vec<u64>,
+    pub(super) rows: Vec<u64>,
+}
+
+type Rows<'r, 'a> = (Option<(OldKind, &'r Tuple<'a>)>, Option<&'r Tuple<'a>>);
+
+/// The old and the new row of a change.
+fn rows_of<'r, 'a>(message: &'r Message<'a>) -> Rows<'r, 'a> {
+    match message {
+        Message::Insert(insert) => (None, Some(&insert.new)),
+        Message::Update(update) => (
+            update.old.as_ref().map(|(kind, old)| (*kind, old)),
+            Some(&update.new),
+        ),
+        Message::Delete(delete) => (Some((delete.old.0, &delete.old.1)), None),
+        _ => (None, None),
+    }
+}
+
+pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched, Failure> {
+    let shapes = relations(message)
+        .into_iter()
+        .map(|relation| tables.shape(relation))
+        .collect::<Result<Vec<_>, _>>()?;
+    let (old, new) = rows_of(message);
+    let rows = match (message, shapes.as_slice()) {
+        (Message::Truncate(_), _) => Vec::new(),
+        (_, [shape]) => quarantine::rows(shape, old, new),
+        _ => Vec::new(),
+    };
+    let mut digests: Vec<u64> = shapes.iter().map(|shape| shape.table()).collect();
+    if let Message::Truncate(truncate) = message {
+        // A partition is emptied under its own name, while its rows come under that of a table above it.
+        for relation in truncate.relations.iter() {
+            let above = tables.above(relation)?;
+            digests.extend(
+                above
+                    .iter()
+                    .map(|(schema, name)| Shape::new(schema, name, []).table()),
+            );
+        }
+    }
+    Ok(Touched {
+        tables: digests,
+        rows,
+    })
+}
+
+/// What people are shown of a change.
+pub(super) fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> Result<NewChange, Failure> {
+    let operation = match message {
+        Message::Insert(_) => "INSERT",
+        Message::Update(_) => "UPDATE",
+        Message::Delete(_) => "DELETE",
+        Message::Truncate(_) => TRUNCATE,
+        _ => "MESSAGE",
+    };
+    let mut shown = NewChange {
+        operation,
+        ..NewChange::default()
+    };
+    if let Message::Logical(logical) = message {
+        let content = serde_json::from_slice(logical.content).unwrap_or_else(|_| {
+            serde_json::Value::String(String::from_utf8_lossy(logical.content).into_owned())
+        });
+        let content = serde_json::json!({ "prefix": logical.prefix, "content": content }).to_string();
+        shown.row = json::in_server(&content);
+        return Ok(shown);
+    }
+    let Some(relation) = relations(message).into_iter().next() else {
+        return Ok(shown);
+    };
+    let table = tables.described(relation)?.1;
+    shown.table = Some((table.namespace.clone(), table.name.clone()));
+    if !contents {
+        return Ok(shown);
+    }
+    let limit = guc::conflict_max_row_size();
+    let (old, new) = rows_of(message);
+    let mut omitted = serde_json::Map::new();
+    let mut write = |name: &str, part, row: &Tuple<'_>| {
+        let (text, lacks) = bgworker::with_latest_snapshot(|| json::row(table, part, row, limit));
+        if !lacks.is_empty() {
+            let lacks: serde_json::Map<_, _> = lacks
+                .into_iter()
+                .map(|(column, why)| (column, why.into()))
+                .collect();
+            omitted.insert(name.to_owned(), lacks.into());
+        }
+        json::is_accepted(&text).then_some(text)
+    };
+    shown.row = new.and_then(|new| write("row", Part::Row, new));
+    shown.old_key = match (message, old, new) {
+        (_, Some((OldKind::Full, old)), _) => write("old_key", Part::Row, old),
+        (_, Some((OldKind::Key, old)), _) => write("old_key", Part::Key, old),
+        // The key did not change.
+        (Message::Update(_), None, Some(new)) => write("old_key", Part::KeyOfRow, new),
+        _ => None,
+    };
+    if !omitted.is_empty() {
+        shown.omitted = json::in_server(&serde_json::Value::from(omitted).to_string());
+    }
+    Ok(shown)
+}

@@ -1,0 +1,355 @@
+//! The retrier: started by `ha.exception_retry`, applies what was set aside, transaction by transaction, and ends.
+//!
+//! It is a process of its own, since a transaction commits under its origin, which a session cannot do for its own
+//! transaction, and so that appliers need not wait for it. Its commits bear the true origin and time, under a replication
+//! origin of their own (of the same node): they come out of the order in which the origin's positions grow.
+//!
+//! Its answer is in the catalog: what became of each transaction.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering::{AcqRel, Acquire};
+use std::time::Duration;
+
+use pg_ha_model::{Lsn, NodeId, PgTimestamp};
+use pg_ha_replication::apply::quarantine::{Cause, Quarantine};
+use pg_ha_replication::conflict::types::SeenVersions;
+use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
+use pg_ha_replication::subscription_options::RunAs;
+use pgrx::prelude::*;
+
+use super::{file as files, is_change};
+use crate::logical::apply::dispatch::{Apply, Progress};
+use crate::logical::apply::error::{Failure, Trouble};
+use crate::logical::apply::exec::table::Look;
+use crate::logical::apply::exec::{self, error_context, unique_conflict};
+use crate::logical::apply::relation_map::Gate;
+use crate::logical::apply::worker as apply_worker;
+use crate::logical::catalog::exceptions::{self as catalog, Fault, PendingChange};
+use crate::logical::catalog::messages::Settled;
+use crate::logical::catalog::{origins, subscription_tables, worker_config};
+use crate::pg::origin::Origin;
+use crate::pg::{bgworker, latch, run_as};
+use crate::shmem::{self, layout, subscription};
+
+/// Times a transaction is tried again after a passing error, such as a deadlock.
+const ATTEMPTS: u32 = 5;
+
+/// How long to wait for a lock: whoever waits for this process may hold it.
+const LOCK_TIMEOUT: &core::ffi::CStr = c"5s";
+
+/// Positions are not this process's concern.
+struct Nobody;
+
+impl Progress for Nobody {
+    fn committed(&mut self, _: u64, _: u64) {}
+    fn received(&mut self, _: u64) {}
+    fn asked(&mut self) {}
+    fn synchronous(&mut self, _: bool) {}
+}
+
+/// What is known of a subscription.
+struct Known {
+    place: &'static layout::Subscription,
+    run_as: RunAs,
+    provider_uid: String,
+    provider: NodeId,
+    since: PgTimestamp,
+    apply: Apply,
+    waiting: Quarantine,
+    changes: HashMap<i64, Vec<PendingChange>>,
+}
+
+/// Retries one transaction of a database; 0: all that are pending.
+pub(crate) fn run(database: u32, transaction_id: i64) {
+    bgworker::connect(database);
+    apply_worker::settle();
+    unique_conflict::look(true);
+    let alone = bgworker::catch(|| {
+        exec::begin();
+        exec::retry_alone();
+        exec::commit_here();
+    });
+    if let Err(caught) = alone {
+        log!("pg_ha cannot retry exceptions: {}", caught.describe());
+        bgworker::exit(0);
+    }
+    bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
+    // Whoever asked wants to find it durable.
+    bgworker::set(c"synchronous_commit", c"on");
+    let wanted = (transaction_id != 0).then_some(transaction_id);
+    if let Err(error) = retry(wanted) {
+        log!("pg_ha cannot retry exceptions: {error}");
+    }
+    bgworker::exit(0);
+}
+
+fn retry(wanted: Option<i64>) -> Result<(), String> {
+    let mut known = HashMap::new();
+    let mut attempted = HashSet::new();
+    loop {
+        let mut left = crate::workers::read(|| catalog::pending(wanted))?;
+        left.retain(|id| attempted.insert(*id));
+        if left.is_empty() {
+            return Ok(());
+        }
+        let mut behind = Vec::new();
+        for id in left {
+            bgworker::heed_signals(0);
+            match one(id, &mut known)? {
+                Tried::Behind => behind.push(id),
+                // What came by another way may have waited for it, though that was committed earlier.
+                Tried::Applied => behind.drain(..).for_each(|id| _ = attempted.remove(&id)),
+                Tried::Other => {}
+            }
+        }
+    }
+}
+
+/// What became of a transaction.
+enum Tried {
+    Applied,
+    /// It must not overtake another one.
+    Behind,
+    Other,
+}
+
+/// Retries one transaction, and writes down what became of it.
+fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
+    let Some(pending) = crate::workers::read(|| catalog::find(id))? else {
+        return Ok(Tried::Other);
+    };
+    let subscription_id = pending.subscription_id;
+    if let std::collections::hash_map::Entry::Vacant(free) = all.entry(subscription_id) {
+        match Known::find(subscription_id)? {
+            Some(found) => {
+                free.insert(found);
+            }
+            None => {
+                let fault = Fault {
+                    sqlstate: "42704".to_owned(),
+                    message: format!("subscription \"{}\" is not there any more", pending.subscription),
+                    detail: None,
+                };
+                return crate::workers::read(|| catalog::set_failed(id, None, &fault)).map(|()| Tried::Other);
+            }
+        }
+    }
+    let Some(known) = all.get_mut(&subscription_id) else {
+        return Ok(Tried::Other);
+    };
+    // Copies end, and are asked for, while others are retried.
+    known.apply.tables().set_gates(gates(subscription_id)?);
+    known.learn(id, subscription_id)?;
+    if let Some(earlier) = known.ahead_of(id) {
+        let message = format!("an earlier change of the same row is pending: exception {earlier}");
+        return crate::workers::read(|| catalog::set_blocked(id, &message)).map(|()| Tried::Behind);
+    }
+    for attempt in 1.. {
+        match known.try_out(&pending) {
+            Ok(false) => return Ok(Tried::Other),
+            Ok(true) => break,
+            Err((_, trouble))
+                if trouble.cause == Some(Cause::Passing)
+                    && attempt < ATTEMPTS
+                    && trouble.sqlstate != "55P03" =>
+            {
+                latch::wait(Duration::from_millis(10 << attempt));
+            }
+            Err((number, trouble)) => {
+                let fault = trouble.fault(error_context::take_place());
+                return crate::workers::read(|| catalog::set_failed(id, number, &fault))
+                    .map(|()| Tried::Other);
+            }
+        }
+    }
+    all.values_mut().for_each(|known| known.finished(id));
+    if pending.spooled {
+        // What cannot be removed now is when the applier starts again.
+        let _ = files::forget(subscription_id, id);
+    }
+    Ok(Tried::Applied)
+}
+
+impl Known {
+    fn find(subscription_id: i32) -> Result<Option<Known>, String> {
+        let found = crate::workers::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
+        let (Some(subscription), Some(place)) = (found, subscription::find(subscription_id)) else {
+            return Ok(None);
+        };
+        let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
+        let here = local.origin().map_err(|error| error.to_string())?;
+        let provider =
+            NodeId::new(subscription.provider_node.cast_unsigned()).map_err(|error| error.to_string())?;
+        let since = PgTimestamp(subscription.created_at);
+        let seen = SeenVersions::new(since);
+        let apply = Apply::new(place, &subscription, here, provider, Origin(0), 0, seen);
+        Ok(Some(Known {
+            place,
+            run_as: subscription.options.run_as(),
+            provider_uid: subscription.provider_uid,
+            provider,
+            since,
+            apply,
+            waiting: Quarantine::new(),
+            changes: HashMap::new(),
+        }))
+    }
+
+    /// Learns what waits, also of other subscriptions that bring the same origins, if this transaction is not known to.
+    fn learn(&mut self, id: i64, subscription_id: i32) -> Result<(), String> {
+        if self.changes.contains_key(&id) {
+            return Ok(());
+        }
+        let mut changes = Vec::new();
+        for of in self.apply.beside()?.iter().chain([&subscription_id]) {
+            changes.extend(crate::workers::read(|| catalog::pending_changes(*of, 0))?);
+        }
+        self.waiting = Quarantine::new();
+        self.changes.clear();
+        for change in changes {
+            self.waiting.add(change.waiting());
+            self.changes
+                .entry(change.transaction_id)
+                .or_default()
+                .push(change);
+        }
+        Ok(())
+    }
+
+    /// The first change of another transaction that this one must not overtake. Those of one transaction have numbers
+    /// that follow each other.
+    fn ahead_of(&self, id: i64) -> Option<i64> {
+        let changes = self.changes.get(&id)?;
+        let first = changes.first()?.id;
+        let mut ahead = changes
+            .iter()
+            .filter_map(|change| self.waiting.ahead_of(change.waiting()));
+        ahead.find(|ahead| *ahead < first)
+    }
+
+    fn finished(&mut self, id: i64) {
+        let Some(changes) = self.changes.remove(&id) else {
+            return;
+        };
+        for change in changes {
+            self.waiting.remove(change.waiting());
+        }
+        latch::wake(self.place.applier_pid.load(Acquire));
+    }
+
+    /// Applies a transaction; false if somebody else has finished it meanwhile. What went wrong comes with the number of
+    /// the change that it happened at.
+    fn try_out(&mut self, pending: &catalog::Pending) -> Result<bool, (Option<i32>, Trouble)> {
+        let mut at = None;
+        run_as::run_as(self.run_as);
+        let outcome = bgworker::catch(|| self.replay(pending, &mut at));
+        let trouble = match outcome {
+            Ok(Ok(true)) => return Ok(true),
+            Ok(Ok(false)) => {
+                exec::abort();
+                self.apply.forget_open_transaction();
+                return Ok(false);
+            }
+            Ok(Err(failure)) => {
+                exec::abort();
+                Trouble::of(&failure)
+            }
+            Err(caught) => Trouble::from(caught),
+        };
+        self.apply.forget_open_transaction();
+        Err((at, trouble))
+    }
+
+    fn replay(&mut self, pending: &catalog::Pending, at: &mut Option<i32>) -> Result<bool, Failure> {
+        let mut head = Decoder::new(&pending.head);
+        let Some(Message::Begin(begin)) = head.next()? else {
+            return Err(Failure::Quarantine(
+                "a transaction without a beginning".to_owned(),
+            ));
+        };
+        let settled = match head.next()? {
+            Some(Message::Logical(logical)) => serde_json::from_slice::<Settled>(logical.content).ok(),
+            _ => None,
+        };
+        let settled = settled.map_or(PgTimestamp::BEGIN, |told| PgTimestamp(told.settled));
+        let origin = self.origin(&begin, origins::retries_of(begin.lane))?;
+        let resumes = match pending.whole {
+            true => None,
+            false => Some(self.origin(&begin, begin.lane.into())?),
+        };
+        let seen = SeenVersions::new(self.since);
+        self.apply.retries(origin, resumes, seen, settled);
+        self.apply.start_frame(false, Look::First);
+        self.apply.next(&Message::Begin(begin), &mut Nobody)?;
+        exec::lock_quarantine(pending.subscription_id);
+        let id = pending.id;
+        if !bgworker::with_latest_snapshot(|| catalog::lock(id))? {
+            return Ok(false);
+        }
+        let (apply, mut number) = (&mut self.apply, 0);
+        let mut show = |frame: &[u8]| -> Result<(), Failure> {
+            number += 1;
+            *at = Some(number);
+            let mut decoder = Decoder::new(frame);
+            while let Some(message) = decoder.next()? {
+                if is_change(&message) || matches!(message, Message::Relation(_) | Message::Prior(_)) {
+                    apply.next(&message, &mut Nobody)?;
+                }
+            }
+            bgworker::heed_signals(0);
+            Ok(())
+        };
+        if pending.spooled {
+            files::each(pending.subscription_id, id, show)?;
+        } else {
+            let mut last = 0;
+            while let Some((number, frame)) =
+                bgworker::with_latest_snapshot(|| catalog::change_after(id, last))?
+            {
+                last = number;
+                show(&frame)?;
+            }
+        }
+        bgworker::with_latest_snapshot(|| catalog::set_applied(id))?;
+        // Before its locks are given back: an applier that waits for them must learn of it, or what it has would wait for
+        // what is over.
+        let place = self.place;
+        crate::pg::xact::after_commit(move || {
+            place.exceptions_generation.fetch_add(1, AcqRel);
+        });
+        self.apply
+            .next(&Message::Commit(begin.commit(Lsn(0))), &mut Nobody)?;
+        Ok(true)
+    }
+
+    /// The replication origin of a lane of the way on which a transaction came: its own, or that of what is retried of it.
+    fn origin(&self, begin: &Begin<'_>, lane: i32) -> Result<Origin, Failure> {
+        let mut path: Vec<NodeId> = begin.via.iter().collect();
+        if begin.lane != 0 {
+            path.push(self.provider);
+        }
+        let way = origins::Way {
+            node: begin.origin,
+            provider_uid: &self.provider_uid,
+            lane,
+            path,
+        };
+        crate::workers::read(|| origins::ensure_way(&way))
+            .map_err(Failure::Quarantine)?
+            .ok_or_else(|| Failure::Quarantine("the replication origin could not be made".to_owned()))
+    }
+}
+
+/// Tables that are to be copied, or were: what came before their copies is in them.
+fn gates(subscription_id: i32) -> Result<HashMap<(String, String), Gate>, String> {
+    let tables = crate::workers::read(|| subscription_tables::copied_until(subscription_id))?;
+    Ok(tables
+        .into_iter()
+        .map(|table| {
+            (
+                (table.schema, table.name),
+                table.from.map_or(Gate::Closed, Gate::Beyond),
+            )
+        })
+        .collect())
+}

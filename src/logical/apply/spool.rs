@@ -1,0 +1,369 @@
+//! Transactions that come while they are in progress: kept, in memory and on disk, until the provider says how they
+//! ended, and then applied as if they had come whole, or forgotten.
+//!
+//! A chunk is kept as it came, and looked into only when its transaction has committed. What was rolled back of it is
+//! passed over then. Nothing here survives the applier: a stream that starts over brings unfinished transactions again
+//! from their beginning.
+
+mod file;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::Instant;
+
+use pg_ha_replication::apply::spool::{Ledger, Limits, Step, Unknown};
+use pg_ha_replication::protocol::codec::{CodecError, Decoder, Message, StreamCommit};
+
+use super::dispatch::Apply;
+use super::error::Failure;
+use super::feedback::Positions;
+use super::retry::{Streamed, attempt};
+use super::worker::Leaps;
+use crate::guc;
+use crate::pg::bgworker;
+use crate::shmem::layout;
+use file::SpoolFile;
+
+/// What has come of one transaction.
+#[derive(Default)]
+pub(super) struct Held {
+    /// On disk, in the order in which it came.
+    file: Option<SpoolFile>,
+    /// What came after that; empty where there is a file.
+    frames: Vec<Box<[u8]>>,
+}
+
+/// By this number, which no transaction has, one is counted that came whole and is gathered.
+const GATHERED: u32 = 0;
+
+fn limits() -> Limits {
+    Limits {
+        memory: guc::spool_mem(),
+        disk: guc::spool_max_size(),
+    }
+}
+
+/// All transactions in progress of one stream.
+pub(super) struct Spool {
+    place: &'static layout::Subscription,
+    pub(super) subscription_id: i32,
+    ledger: Ledger,
+    held: HashMap<u32, Held>,
+    /// One that came whole, in many frames, and could not be applied: its end, and what has come of it.
+    gathering: Option<(u64, Held)>,
+}
+
+impl Spool {
+    pub(super) fn new(place: &'static layout::Subscription, subscription_id: i32) -> Spool {
+        let spool = Spool {
+            place,
+            subscription_id,
+            ledger: Ledger::new(),
+            held: HashMap::new(),
+            gathering: None,
+        };
+        spool.show();
+        spool
+    }
+
+    /// Takes one frame about transactions in progress.
+    pub(super) fn frame(
+        &mut self,
+        frame: &[u8],
+        apply: &mut Apply,
+        positions: &mut Positions,
+        leaps: &mut Leaps,
+    ) -> Result<(), String> {
+        if apply.in_transaction() {
+            return Err(
+                "the stream is out of order: a transaction in progress inside another one".to_owned(),
+            );
+        }
+        let mut decoder = Decoder::new(frame);
+        while let Some(message) = decoder.next().map_err(unreadable)? {
+            match message {
+                // The rest of the frame is the chunk.
+                Message::StreamStart(start) => {
+                    self.keep(start.xid, frame)?;
+                    break;
+                }
+                Message::StreamAbortSub(abort) => self
+                    .ledger
+                    .aborted(abort.xid, abort.subxid)
+                    .map_err(|error| error.to_string())?,
+                Message::StreamAbort(abort) => {
+                    self.ledger.ended(abort.xid).map_err(|error| error.to_string())?;
+                    self.held.remove(&abort.xid);
+                }
+                Message::StreamCommit(commit) => self.committed(&commit, apply, positions, leaps)?,
+                Message::Prepare(prepare) => self.prepared(&prepare, apply, positions, leaps)?,
+                Message::CommitPrepared(commit) => self.commit_prepared(&commit, apply, positions, leaps)?,
+                Message::RollbackPrepared(rollback) => {
+                    self.rollback_prepared(&rollback, apply, positions, leaps)?;
+                }
+                other => {
+                    return Err(format!(
+                        "the stream is out of order: {} beside the end of a transaction in progress",
+                        other.name()
+                    ));
+                }
+            }
+        }
+        self.show();
+        Ok(())
+    }
+
+    /// Keeps a chunk, in memory or on disk.
+    fn keep(&mut self, xid: u32, frame: &[u8]) -> Result<(), String> {
+        let bytes = frame.len() as u64;
+        loop {
+            let step = self.ledger.next(xid, bytes, limits()).map_err(|full| {
+                format!(
+                    "{full}; raise ha.spool_max_size, or set the option streaming of the subscription to false"
+                )
+            })?;
+            match step {
+                Step::Keep => {
+                    self.held.entry(xid).or_default().frames.push(frame.into());
+                    self.ledger.kept(xid, bytes);
+                    return Ok(());
+                }
+                Step::Write => {
+                    if let Some(file) = self.held.entry(xid).or_default().file.as_mut() {
+                        file.append(frame).map_err(|error| error.to_string())?;
+                    }
+                    self.ledger.written(xid, bytes);
+                    return Ok(());
+                }
+                Step::Move(victim) => self.move_to_disk(victim).map_err(|error| error.to_string())?,
+            }
+        }
+    }
+
+    fn move_to_disk(&mut self, xid: u32) -> Result<(), crate::node::state_dir::Error> {
+        let held = self.held.entry(xid).or_default();
+        let mut file = SpoolFile::create(self.subscription_id, xid)?;
+        for frame in held.frames.drain(..) {
+            file.append(&frame)?;
+        }
+        held.frames = Vec::new();
+        held.file = Some(file);
+        self.ledger.moved(xid);
+        Ok(())
+    }
+
+    /// The transaction counts: applies it. After a passing error from its beginning.
+    fn committed(
+        &mut self,
+        commit: &StreamCommit<'_>,
+        apply: &mut Apply,
+        positions: &mut Positions,
+        leaps: &mut Leaps,
+    ) -> Result<(), String> {
+        let (held, aborted) = self
+            .take(commit.begin.xid)
+            .ok_or_else(|| Unknown(commit.begin.xid).to_string())?;
+        self.place.set_action("applying a large transaction");
+        let whole = Streamed {
+            begin: &commit.begin,
+            wal_end: commit.wal_end,
+            aborted: &aborted,
+            chunks: |show: &mut dyn FnMut(&[u8]) -> Result<(), Failure>| held.each(show),
+        };
+        let outcome = attempt(
+            apply,
+            positions,
+            leaps,
+            Some(&whole),
+            |apply, again, look, positions| {
+                apply.start_frame(again, look);
+                apply.next(&Message::Begin(commit.begin), positions)?;
+                // Applied before a restart, all of it.
+                if !apply.was_applied() {
+                    held.play(&aborted, apply, positions)?;
+                }
+                let commit = commit.begin.commit(commit.wal_end);
+                apply.next(&Message::Commit(commit), positions)
+            },
+        );
+        self.place.set_action("streaming");
+        outcome
+    }
+
+    /// Whether a transaction is being gathered.
+    pub(super) fn is_gathering(&self) -> bool {
+        self.gathering.is_some()
+    }
+
+    /// Whether a frame belongs to the transaction that could not be applied and has to be gathered first.
+    pub(super) fn gathers(&mut self, frame: &[u8]) -> Result<bool, String> {
+        let wanted = self.place.to_gather.load(Acquire);
+        if self.gathering.is_some() || wanted == 0 {
+            return Ok(self.gathering.is_some());
+        }
+        let (begun, ended) = ends(frame).map_err(unreadable)?;
+        if begun != Some(wanted) || ended {
+            return Ok(false);
+        }
+        let file = SpoolFile::create(self.subscription_id, GATHERED).map_err(|error| error.to_string())?;
+        let held = Held {
+            file: Some(file),
+            frames: Vec::new(),
+        };
+        self.ledger.moved(GATHERED);
+        self.gathering = Some((wanted, held));
+        Ok(true)
+    }
+
+    /// Takes another frame of it, and applies it once it is complete.
+    pub(super) fn gathered(
+        &mut self,
+        frame: &[u8],
+        apply: &mut Apply,
+        positions: &mut Positions,
+        leaps: &mut Leaps,
+    ) -> Result<(), String> {
+        let Some((_, held)) = &mut self.gathering else {
+            return Ok(());
+        };
+        let bytes = frame.len() as u64;
+        self.ledger.next(GATHERED, bytes, limits()).map_err(|full| {
+            format!(
+                "a transaction that could not be applied has to be gathered first: {full}; raise ha.spool_max_size"
+            )
+        })?;
+        if let Some(file) = &mut held.file {
+            file.append(frame).map_err(|error| error.to_string())?;
+        }
+        self.ledger.written(GATHERED, bytes);
+        self.show();
+        if !ends(frame).map_err(unreadable)?.1 {
+            return Ok(());
+        }
+        self.ledger.ended(GATHERED).map_err(|error| error.to_string())?;
+        let Some((_, held)) = self.gathering.take() else {
+            return Ok(());
+        };
+        attempt(
+            apply,
+            positions,
+            leaps,
+            Some(&held),
+            |apply, again, look, positions| {
+                apply.start_frame(again, look);
+                held.each(|frame| {
+                    let mut decoder = Decoder::new(frame);
+                    while let Some(message) = decoder.next()? {
+                        apply.next(&message, positions)?;
+                    }
+                    bgworker::heed_signals(0);
+                    Ok(())
+                })
+            },
+        )?;
+        self.place.to_gather.store(0, Release);
+        self.show();
+        Ok(())
+    }
+
+    /// What has come of a transaction, which is forgotten here, and which of its subtransactions were rolled back.
+    pub(super) fn take(&mut self, xid: u32) -> Option<(Held, HashSet<u32>)> {
+        let aborted = self.ledger.ended(xid).ok()?;
+        Some((self.held.remove(&xid).unwrap_or_default(), aborted))
+    }
+
+    /// For `ha.status_subscriptions`.
+    fn show(&self) {
+        self.place.spool_memory.store(self.ledger.memory(), Relaxed);
+        self.place.spool_disk.store(self.ledger.disk(), Relaxed);
+        self.place
+            .spool_transactions
+            .store(self.ledger.open() as u64, Relaxed);
+    }
+}
+
+impl Held {
+    /// Applies all of it, in the open transaction.
+    pub(super) fn play(
+        &self,
+        aborted: &HashSet<u32>,
+        apply: &mut Apply,
+        positions: &mut Positions,
+    ) -> Result<(), Failure> {
+        let mut looked = Instant::now();
+        self.each(|frame| {
+            chunk(frame, aborted, apply, positions)?;
+            bgworker::heed_signals(0);
+            // What was committed before becomes durable meanwhile.
+            if looked.elapsed() >= positions.look() {
+                looked = Instant::now();
+                positions.publish(false).map_err(Failure::Positions)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Whether nothing has come.
+    pub(super) fn is_empty(&self) -> bool {
+        self.file.is_none() && self.frames.is_empty()
+    }
+
+    /// Shows all frames, in the order in which they came.
+    pub(super) fn each(&self, mut show: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
+        if let Some(file) = &self.file {
+            let (mut place, mut frame) = (0, Vec::new());
+            while file.read(&mut place, &mut frame)? {
+                show(&frame)?;
+            }
+        }
+        self.frames.iter().try_for_each(|frame| show(frame))
+    }
+}
+
+/// Applies what counts of a chunk.
+pub(super) fn chunk(
+    frame: &[u8],
+    aborted: &HashSet<u32>,
+    apply: &mut Apply,
+    positions: &mut Positions,
+) -> Result<(), Failure> {
+    each_of_chunk(frame, aborted, &mut |message| apply.next(message, positions))
+}
+
+/// Shows what counts of a chunk.
+pub(super) fn each_of_chunk(
+    frame: &[u8],
+    aborted: &HashSet<u32>,
+    show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut decoder = Decoder::new(frame);
+    let mut counts = true;
+    while let Some(message) = decoder.next()? {
+        match message {
+            Message::StreamStart(start) => counts = aborted.is_empty() || !aborted.contains(&start.subxid),
+            // What is described counts for what follows it, whatever became of the subtransaction.
+            Message::Relation(_) => show(&message)?,
+            _ if counts => show(&message)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The end of the transaction that begins in a frame, and whether one is complete with it.
+fn ends(frame: &[u8]) -> Result<(Option<u64>, bool), CodecError> {
+    let (mut begun, mut ended) = (None, false);
+    let mut decoder = Decoder::new(frame);
+    while let Some(message) = decoder.next()? {
+        match message {
+            Message::Begin(begin) => (begun, ended) = (Some(begin.end_lsn.0), false),
+            Message::Commit(_) => ended = true,
+            _ => {}
+        }
+    }
+    Ok((begun, ended))
+}
+
+fn unreadable(error: CodecError) -> String {
+    format!("the stream cannot be read: {error}")
+}

@@ -1,0 +1,281 @@
+//! The returner: there while rows wait for a unique value that a newer row has (`ha.waiting_rows`), started by the
+//! supervisor. It puts them back once their values are free, and may make older ones wait for them.
+//!
+//! It is woken by whoever changes rows of such a table, and looks at all that wait, from the newest to the oldest, each in a
+//! transaction of its own: what fails for one holds up no other. What it writes is sent to nobody, since every node finds
+//! out by itself, and rows keep their versions.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::{NodeId, PgTimestamp};
+use pg_ha_replication::conflict::types::{Conflict, ConflictType, Version};
+use pg_ha_replication::conflict::{Kind, Outcome, Placement, Plan, RowVersion, Whose, Write, place, ranked};
+use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
+use pg_ha_replication::subscription_options::RunAs;
+use pgrx::log;
+
+use super::conflict::json::Rows;
+use super::exec::table::RowChange;
+use super::exec::target::{RemoteColumn, RemoteTable, Target};
+use super::exec::unique_conflict::{self, Rival};
+use super::exec::{self, ApplyError, Found, Judge, Opened, Stamp};
+use super::resolve::Origins;
+use super::worker as apply_worker;
+use crate::logical::catalog::parked_rows::{self, WaitingTable};
+use crate::logical::catalog::worker_config;
+use crate::pg::{bgworker, latch, origin, run_as, server, spi};
+use crate::shmem::{self, tombstone_hints};
+
+/// Time between two looks at all that wait, where nobody said that anything changed.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// A look takes at most this part of the time.
+const SHARE: u32 = 10;
+
+/// How long to wait for a lock.
+const LOCK_TIMEOUT: &core::ffi::CStr = c"5s";
+
+pub(crate) fn run() {
+    if !tombstone_hints::set_returner(bgworker::process_id()) {
+        bgworker::exit(0);
+    }
+    bgworker::at_exit(
+        |_| {
+            tombstone_hints::set_returner(0);
+        },
+        0,
+    );
+    let Some(local) = shmem::local_node() else {
+        bgworker::exit(0)
+    };
+    let Ok(here) = local.origin() else {
+        bgworker::exit(0)
+    };
+    bgworker::connect(local.database_oid);
+    apply_worker::settle();
+    bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
+    unique_conflict::look(true);
+    let mut complained = String::new();
+    loop {
+        bgworker::heed_signals(0);
+        let began = Instant::now();
+        let (progress, error) = match look(here) {
+            Ok(outcome) => outcome,
+            Err(error) => (false, Some(error)),
+        };
+        match error {
+            Some(error) if error != complained => {
+                log!("pg_ha cannot let a row return from ha.waiting_rows: {error}");
+                complained = error;
+            }
+            Some(_) => {}
+            None => complained.clear(),
+        }
+        let took = began.elapsed();
+        if progress {
+            continue;
+        }
+        if crate::workers::read(nobody_waits).unwrap_or(false) {
+            bgworker::exit(0);
+        }
+        latch::wait(LOOK);
+        // Where many wait, much may change between two looks.
+        let until = Instant::now() + took * SHARE;
+        while Instant::now() < until {
+            bgworker::heed_signals(0);
+            latch::wait(until.saturating_duration_since(Instant::now()));
+        }
+    }
+}
+
+/// Whether no row waits, and none is about to.
+fn nobody_waits() -> Result<bool, spi::Error> {
+    if !server::try_lock_against_writers(parked_rows::table()?) {
+        return Ok(false);
+    }
+    // Somebody may have let one wait since this transaction took its snapshot, and before the lock.
+    if bgworker::with_latest_snapshot(parked_rows::any)? {
+        return Ok(false);
+    }
+    tombstone_hints::none_waits();
+    Ok(true)
+}
+
+/// Looks at all rows that wait: whether any returned, and what went wrong with the first that could not be looked at.
+fn look(here: NodeId) -> Result<(bool, Option<String>), String> {
+    let subscriptions = crate::workers::read(|| worker_config::subscriptions(None))?;
+    let trusts_owners = |run_as| run_as == RunAs::SubscriptionOwner;
+    let all = !subscriptions.is_empty()
+        && subscriptions
+            .iter()
+            .all(|subscription| trusts_owners(subscription.options.run_as()));
+    run_as::run_as(if all {
+        RunAs::SubscriptionOwner
+    } else {
+        RunAs::TableOwner
+    });
+    let mut origins = Origins::new(here);
+    let (mut progress, mut error) = (false, None);
+    for table in crate::workers::read(parked_rows::tables)? {
+        let remote = Rc::new(described(&table));
+        for key in crate::workers::read(|| parked_rows::keys(&table))? {
+            bgworker::heed_signals(0);
+            match bgworker::catch(|| one(&remote, &key, here, &mut origins)) {
+                Ok(Ok(returned)) => progress |= returned,
+                Ok(Err(failure)) => {
+                    exec::abort();
+                    error = error.or(Some(failure));
+                }
+                Err(caught) => error = error.or(Some(caught.describe())),
+            }
+        }
+    }
+    Ok((progress, error))
+}
+
+/// The table as if a provider had told of its key alone.
+fn described(table: &WaitingTable) -> RemoteTable {
+    RemoteTable {
+        namespace: table.namespace.clone(),
+        name: table.name.clone(),
+        full_identity: false,
+        columns: table
+            .columns
+            .iter()
+            .map(|column| RemoteColumn {
+                name: column.name.clone(),
+                type_oid: column.type_oid,
+                type_name: String::new(),
+                typmod: column.typmod,
+                key: true,
+                counted: true,
+            })
+            .collect(),
+    }
+}
+
+/// Puts one row back if it may stand; whether it does.
+fn one(
+    remote: &Rc<RemoteTable>,
+    key: &[Vec<u8>],
+    here: NodeId,
+    origins: &mut Origins,
+) -> Result<bool, String> {
+    let mut frame = Encoder::new();
+    frame.start_insert(0, u16::try_from(key.len()).map_err(|error| error.to_string())?);
+    for value in key {
+        frame.text(value);
+    }
+    frame.finish_message().map_err(|error| error.to_string())?;
+    let mut decoder = Decoder::new(frame.as_bytes());
+    let Ok(Some(Message::Insert(insert))) = decoder.next() else {
+        return Err("its key cannot be read".to_owned());
+    };
+    exec::begin();
+    origin::mark_unsent();
+    let mut judge = Returning {
+        here,
+        origins,
+        stands: false,
+    };
+    let target = Target::resolve(remote).map_err(|error| error.to_string())?;
+    exec::lock_table(target.oid);
+    let mut table = Opened::open(&target).map_err(|error| error.to_string())?;
+    table
+        .apply(&target, &RowChange::Update(None, &insert.new), &mut judge)
+        .map_err(|error| error.to_string())?;
+    table.close();
+    exec::commit_here();
+    Ok(judge.stands)
+}
+
+/// Lets the row that waits stand as it is, if it may.
+struct Returning<'o> {
+    here: NodeId,
+    origins: &'o mut Origins,
+    stands: bool,
+}
+
+impl Judge for Returning<'_> {
+    fn judge(&mut self, _: Kind, found: Found, _: bool) -> Outcome {
+        let stamp = match found {
+            Found::Row(stamp) | Found::Reborn(stamp, _) => Some(stamp),
+            Found::Missing | Found::Deleted(_) => None,
+        };
+        // Unless somebody is in its way.
+        self.stands = stamp.is_some();
+        Outcome::Do(Plan {
+            write: if stamp.is_some() {
+                Write::Update
+            } else {
+                Write::Nothing
+            },
+            plain: Whose::Local,
+            merge_local: true,
+            version: stamp.map(|stamp| self.version_of(stamp)),
+            death: None,
+            conflict: None,
+        })
+    }
+
+    fn same_before(&mut self, _: Found) -> bool {
+        true
+    }
+
+    fn ask(&mut self, target: &Target, kind: ConflictType, _: Rows) -> Result<(), ApplyError> {
+        Err(ApplyError::Resolver {
+            table: target.name.clone(),
+            conflict: kind.as_str(),
+            answer: "nothing".to_owned(),
+        })
+    }
+
+    fn prior(&self) -> Option<Prior<'_>> {
+        None
+    }
+
+    fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
+        let mut death = |(stamp, step): (Stamp, u32)| (ranked(self.version_of(stamp)), step);
+        if death(other) > death(one) { other } else { one }
+    }
+
+    fn step(&self) -> u32 {
+        0
+    }
+
+    /// No row has it: all that is written keeps another one.
+    fn own(&self) -> Version {
+        Version {
+            timestamp: PgTimestamp(i64::MAX),
+            origin: self.here,
+        }
+    }
+
+    fn version_of(&mut self, stamp: Stamp) -> RowVersion {
+        self.origins
+            .version(stamp)
+            .unwrap_or(RowVersion::Known(self.own()))
+    }
+
+    fn place(
+        &mut self,
+        _: Kind,
+        (version, key): (RowVersion, &[u8]),
+        rivals: &[Rival],
+    ) -> (Placement, Option<Conflict>) {
+        let others = rivals
+            .iter()
+            .map(|rival| (ranked(rival.version), rival.key.as_slice()));
+        let placement = place(&(ranked(version), key), others);
+        self.stands = placement == Placement::Stands;
+        // It was told of when it met the other one.
+        (placement, None)
+    }
+
+    fn returns(&self) -> bool {
+        true
+    }
+
+    fn met(&mut self, _: Kind, _: Conflict, _: Option<Rows>) {}
+}

@@ -1,0 +1,349 @@
+//! The applier: fed by its subscription's receiver through a queue, started by it, ending with it.
+//!
+//! One remote transaction is one local transaction, committed under the origin it came from, with the origin's
+//! position and time: the server keeps that progress atomically with the data, so that after any crash the stream goes
+//! on exactly where the data ends. Commits do not wait for the disk; what is reported as flushed does.
+//!
+//! It may block on rows, tables and unique keys that local transactions have locked, and on nothing else but its
+//! latch. A small transaction comes in one message and is retried from it after a deadlock or another passing error,
+//! and so is a large one that came while it was in progress, from the spool. After a lasting error it is set aside
+//! ([`super::quarantine`]), or the applier ends, and the supervisor starts the stream over from the last commit: so for one that
+//! came whole in many messages, which is gathered when it comes again.
+
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::time::{Duration, Instant};
+
+use pg_ha_model::{NodeId, PgTimestamp};
+use pg_ha_replication::conflict::types::SeenVersions;
+use pg_ha_replication::protocol::codec::is_streamed;
+use pgrx::prelude::*;
+
+use super::delay::Delay;
+use super::dispatch::Apply;
+use super::exec::table::Look;
+use super::feedback::Positions;
+use super::retry;
+use super::spool::Spool;
+use super::sync_gate::Gates;
+use crate::group::fence;
+use crate::guc;
+use crate::logical::catalog::{origins, seen_origins, worker_config};
+use crate::logical::receiver::{HEADER, KIND_ASKED, KIND_DATA};
+use crate::node::events::{self, Severity};
+use crate::pg::datum::CANONICAL;
+use crate::pg::origin::Origin;
+use crate::pg::shm_mq::{Receiver, Taken};
+use crate::pg::{self, bgworker, latch};
+use crate::shmem::{self, Status, layout, seen_history, watermarks};
+
+/// Shortest time between two writings of what the provider had seen.
+const SAVE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Shortest time between two looks for what need not be remembered any more.
+const FORGET_PAUSE: Duration = Duration::from_secs(10);
+
+/// The same where the last look left some.
+const FORGET_ON: Duration = Duration::from_millis(200);
+
+pub(crate) fn run(index: usize, queue: u32) {
+    let Some(area) = shmem::area() else {
+        bgworker::exit(0)
+    };
+    let Some(place) = area.subscriptions.get(index) else {
+        bgworker::exit(0)
+    };
+    if place
+        .applier_pid
+        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .is_err()
+    {
+        bgworker::exit(0);
+    }
+    bgworker::at_exit(forget, index);
+    // The number of a queue whose maker is gone cannot be attached to; then there is nothing to do here.
+    let Some(queue) = Receiver::attach(queue) else {
+        bgworker::exit(0)
+    };
+    bgworker::connect(area.local.read(|local| local.database_oid));
+    settle();
+    fence::acknowledge_by_report();
+    let name = place.text.read(|text| text.name.as_str().to_owned());
+    if let Err(error) = serve(place, queue) {
+        place.failed_in_applier.store(1, Release);
+        // Whoever sees the status finds its reason.
+        let other = place.set_error(&error);
+        place.set_action("waiting to try again");
+        if place.set_status(Status::Failed) || other {
+            log!("pg_ha subscription \"{name}\" failed: {error}");
+            events::record(
+                "subscription",
+                Severity::Error,
+                &format!("subscription \"{name}\" failed: {error}"),
+                serde_json::json!({ "subscription": name }),
+            );
+        }
+    }
+    bgworker::exit(0);
+}
+
+pub(crate) fn forget(index: usize) {
+    if let Some(area) = shmem::area() {
+        let place = &area.subscriptions[index];
+        place.gates_generation.store(0, Release);
+        for use_of_spool in [&place.spool_memory, &place.spool_disk, &place.spool_transactions] {
+            use_of_spool.store(0, Relaxed);
+        }
+        place.applier_pid.store(0, Release);
+        latch::wake(place.receiver_pid.load(Acquire));
+        latch::wake(area.supervisor_pid.load(Acquire));
+    }
+}
+
+/// Settings under which changes are applied, whatever the server's, the database's and the roles' own are.
+pub(crate) fn settle() {
+    // Triggers and rules fire as on a replica: only those enabled as REPLICA or ALWAYS.
+    bgworker::set(c"session_replication_role", c"replica");
+    // Policies are never applied silently.
+    bgworker::set(c"row_security", c"on");
+    // Values that come as text mean what the provider's session meant. The time zone is this database's own: values
+    // come with theirs, and it is what defaults and triggers count days by.
+    for (name, value) in CANONICAL {
+        if name != c"timezone" {
+            bgworker::set(name, value);
+        }
+    }
+    // A lost tail of commits comes again from the provider, which keeps it until it is flushed here.
+    bgworker::set(c"synchronous_commit", c"off");
+    // Nobody is there to answer for a slow statement or an idle transaction.
+    bgworker::set(c"statement_timeout", c"0");
+    bgworker::set(c"idle_in_transaction_session_timeout", c"0");
+    bgworker::set(c"lock_timeout", c"0");
+    for name in pg::compat::OTHER_TIMEOUTS {
+        bgworker::set(name, c"0");
+    }
+    // Triggers see what is committed, and defaults may draw from sequences.
+    bgworker::set(c"default_transaction_isolation", c"read committed");
+    bgworker::set(c"default_transaction_read_only", c"off");
+}
+
+/// Applies what comes until the receiver is gone.
+fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<(), String> {
+    let id = place.id.load(Acquire);
+    let subscription = crate::workers::read(|| worker_config::subscriptions(Some(id)))?
+        .pop()
+        .ok_or_else(|| "the subscription is not in the catalog any more".to_owned())?;
+    let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
+    let here = local.origin().map_err(|error| error.to_string())?;
+    let provider = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
+    let origin: Origin = crate::workers::read(|| origins::ensure(provider, &subscription.provider_uid))?
+        .ok_or_else(|| "the replication origin could not be made".to_owned())?;
+    bgworker::in_transaction(|| origin.use_in_session()).map_err(|caught| caught.describe())?;
+    // What is started from counts as flushed, so it has to be.
+    let start = subscription.start_after(origin.durable_progress());
+    let mut seen = SeenVersions::new(PgTimestamp(subscription.created_at));
+    // The table is a little behind, and outlives the server.
+    let (known, settled) = crate::workers::read(|| seen_origins::load(id))?;
+    watermarks::tell_settled(provider, settled);
+    for (node, timestamp) in known.into_iter().chain(seen_history::last(provider)) {
+        seen.advance(node, timestamp);
+    }
+    let mut apply = Apply::new(place, &subscription, here, provider, origin, start, seen);
+    apply.tidy()?;
+    let mut positions = Positions::new(place, origin, start);
+    pg::run_as::run_as(subscription.options.run_as());
+    let mut leaps = Leaps::default();
+    let mut saved = Instant::now();
+    let mut gates = Gates::new(place, id);
+    let mut spool = Spool::new(place, id);
+    let mut delay = Delay::new(place, subscription.apply_delay);
+    let mut clock = Clock::new();
+    let mut published = clock.now;
+    let mut statistics = bgworker::Statistics::new();
+    let (mut forgot, mut forget_pause) = (clock.now, FORGET_PAUSE);
+    loop {
+        bgworker::heed_signals(0);
+        if !apply.in_transaction() {
+            gates.attend(&mut positions, apply.tables())?;
+            // Now, rather than with the next transaction: whoever locks the catalogs then does not hold it up.
+            apply.attend_ways()?;
+            apply.attend_quarantine()?;
+            if clock.since(forgot) >= forget_pause {
+                let retention = guc::duplicate_retention().as_micros() as i64;
+                let more = apply.forget_noted(PgTimestamp(clock.now.saturating_sub(retention)))?;
+                forgot = clock.now;
+                forget_pause = if more { FORGET_ON } else { FORGET_PAUSE };
+            }
+        }
+        match queue.take() {
+            Taken::Message(message) => {
+                if !apply.in_transaction()
+                    && let Some(due) = due(&delay, message)
+                {
+                    while let Some(left) = delay.left(due) {
+                        let next = positions.publish(true)?;
+                        latch::wait(left.min(next));
+                        bgworker::heed_signals(0);
+                        // The queue cannot be asked while its message is held.
+                        if place.receiver_pid.load(Acquire) == 0 {
+                            return Ok(());
+                        }
+                        gates.attend(&mut positions, apply.tables())?;
+                    }
+                    delay.over();
+                }
+                if !apply.in_transaction()
+                    && let Some(frame) = frame(message)
+                {
+                    // Who has the origin may wait for a copier, and that one for this process.
+                    while !apply.claim(frame)? {
+                        positions.publish(true)?;
+                        bgworker::heed_signals(0);
+                        if place.receiver_pid.load(Acquire) == 0 {
+                            return Ok(());
+                        }
+                        gates.attend(&mut positions, apply.tables())?;
+                    }
+                }
+                take(&mut apply, &mut spool, &mut positions, &mut leaps, message)?;
+                apply.release_claim();
+                // While there is always something to do, the provider must still hear of what is done.
+                clock.look(apply.in_transaction());
+                if clock.since(published) >= positions.look() {
+                    published = clock.now;
+                    positions.publish(!apply.in_transaction())?;
+                    if !apply.in_transaction() {
+                        statistics.write();
+                    }
+                }
+            }
+            Taken::Detached => return Ok(()),
+            Taken::Empty => {
+                pg::walwriter::catch_up();
+                let mut next = positions.publish(!apply.in_transaction())?.min(forget_pause);
+                if !apply.in_transaction()
+                    && saved.elapsed() >= SAVE_PAUSE
+                    && let Some((seen, settled)) = apply.take_changed_seen()
+                {
+                    saved = Instant::now();
+                    // Without it a stream that starts again reports more than it should; nothing is lost.
+                    let _ = crate::workers::read(|| seen_origins::save(id, seen.iter(), settled));
+                }
+                if !apply.in_transaction()
+                    && let Some(left) = statistics.write()
+                {
+                    next = next.min(left);
+                }
+                latch::wait(next);
+                clock.now = pg::now();
+                published = clock.now;
+            }
+        }
+    }
+}
+
+/// The time, looked at no more often than needed: each commit looks at it anyway.
+struct Clock {
+    now: i64,
+    /// The end of the transaction that ended last.
+    ended: i64,
+}
+
+impl Clock {
+    pub(crate) fn new() -> Clock {
+        Clock {
+            now: pg::now(),
+            ended: 0,
+        }
+    }
+
+    /// After a message.
+    pub(crate) fn look(&mut self, in_transaction: bool) {
+        if !in_transaction {
+            let ended = pg::xact::ended_at();
+            if ended != self.ended {
+                (self.now, self.ended) = (ended, ended);
+                return;
+            }
+        }
+        self.now = pg::now();
+    }
+
+    /// How long ago that was; a clock that was set back has gone on too.
+    pub(crate) fn since(&self, then: i64) -> Duration {
+        Duration::from_micros(self.now.abs_diff(then))
+    }
+}
+
+/// When a message of the queue may be applied; None if at once.
+fn due(delay: &Delay, message: &[u8]) -> Option<i64> {
+    delay.due(frame(message)?)
+}
+
+/// The frame in a message of the queue; None if it brings none.
+pub(crate) fn frame(message: &[u8]) -> Option<&[u8]> {
+    let (head, payload) = message.split_at_checked(HEADER)?;
+    (head[0] == KIND_DATA).then_some(payload)
+}
+
+/// One message of the queue.
+fn take(
+    apply: &mut Apply,
+    spool: &mut Spool,
+    positions: &mut Positions,
+    leaps: &mut Leaps,
+    message: &[u8],
+) -> Result<(), String> {
+    let Some((head, payload)) = message.split_at_checked(HEADER) else {
+        return Err("the queue holds a message that is too short".to_owned());
+    };
+    if head[0] != KIND_DATA {
+        // Everything up to this position of the provider has passed through the queue before it.
+        let mut position = [0; 8];
+        position.copy_from_slice(&head[1..9]);
+        if !apply.in_transaction() && !spool.is_gathering() {
+            positions.received(u64::from_le_bytes(position));
+        }
+        if head[0] == KIND_ASKED {
+            positions.asked();
+        }
+        return Ok(());
+    }
+    if is_streamed(payload) {
+        return spool.frame(payload, apply, positions, leaps);
+    }
+    if spool.gathers(payload)? {
+        return spool.gathered(payload, apply, positions, leaps);
+    }
+    let whole = retry::OneFrame(payload);
+    retry::attempt(
+        apply,
+        positions,
+        leaps,
+        Some(&whole),
+        |apply, again, look, positions| apply.frame(payload, again, look, positions),
+    )
+}
+
+/// Inserts without a look, as long as that goes well.
+#[derive(Default)]
+pub(crate) struct Leaps {
+    /// So many transactions look first.
+    careful: u32,
+}
+
+impl Leaps {
+    /// Where one insert found its row to be there, others will: each costs an aborted transaction.
+    const CAREFUL: u32 = 1000;
+
+    pub(crate) fn next(&mut self) -> Look {
+        if self.careful == 0 {
+            return Look::Never;
+        }
+        self.careful -= 1;
+        Look::First
+    }
+
+    pub(crate) fn missed(&mut self) {
+        self.careful = Self::CAREFUL;
+    }
+}

@@ -1,0 +1,103 @@
+//! Deletes by sessions of this node are remembered, and keys that they change: by a trigger on the tables of replication
+//! sets, and for TRUNCATE by the hook that tells of it.
+#![allow(unsafe_code)]
+
+use pgrx::{pg_guard, pg_sys};
+
+use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
+use crate::logical::catalog::merge_columns;
+use crate::pg::server;
+use crate::shmem::tombstone_hints;
+
+/// How the server is to call [`ha_remember_delete`].
+#[unsafe(no_mangle)]
+#[expect(unreachable_pub, reason = "the server looks it up in the library by its name")]
+pub extern "C" fn pg_finfo_ha_remember_delete() -> &'static pg_sys::Pg_finfo_record {
+    const V1_API: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1_API
+}
+
+/// `ha.remember_delete()`, AFTER DELETE OR UPDATE FOR EACH ROW: an update that changes the key deletes the old one. (Which
+/// columns those are must not stand in the trigger: their types could not be altered then.) It does not fire where changes are applied: appliers remember what
+/// they delete themselves.
+///
+/// # Safety
+/// Called by PostgreSQL.
+#[unsafe(no_mangle)]
+#[pg_guard]
+pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+    // SAFETY: the context of a trigger's call is its data; an AFTER ROW trigger has the old row in its slot, and the
+    // relation is open and locked.
+    unsafe {
+        let context = (*fcinfo).context;
+        if !context.is_null() && (*context).type_ == pg_sys::NodeTag::T_TriggerData {
+            let data: *mut pg_sys::TriggerData = context.cast();
+            let timing = pg_sys::TRIGGER_EVENT_ROW | pg_sys::TRIGGER_EVENT_TIMINGMASK;
+            let (old, new) = ((*data).tg_trigslot, (*data).tg_newslot);
+            // Anybody can make such a trigger: partitions get it with the rights of who makes them.
+            if (*data).tg_event & timing == pg_sys::TRIGGER_EVENT_ROW
+                && !old.is_null()
+                && is_remembered((*data).tg_relation)
+                && merge_columns::is_published((*data).tg_relation)
+            {
+                let relation = (*data).tg_relation;
+                let table = (*relation).rd_id;
+                let event = (*data).tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
+                let left = match event {
+                    pg_sys::TRIGGER_EVENT_DELETE => true,
+                    pg_sys::TRIGGER_EVENT_UPDATE => {
+                        !new.is_null() && row_versions::changes_key(table, old, new)
+                    }
+                    _ => false,
+                };
+                if tombstone_hints::any_waiting() {
+                    parked_rows::session_changed(table, left.then_some(old));
+                }
+                if left {
+                    // Which life of the row it ends is told by its number, where a transaction ends several.
+                    let has_lives = !merge_columns::of(relation).is_empty();
+                    row_versions::remember_deleted(table, old, has_lives);
+                }
+            }
+        }
+    }
+    pg_sys::Datum::from(0)
+}
+
+/// A relation is about to be truncated.
+pub(crate) fn truncates(relation: pg_sys::Oid) {
+    // The hook is called in all databases. In others a schema `ha` is anybody's, with tables of any shape.
+    if !server::has_extension() {
+        return;
+    }
+    // SAFETY: a variable of this process; look-ups of a relation that is locked.
+    unsafe {
+        if tombstone_hints::any_waiting()
+            && pg_sys::SessionReplicationRole != pg_sys::SESSION_REPLICATION_ROLE_REPLICA as i32
+        {
+            parked_rows::forget_all(relation);
+        }
+        if pg_sys::SessionReplicationRole == pg_sys::SESSION_REPLICATION_ROLE_REPLICA as i32
+            || relation.to_u32() < pg_sys::FirstNormalObjectId
+            || pg_sys::get_rel_persistence(relation) as u8 != pg_sys::RELPERSISTENCE_PERMANENT
+        {
+            return;
+        }
+        let table = pg_sys::relation_open(relation, pg_sys::NoLock as i32);
+        let remembered = is_remembered(table);
+        pg_sys::relation_close(table, pg_sys::NoLock as i32);
+        if remembered {
+            tombstones::remember_truncate(relation);
+        }
+    }
+}
+
+/// Deletes matter where others' changes come, and in tables with merge columns also to whoever copies them: changes of third
+/// nodes tell it the life of their row by them.
+///
+/// # Safety
+/// The relation is open and locked.
+unsafe fn is_remembered(relation: pg_sys::Relation) -> bool {
+    // SAFETY: the caller's promise.
+    tombstone_hints::wants_local() || !unsafe { merge_columns::of(relation) }.is_empty()
+}

@@ -1,0 +1,356 @@
+//! `ha.merge_columns()`: the trigger of tables with merge columns, on the node that writes.
+//!
+//! Merging a change elsewhere takes what the change itself does not hold in the WAL: the values of counters before it,
+//! and the newest delete of the key that was known. The trigger puts both into the WAL, in a logical message of the
+//! transaction directly before the change, and nothing where there is nothing to tell. `BEFORE`, since the messages of
+//! an `AFTER` trigger come when the whole statement is done. Appliers do not fire it: what they write was told by its
+//! writer.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+
+use pg_ha_model::{NodeId, PgTimestamp};
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{Death, MergeRule};
+use pg_ha_replication::protocol::codec::{Note, NoteKind};
+use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
+
+use super::insert_recheck;
+use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
+use crate::logical::apply::exec::{Stamp, lookup};
+use crate::logical::catalog::merge_columns::{self, MergeColumn};
+use crate::logical::catalog::origins;
+use crate::node::identity;
+use crate::pg::error::Report;
+use crate::pg::origin::Origin;
+use crate::pg::{compat, datum};
+use crate::shmem::{self, tombstone_hints};
+
+/// The prefix of the messages. Only the output plugin of this server reads them.
+pub(crate) const NOTE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
+
+/// What the server asks of a C function before it calls it.
+#[unsafe(no_mangle)]
+extern "C-unwind" fn pg_finfo_merge_columns_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const VERSION: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &VERSION
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+unsafe extern "C-unwind" fn merge_columns_wrapper(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+    // SAFETY: the server passes a call; its context says whether a trigger is fired, and is its data then.
+    unsafe {
+        let context = (*call).context;
+        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
+            misused("was not called as a trigger");
+        }
+        let data = &*context.cast::<pg_sys::TriggerData>();
+        let event = data.tg_event;
+        let before_row = pg_sys::TRIGGER_EVENT_BEFORE | pg_sys::TRIGGER_EVENT_ROW;
+        let timing = pg_sys::TRIGGER_EVENT_TIMINGMASK | pg_sys::TRIGGER_EVENT_ROW;
+        if event & timing != before_row {
+            misused("was not fired before a row's change");
+        }
+        let row = match event & pg_sys::TRIGGER_EVENT_OPMASK {
+            pg_sys::TRIGGER_EVENT_INSERT => {
+                insert(data);
+                data.tg_trigtuple
+            }
+            pg_sys::TRIGGER_EVENT_UPDATE => update(data),
+            _ => misused("was fired by neither INSERT nor UPDATE"),
+        };
+        pg_sys::Datum::from(row)
+    }
+}
+
+fn misused(how: &str) -> ! {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+        format!("ha.merge_columns() {how}"),
+    )
+    .detail("It is the trigger of tables with merge columns: BEFORE INSERT OR UPDATE, FOR EACH ROW.")
+    .hint("ha.column_set_merge makes it where it is needed.")
+    .raise()
+}
+
+/// # Safety
+/// Fired before the insert of a row.
+unsafe fn insert(data: &pg_sys::TriggerData) {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let columns = merge_columns::of(data.tg_relation);
+        if columns.is_empty() || !compat::is_logically_logged(data.tg_relation) {
+            return;
+        }
+        insert_recheck::check();
+        let rows = (None, data.tg_trigslot);
+        written(data.tg_relation, NoteKind::Insert, rows, Vec::new());
+    }
+}
+
+/// Before a row is written: tells of it what its change does not hold. `before`: the row that it replaces, if any.
+///
+/// # Safety
+/// In a transaction that may write; the relation is open, the slots hold rows of it.
+unsafe fn written(
+    relation: pg_sys::Relation,
+    kind: NoteKind,
+    (before, row): (Option<*mut pg_sys::TupleTableSlot>, *mut pg_sys::TupleTableSlot),
+    old: Vec<(u16, Option<&[u8]>)>,
+) {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let table = (*relation).rd_id;
+        let arrives = before.is_none_or(|before| row_versions::changes_key(table, before, row));
+        // Whoever is deleting a row there, or making it wait, is waited for: what is looked for below can be found then.
+        let key = if arrives && tombstone_hints::wants_local() {
+            lookup::free_key(relation, row)
+        } else {
+            None
+        };
+        refuse_waiting(relation, row);
+        // Counted before it is looked for.
+        let arrival = key.and_then(|key| {
+            let root = row_versions::root_of(table)?;
+            Some((root, key, insert_recheck::deaths(root, table)))
+        });
+        let told = tell(relation, kind, (before, row), old);
+        if let Some((root, key, deaths)) = arrival {
+            insert_recheck::remember((root, table), key, deaths, told);
+        }
+    }
+}
+
+/// A row with the key of one that waits would hide what was counted there.
+///
+/// # Safety
+/// In a transaction; the relation is open, `row` holds the row to be written.
+unsafe fn refuse_waiting(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlot) {
+    // SAFETY: the caller's promise.
+    if unsafe { parked_rows::is_waiting((*relation).rd_id, row) } {
+        // SAFETY: the relation is open; its name is nul-terminated.
+        let name = unsafe { datum::identifier((*(*relation).rd_rel).relname.data.as_ptr()) };
+        Report::new(
+            PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
+            format!("a row of table \"{name}\" with this key is waiting"),
+        )
+        .detail("A newer row has the value of another unique or exclusion constraint that it wants, see ha.waiting_rows.")
+        .hint("Change or delete the row that has that value: then this one returns, with what was counted in it.")
+        .raise();
+    }
+}
+
+/// The row to be written: the one that came unless a bound has to be kept.
+///
+/// # Safety
+/// Fired before the update of a row.
+unsafe fn update(data: &pg_sys::TriggerData) -> pg_sys::HeapTuple {
+    // SAFETY: the caller's promise; both rows are of the relation.
+    unsafe {
+        let (old, mut new) = (data.tg_trigtuple, data.tg_newtuple);
+        let columns = merge_columns::of(data.tg_relation);
+        if columns.is_empty() {
+            return new;
+        }
+        let desc = (*data.tg_relation).rd_att;
+        let mut told = Vec::new();
+        for column in columns.iter() {
+            let (before, after) = (value(old, desc, column), value(new, desc, column));
+            match column.rule {
+                MergeRule::LastUpdate => {}
+                MergeRule::Delta => {
+                    let before = before.map(|value| column.raw(value));
+                    if before != after.map(|value| column.raw(value)) {
+                        told.push((column.number as u16, before));
+                    }
+                }
+                MergeRule::Max | MergeRule::Min => {
+                    let Some(kept) = before else { continue };
+                    let keeps = after.is_none_or(|after| {
+                        let order = column.compare(kept, after);
+                        if column.rule == MergeRule::Max {
+                            order.is_gt()
+                        } else {
+                            order.is_lt()
+                        }
+                    });
+                    if keeps {
+                        let (mut number, mut value, mut null) = (i32::from(column.number), kept, false);
+                        new = pg_sys::heap_modify_tuple_by_cols(
+                            new,
+                            desc,
+                            1,
+                            &raw mut number,
+                            &raw mut value,
+                            &raw mut null,
+                        );
+                    }
+                }
+            }
+        }
+        if compat::is_logically_logged(data.tg_relation) {
+            let own = pg_sys::TransactionIdIsCurrentTransactionId((*(*old).t_data).t_choice.t_heap.t_xmin);
+            insert_recheck::updates((*data.tg_relation).rd_id, data.tg_trigslot, own);
+            let old = told
+                .iter()
+                .map(|(number, value)| (*number, value.as_deref()))
+                .collect();
+            let rows = (Some(data.tg_trigslot), data.tg_newslot);
+            written(data.tg_relation, NoteKind::Update, rows, old);
+        }
+        new
+    }
+}
+
+/// # Safety
+/// `row` is a row with this descriptor.
+unsafe fn value(
+    row: pg_sys::HeapTuple,
+    desc: pg_sys::TupleDesc,
+    column: &MergeColumn,
+) -> Option<pg_sys::Datum> {
+    let mut null = true;
+    // SAFETY: the caller's promise; the column is one of the relation's.
+    let value = unsafe { pg_sys::heap_getattr(row, i32::from(column.number), desc, &mut null) };
+    (!null).then_some(value)
+}
+
+/// Who writes here; None: nobody whose changes are sent. After a start sessions may write before the supervisor has told.
+fn here() -> Option<NodeId> {
+    if let Some(local) = shmem::local_node() {
+        return local.origin().ok();
+    }
+    match identity::on_disk() {
+        Ok(identity) => NodeId::new(identity?.group_id.cast_unsigned()).ok(),
+        Err(error) => Report::from(error).raise(),
+    }
+}
+
+/// The newest delete of a row's key, where another node made it. One of this node came, or comes, to everybody before what
+/// is written now: it is known without being told. `before`: the row as it stands, where there is one.
+///
+/// # Safety
+/// In a transaction; the slots hold rows of the table, which is locked.
+unsafe fn known_death(
+    table: pg_sys::Oid,
+    row: *mut pg_sys::TupleTableSlot,
+    before: Option<*mut pg_sys::TupleTableSlot>,
+) -> Option<Death> {
+    let here = here()?;
+    // SAFETY: the caller's promise.
+    let newest = unsafe { row_versions::newest_death(table, row, before, &mut newer(here)) }?;
+    Some(death(here, newest.newest)).filter(|death| death.version.origin != here)
+}
+
+/// The same of a key by its name. In a transaction.
+pub(super) fn newest_foreign(root: pg_sys::Oid, table: pg_sys::Oid, name: &[u8]) -> Option<Death> {
+    let here = here()?;
+    let newest = tombstones::newest_death(root, table, name, &mut newer(here))?;
+    Some(death(here, newest.newest)).filter(|death| death.version.origin != here)
+}
+
+/// Which of two deletes is the newer one.
+fn newer(here: NodeId) -> impl FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32) {
+    move |one, other| {
+        if death(here, other) > death(here, one) {
+            other
+        } else {
+            one
+        }
+    }
+}
+
+fn death(here: NodeId, (stamp, step): (Stamp, u32)) -> Death {
+    let version = match stamp {
+        Stamp::Own => Version {
+            timestamp: PgTimestamp(i64::MAX),
+            origin: here,
+        },
+        Stamp::Transaction { timestamp, origin } => Version {
+            timestamp: timestamp.map_or(PgTimestamp::BEGIN, PgTimestamp),
+            origin: node_of(origin).unwrap_or(here),
+        },
+        Stamp::True { timestamp, node } => Version {
+            timestamp: PgTimestamp(timestamp),
+            origin: NodeId::new(u32::from(node)).unwrap_or(here),
+        },
+        Stamp::NotAfter { timestamp } => Version {
+            timestamp: PgTimestamp(timestamp),
+            origin: NodeId::MAX,
+        },
+    };
+    Death { version, step }
+}
+
+/// The node that a replication origin stands for; None: the local one.
+fn node_of(origin: u16) -> Option<NodeId> {
+    if origin == 0 {
+        return None;
+    }
+    Origin(origin).name().as_deref().and_then(origins::node_of_name)
+}
+
+/// Writes the note, if there is anything to tell. Returns the delete that it tells.
+///
+/// # Safety
+/// In a transaction that may write; `row` holds the row to be written, as far as its key, and `before` the one that it
+/// replaces.
+unsafe fn tell(
+    relation: pg_sys::Relation,
+    kind: NoteKind,
+    (before, row): (Option<*mut pg_sys::TupleTableSlot>, *mut pg_sys::TupleTableSlot),
+    old: Vec<(u16, Option<&[u8]>)>,
+) -> Option<Death> {
+    // SAFETY: the caller's promise.
+    let after = unsafe { known_death((*relation).rd_id, row, before) };
+    // SAFETY: reads this process's transaction state; the relation is open.
+    let (top, table) = unsafe {
+        let top = u32::from(pg_sys::GetTopTransactionIdIfAny());
+        (top, (*relation).rd_id.to_u32())
+    };
+    if old.is_empty() && after.is_none() && !(top != 0 && left_behind(top, table)) {
+        return None;
+    }
+    let left = kind == NoteKind::Insert && after.is_some();
+    let note = Note {
+        kind,
+        // SAFETY: the relation is open.
+        relation: unsafe { (*relation).rd_id }.to_u32(),
+        after,
+        old,
+    };
+    let mut content = Vec::with_capacity(64);
+    if let Err(error) = note.write(&mut content) {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            format!("pg_ha cannot replicate a change: {error}"),
+        )
+        .raise();
+    }
+    compat::log_message(NOTE_MESSAGE, &content, true);
+    if left {
+        // SAFETY: reads this process's transaction state; the message has given the transaction its number.
+        let top = unsafe { u32::from(pg_sys::GetTopTransactionIdIfAny()) };
+        LEFT.with_borrow_mut(|(xid, tables)| {
+            if *xid != top {
+                *xid = top;
+                tables.clear();
+            }
+            if !tables.contains(&table) {
+                tables.push(table);
+            }
+        });
+    }
+    after
+}
+
+thread_local! {
+    /// The tables into which a transaction has told of a delete before an insert. `ON CONFLICT DO NOTHING` may leave that
+    /// behind without a row, and it must not be taken for the next one's: whatever follows there gets a note of its own.
+    static LEFT: RefCell<(u32, Vec<u32>)> = const { RefCell::new((0, Vec::new())) };
+}
+
+fn left_behind(top: u32, table: u32) -> bool {
+    LEFT.with_borrow(|(xid, tables)| *xid == top && tables.contains(&table))
+}

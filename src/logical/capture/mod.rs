@@ -1,0 +1,5 @@
+//! Triggers on the writing node that record what conflict resolution needs later.
+
+pub(crate) mod delete_trigger;
+pub(crate) mod insert_recheck;
+pub(crate) mod merge_trigger;

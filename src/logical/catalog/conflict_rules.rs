@@ -1,0 +1,414 @@
+//! `ha.column_merge_rules` and `ha.conflict_resolvers`: how concurrent changes of a table are settled.
+//!
+//! Every change tells running decoding sessions and appliers to look at the table again, by an invalidation that comes
+//! with the commit.
+
+use pg_ha_replication::conflict::MergeRule;
+use pg_ha_replication::conflict::types::{ConflictType, Version};
+use pgrx::pg_sys::Oid;
+
+use crate::pg::server;
+use crate::pg::spi::{Error, execute, read, read_one};
+use crate::shmem;
+
+/// A column of a table, as far as a merge rule asks.
+pub(crate) struct Column {
+    /// `pg_attribute.attnum`; below 0 for system columns.
+    pub(crate) number: i16,
+    pub(crate) type_oid: Oid,
+    /// `pg_type.typtype`: `d` for a domain.
+    pub(crate) type_kind: char,
+    pub(crate) type_name: String,
+    pub(crate) generated: bool,
+    /// It belongs to the primary key or the replica identity index.
+    pub(crate) key: bool,
+}
+
+/// The column of this name.
+pub(crate) fn column(relation: Oid, name: &str) -> Result<Option<Column>, Error> {
+    read_one(
+        "SELECT a.attnum, a.atttypid, t.typtype::text, pg_catalog.format_type(a.atttypid, a.atttypmod), \
+                a.attgenerated <> '', \
+                EXISTS (SELECT FROM pg_catalog.pg_index i \
+                         WHERE i.indrelid = a.attrelid AND (i.indisprimary OR i.indisreplident) \
+                           AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])) \
+           FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+          WHERE a.attrelid = $1 AND a.attname = $2::text::name AND NOT a.attisdropped",
+        &[relation.into(), name.into()],
+        |row| {
+            let kind: String = row.get(3)?;
+            Ok(Column {
+                number: row.get(1)?,
+                type_oid: row.get(2)?,
+                type_kind: kind.chars().next().unwrap_or(' '),
+                type_name: row.get(4)?,
+                generated: row.get(5)?,
+                key: row.get(6)?,
+            })
+        },
+    )
+}
+
+/// Whether rows of the table can be found by an index: the replica identity's, or a primary key that is checked at once.
+pub(crate) fn has_key_index(relation: Oid) -> Result<bool, Error> {
+    Ok(read_one(
+        "SELECT 1 FROM pg_catalog.pg_index i WHERE i.indrelid = $1 AND i.indisvalid \
+            AND (i.indisreplident OR i.indisprimary AND i.indimmediate)",
+        &[relation.into()],
+        |row| row.get::<i32>(1),
+    )?
+    .is_some())
+}
+
+/// The rules of a table's columns, by the columns' names now.
+pub(crate) fn merge_rules(relation: Oid) -> Result<Vec<(String, MergeRule)>, Error> {
+    read(
+        "SELECT a.attname::text, r.rule FROM ha.column_merge_rules r \
+           JOIN pg_catalog.pg_attribute a ON a.attrelid = r.relation AND a.attnum = r.column_number \
+          WHERE r.relation = $1::oid::regclass ORDER BY 1",
+        &[relation.into()],
+        |row| {
+            let rule: String = row.get(2)?;
+            let rule = MergeRule::from_name(&rule).ok_or(Error::Content {
+                table: "ha.column_merge_rules",
+                reason: rule,
+            })?;
+            Ok((row.get(1)?, rule))
+        },
+    )
+}
+
+/// The numbers of the columns with the rule `delta`.
+pub(crate) fn counted(relation: Oid) -> Result<Vec<i16>, Error> {
+    read(
+        "SELECT column_number FROM ha.column_merge_rules WHERE relation = $1::oid::regclass AND rule = 'delta' ORDER BY 1",
+        &[relation.into()],
+        |row| row.get(1),
+    )
+}
+
+/// Gives a column a rule; [`MergeRule::LastUpdate`] takes it away.
+pub(crate) fn set_merge_rule(relation: Oid, column: &str, number: i16, rule: MergeRule) -> Result<(), Error> {
+    execute(
+        "DELETE FROM ha.column_merge_rules WHERE relation = $1::oid::regclass AND column_number = $2",
+        &[relation.into(), number.into()],
+    )?;
+    if rule != MergeRule::LastUpdate {
+        execute(
+            "INSERT INTO ha.column_merge_rules (relation, column_name, rule, column_number) \
+             VALUES ($1::oid::regclass, $2::text::name, $3, $4)",
+            &[
+                relation.into(),
+                column.into(),
+                rule.as_str().into(),
+                number.into(),
+            ],
+        )?;
+    }
+    invalidate(relation)
+}
+
+/// The trigger's name: after those of most users, since what they change of a row has to be told too.
+pub(crate) const TRIGGER: &str = "~ha_merge_columns";
+
+/// For queries: whether trigger `g` of a table tells decoding the numbers of the columns with the rule `delta`. A dump brings them
+/// as they were, and the columns have others there when some had been dropped.
+/// Those of dropped columns do not matter.
+const TELLS: &str = "ARRAY(SELECT n.column_number FROM ha.column_merge_rules n \
+                            WHERE n.relation = g.tgrelid::regclass AND n.rule = 'delta' ORDER BY 1) \
+     = ARRAY(SELECT o.attnum FROM pg_catalog.pg_attribute o \
+              WHERE o.attrelid = g.tgrelid AND NOT o.attisdropped AND o.attnum::text = ANY ( \
+                    pg_catalog.string_to_array(pg_catalog.encode(g.tgargs, 'escape'), E'\\\\000')) ORDER BY 1)";
+
+/// Makes the triggers of all tables anew that do not.
+pub(crate) fn mend_triggers() -> Result<(), Error> {
+    let tables: Vec<(Oid, String)> = read(
+        &format!(
+            "SELECT g.tgrelid, pg_catalog.format('%I.%I', s.nspname, c.relname) FROM pg_catalog.pg_trigger g \
+               JOIN pg_catalog.pg_class c ON c.oid = g.tgrelid JOIN pg_catalog.pg_namespace s ON s.oid = c.relnamespace \
+              WHERE g.tgname = $1::text::name AND g.tgparentid = 0 \
+                AND g.tgrelid::regclass IN (SELECT relation FROM ha.column_merge_rules) AND NOT {TELLS}"
+        ),
+        &[TRIGGER.into()],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?;
+    for (relation, table) in tables {
+        set_trigger(&table, Some(&counted(relation)?))?;
+    }
+    Ok(())
+}
+
+/// Whether the table has the trigger: None if not, else whether it tells the columns with the rule `delta`.
+pub(crate) fn trigger(relation: Oid) -> Result<Option<bool>, Error> {
+    read_one(
+        &format!(
+            "SELECT {TELLS} FROM pg_catalog.pg_trigger g \
+               JOIN pg_catalog.pg_proc p ON p.oid = g.tgfoid JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace \
+              WHERE g.tgrelid = $1 AND g.tgname = $2::text::name AND n.nspname = 'ha' AND p.proname = 'merge_columns'"
+        ),
+        &[relation.into(), TRIGGER.into()],
+        |row| row.get(1),
+    )
+}
+
+/// Gives a table the trigger, or takes it away. `table`: its name, qualified and quoted; `counted`: the numbers of the columns
+/// with the rule `delta`, which decoding reads there.
+pub(crate) fn set_trigger(table: &str, counted: Option<&[i16]>) -> Result<(), Error> {
+    let name = pgrx::spi::quote_identifier(TRIGGER);
+    let there = read_one(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = $1::pg_catalog.regclass AND tgname = $2::text::name)",
+        &[table.into(), TRIGGER.into()],
+        |row| row.get::<bool>(1),
+    )?;
+    if there == Some(true) {
+        execute(&format!("DROP TRIGGER {name} ON {table}"), &[])?;
+    }
+    let Some(counted) = counted else { return Ok(()) };
+    let numbers: Vec<String> = counted.iter().map(i16::to_string).collect();
+    execute(
+        &format!(
+            "CREATE TRIGGER {name} BEFORE INSERT OR UPDATE ON {table} \
+             FOR EACH ROW EXECUTE FUNCTION ha.merge_columns({})",
+            numbers.join(", ")
+        ),
+        &[],
+    )?;
+    // Else it would stand in the way of DROP EXTENSION.
+    execute(
+        &format!("ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"),
+        &[],
+    )?;
+    Ok(())
+}
+
+/// Keeps writers of the table out until the transaction ends: no transaction shall write under two rules.
+pub(crate) fn lock(table: &str) -> Result<(), Error> {
+    execute(&format!("LOCK TABLE {table} IN SHARE ROW EXCLUSIVE MODE"), &[])?;
+    Ok(())
+}
+
+/// Sets who decides conflicts of a type; None: nobody but the setting for all tables.
+pub(crate) fn set_resolver(
+    relation: Oid,
+    conflict_type: &str,
+    resolver: Option<(&str, Option<Oid>)>,
+) -> Result<(), Error> {
+    execute(
+        "DELETE FROM ha.conflict_resolvers WHERE relation = $1::oid::regclass AND conflict_type = $2",
+        &[relation.into(), conflict_type.into()],
+    )?;
+    if let Some((resolver, function)) = resolver {
+        execute(
+            "INSERT INTO ha.conflict_resolvers (relation, conflict_type, resolver, function) \
+             VALUES ($1::oid::regclass, $2, $3, $4::oid::regprocedure)",
+            &[
+                relation.into(),
+                conflict_type.into(),
+                resolver.into(),
+                function.into(),
+            ],
+        )?;
+    }
+    invalidate(relation)
+}
+
+/// A function that may be meant by a name.
+pub(crate) struct Function {
+    pub(crate) oid: Oid,
+    /// With its schema and arguments.
+    pub(crate) signature: String,
+    pub(crate) returns: String,
+    /// `pg_proc.prokind`.
+    pub(crate) kind: char,
+    pub(crate) returns_set: bool,
+    pub(crate) volatile: bool,
+    /// Its arguments are what a resolver is given.
+    pub(crate) fits: bool,
+    /// The table's owner may call it.
+    pub(crate) callable: bool,
+}
+
+/// What a resolver function is given.
+pub(crate) const RESOLVER_ARGUMENTS: &str =
+    "text, jsonb, timestamp with time zone, name, jsonb, timestamp with time zone, name";
+
+/// The functions of this schema and name.
+pub(crate) fn functions(schema: &str, name: &str, for_table: Oid) -> Result<Vec<Function>, Error> {
+    read(
+        "SELECT p.oid, pg_catalog.format('%I.%I(%s)', n.nspname, p.proname, \
+                                         pg_catalog.oidvectortypes(p.proargtypes)), \
+                coalesce(pg_catalog.pg_get_function_result(p.oid), 'nothing'), p.prokind::text, p.proretset, \
+                p.provolatile = 'v', \
+                pg_catalog.oidvectortypes(p.proargtypes) = $3, \
+                pg_catalog.has_function_privilege(c.relowner, p.oid, 'EXECUTE') \
+                    AND pg_catalog.has_schema_privilege(c.relowner, n.oid, 'USAGE') \
+           FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace, \
+                pg_catalog.pg_class c \
+          WHERE n.nspname = $1::text::name AND p.proname = $2::text::name AND c.oid = $4 \
+          ORDER BY 7 DESC, 2",
+        &[
+            schema.into(),
+            name.into(),
+            RESOLVER_ARGUMENTS.into(),
+            for_table.into(),
+        ],
+        |row| {
+            let kind: String = row.get(4)?;
+            Ok(Function {
+                oid: row.get(1)?,
+                signature: row.get(2)?,
+                returns: row.get(3)?,
+                kind: kind.chars().next().unwrap_or(' '),
+                returns_set: row.get(5)?,
+                volatile: row.get(6)?,
+                fits: row.get(7)?,
+                callable: row.get(8)?,
+            })
+        },
+    )
+}
+
+/// One side of a conflict, for a resolver function.
+pub(crate) struct Side {
+    /// As JSON.
+    pub(crate) row: Option<String>,
+    /// As far as it is known.
+    pub(crate) version: Option<Version>,
+}
+
+impl Side {
+    /// When it was committed (TimestampTz), and the name of the node that did.
+    fn told(&self) -> (Option<i64>, Option<String>) {
+        let Some(version) = self.version else {
+            return (None, None);
+        };
+        let id = u32::from(version.origin.get());
+        let node = shmem::nodes().into_iter().find(|node| node.node_id == id);
+        (
+            Some(version.timestamp.0),
+            node.map(|node| node.node_name.as_str().to_owned()),
+        )
+    }
+}
+
+/// Calls a resolver function as the current user; returns its answer. What it raises is raised.
+pub(crate) fn call_resolver(
+    function: Oid,
+    kind: ConflictType,
+    local: &Side,
+    remote: &Side,
+) -> Result<Option<String>, Error> {
+    let name: Option<String> = read_one(
+        "SELECT pg_catalog.format('%I.%I', n.nspname, p.proname) \
+           FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace WHERE p.oid = $1",
+        &[function.into()],
+        |row| row.get(1),
+    )?;
+    let Some(name) = name else { return Ok(None) };
+    let ((local_at, local_by), (remote_at, remote_by)) = (local.told(), remote.told());
+    let at = |number: u32| {
+        format!("'2000-01-01 00:00:00+00'::timestamptz + ${number}::bigint * interval '1 microsecond'")
+    };
+    let answer = read_one(
+        &format!(
+            "SELECT {name}($1::text, $2::jsonb, {}, $4::name, $5::jsonb, {}, $7::name)",
+            at(3),
+            at(6)
+        ),
+        &[
+            kind.as_str().into(),
+            local.row.as_deref().into(),
+            local_at.into(),
+            local_by.as_deref().into(),
+            remote.row.as_deref().into(),
+            remote_at.into(),
+            remote_by.as_deref().into(),
+        ],
+        |row| row.maybe::<String>(1),
+    )?;
+    Ok(answer.flatten())
+}
+
+/// The parts of a qualified name; raises where it is none.
+pub(crate) fn parse_name(name: &str) -> Result<Vec<String>, Error> {
+    read_one("SELECT pg_catalog.parse_ident($1)", &[name.into()], |row| {
+        row.get(1)
+    })?
+    .ok_or(Error::Null { column: 1 })
+}
+
+/// The rules of a table as nodes tell one another: readable, and equal exactly where they are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Described {
+    pub(crate) schema: String,
+    pub(crate) name: String,
+    pub(crate) columns: String,
+    pub(crate) resolvers: String,
+}
+
+/// What one node asks another.
+pub(crate) const DESCRIBE: &str =
+    "SELECT nspname::text, relname::text, columns, resolvers FROM ha.rules_of($1::text[])";
+
+/// Schema, table, column and rule of all that have one.
+pub(crate) const COLUMNS: &str = "SELECT n.nspname::text, c.relname::text, r.column_name::text, r.rule \
+       FROM ha.column_merge_rules r JOIN pg_catalog.pg_class c ON c.oid = r.relation \
+       JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace ORDER BY 1, 2, 3";
+
+/// Schema, table, type of conflict, and resolver of all that have one; a function by its qualified name.
+pub(crate) const RESOLVERS: &str = "SELECT n.nspname::text, c.relname::text, r.conflict_type, \
+            coalesce((SELECT pg_catalog.format('%I.%I', m.nspname, p.proname) FROM pg_catalog.pg_proc p \
+                        JOIN pg_catalog.pg_namespace m ON m.oid = p.pronamespace WHERE p.oid = r.function), r.resolver) \
+       FROM ha.conflict_resolvers r JOIN pg_catalog.pg_class c ON c.oid = r.relation \
+       JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace ORDER BY 1, 2, 3";
+
+/// The table of this name.
+pub(crate) fn relation_named(schema: &str, name: &str) -> Result<Option<Oid>, Error> {
+    read_one(
+        "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE n.nspname = $1::text::name AND c.relname = $2::text::name",
+        &[schema.into(), name.into()],
+        |row| row.get(1),
+    )
+}
+
+/// The rules of these tables (quoted names), and of all that have any.
+pub(crate) fn describe(tables: &[String]) -> Result<Vec<Described>, Error> {
+    read(DESCRIBE, &[tables.to_vec().into()], |row| {
+        Ok(Described {
+            schema: row.get(1)?,
+            name: row.get(2)?,
+            columns: row.get(3)?,
+            resolvers: row.get(4)?,
+        })
+    })
+}
+
+/// Tables with merge rules and without the trigger that carries them out, or with one that does not fire, or not for all.
+pub(crate) fn without_trigger() -> Result<Vec<String>, Error> {
+    read(
+        &format!(
+            "SELECT DISTINCT r.relation::text FROM ha.column_merge_rules r \
+              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_trigger g \
+                                  JOIN pg_catalog.pg_proc p ON p.oid = g.tgfoid \
+                                  JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace \
+                                 WHERE g.tgrelid = r.relation AND g.tgenabled IN ('O', 'A') \
+                                   AND n.nspname = 'ha' AND p.proname = 'merge_columns' AND {TELLS}) \
+              ORDER BY 1"
+        ),
+        &[],
+        |row| row.get(1),
+    )
+}
+
+/// The table itself and, where it is partitioned, everything below it.
+fn invalidate(relation: Oid) -> Result<(), Error> {
+    let relations: Vec<Oid> = read(
+        "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = $1 \
+         UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree($1::oid::regclass)",
+        &[relation.into()],
+        |row| row.get(1),
+    )?;
+    relations.into_iter().for_each(server::invalidate_relation);
+    Ok(())
+}

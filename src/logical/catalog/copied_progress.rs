@@ -1,0 +1,129 @@
+//! How far a provider had applied third nodes when it was copied from, `ha.copied_progress`.
+
+use pg_ha_model::{Lsn, NodeId};
+use pg_ha_replication::origin::sync_progress::Came;
+
+use crate::pg::spi::{Error, execute, read, read_one};
+
+/// Everything that a node committed before this position of its own WAL has been applied somewhere.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeProgress {
+    pub(crate) node_id: i32,
+    pub(crate) node_uid: String,
+    pub(crate) lsn: u64,
+    /// Which of that node's sets are received from it, as text.
+    pub(crate) replication_sets: String,
+}
+
+/// For queries anywhere: node, its uid, the position and the sets, as text.
+pub(crate) const QUERY: &str = "SELECT p.node_id::text, p.node_uid::text, p.lsn::text, coalesce(s.replication_sets::text, '{}') \
+      FROM ha.applied_progress() p JOIN ha.nodes n USING (node_id) \
+      LEFT JOIN ha.subscriptions s ON s.provider_node = n.node_name";
+
+/// What this node has applied of others to which it has a subscription.
+pub(crate) fn here() -> Result<Vec<NodeProgress>, Error> {
+    read(
+        "SELECT p.node_id, p.node_uid::text, (p.lsn - '0/0'::pg_lsn)::bigint, s.replication_sets::text \
+           FROM ha.applied_progress() p \
+           JOIN ha.subscription_catalog s ON s.provider_node_id = p.node_id",
+        &[],
+        |row| {
+            Ok(NodeProgress {
+                node_id: row.get(1)?,
+                node_uid: row.get(2)?,
+                lsn: row.get::<i64>(3)?.cast_unsigned(),
+                replication_sets: row.get(4)?,
+            })
+        },
+    )
+}
+
+/// Notes, in the transaction that brings the rows of a table, what its copy contains of other nodes.
+pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error> {
+    execute(
+        "DELETE FROM ha.copied_progress WHERE table_id = $1",
+        &[table_id.into()],
+    )?;
+    execute(
+        "DELETE FROM ha.subscription_tables old USING ha.subscription_tables new \
+          WHERE new.table_id = $1 AND old.subscription_id IS NULL AND (old.nspname, old.relname) = (new.nspname, new.relname)",
+        &[table_id.into()],
+    )?;
+    for known in progress {
+        execute(
+            "INSERT INTO ha.copied_progress (table_id, node_id, node_uid, lsn, replication_sets) \
+             VALUES ($1, $2, $3::uuid, '0/0'::pg_lsn + $4::numeric, $5::text[])",
+            &[
+                table_id.into(),
+                known.node_id.into(),
+                known.node_uid.as_str().into(),
+                known.lsn.cast_signed().into(),
+                known.replication_sets.as_str().into(),
+            ],
+        )?;
+    }
+    Ok(())
+}
+
+/// Before a subscription is dropped: what came with its copies stays known for the other subscriptions that there are.
+pub(crate) fn outlive(subscription_id: i32) -> Result<(), Error> {
+    execute(
+        "WITH kept AS ( \
+             UPDATE ha.subscription_tables \
+                SET subscription_id = NULL, state = 'ready', sync_lsn = least(copied_lsn, sync_lsn) \
+              WHERE subscription_id = $1 AND copied_lsn IS NOT NULL RETURNING table_id, sync_lsn) \
+         INSERT INTO ha.copied_progress (table_id, node_id, node_uid, lsn) \
+         SELECT kept.table_id, n.node_id, n.node_uid, kept.sync_lsn \
+           FROM kept, ha.subscription_catalog s JOIN ha.node_catalog n ON n.node_id = s.provider_node_id \
+          WHERE s.subscription_id = $1 ON CONFLICT DO NOTHING",
+        &[subscription_id.into()],
+    )?;
+    execute(
+        "DELETE FROM ha.subscription_tables \
+          WHERE subscription_id IS NULL AND NOT EXISTS (SELECT FROM ha.subscription_catalog WHERE subscription_id <> $1)",
+        &[subscription_id.into()],
+    )?;
+    Ok(())
+}
+
+/// What the last copy of a table, by another subscription, holds of the changes that this one may bring: of the copy's
+/// provider, and of third nodes unless that did not get all sets of them that this subscription gets. Nothing if this one's
+/// slot is younger and brings no more than what its provider writes.
+pub(crate) fn came(subscription_id: i32, schema: &str, name: &str) -> Result<Came, Error> {
+    let found = read(
+        "SELECT held.node_id, (held.lsn - '0/0'::pg_lsn)::bigint \
+           FROM (SELECT table_id, subscription_id, copied_at, least(copied_lsn, sync_lsn) AS lsn FROM ha.subscription_tables \
+                  WHERE nspname = $2::text::name AND relname = $3::text::name AND copied_at IS NOT NULL \
+                  ORDER BY copied_at DESC LIMIT 1) copy \
+           JOIN ha.subscription_catalog s ON s.subscription_id = $1, \
+           LATERAL (SELECT p.node_id, p.lsn FROM ha.copied_progress p JOIN ha.node_catalog n USING (node_id, node_uid) \
+                     WHERE p.table_id = copy.table_id AND coalesce(s.replication_sets <@ p.replication_sets, true) \
+                    UNION ALL \
+                    SELECT c.provider_node_id, copy.lsn FROM ha.subscription_catalog c \
+                     WHERE c.subscription_id = copy.subscription_id AND c.provider_node_id <> s.provider_node_id) held \
+          WHERE copy.subscription_id IS DISTINCT FROM $1 AND held.lsn IS NOT NULL \
+            AND (s.created_at < copy.copied_at OR held.node_id <> s.provider_node_id)",
+        &[subscription_id.into(), schema.into(), name.into()],
+        |row| {
+            let (node, position) = (
+                row.get::<i32>(1)?.cast_unsigned(),
+                row.get::<i64>(2)?.cast_unsigned(),
+            );
+            Ok(NodeId::new(node).ok().map(|node| (node, Lsn(position))))
+        },
+    )?;
+    Ok(Came(found.into_iter().flatten().collect()))
+}
+
+/// How many tables were copied when their provider had not applied a node as far as this position, and one of them.
+pub(crate) fn behind(node_uid: &str, lsn: u64) -> Result<(i64, Option<String>), Error> {
+    read_one(
+        "SELECT pg_catalog.count(*), pg_catalog.min(pg_catalog.quote_ident(t.nspname) || '.' || pg_catalog.quote_ident(t.relname)) \
+           FROM ha.copied_progress p JOIN ha.subscription_tables t USING (table_id) \
+          WHERE p.node_uid = $1::uuid AND p.lsn < '0/0'::pg_lsn + $2::numeric AND t.state <> 'init' \
+            AND t.subscription_id IS NOT NULL",
+        &[node_uid.into(), lsn.cast_signed().into()],
+        |row| Ok((row.get(1)?, row.maybe(2)?)),
+    )?
+    .ok_or(Error::Null { column: 1 })
+}

@@ -1,0 +1,156 @@
+//! `ha.waiting_row_entries`: rows that wait for a unique value, as a whole. Single ones are written and read by
+//! [`crate::logical::apply::conflict::parked_rows`].
+
+use pgrx::pg_sys::Oid;
+
+use super::tombstones::{LaterLives, time};
+use crate::pg::spi::{Error, execute, read, read_one};
+
+/// A table of which rows wait, and the columns of its key.
+pub(crate) struct WaitingTable {
+    pub(crate) relation: Oid,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) columns: Vec<KeyColumn>,
+}
+
+/// A column of a key.
+pub(crate) struct KeyColumn {
+    pub(crate) name: String,
+    pub(crate) type_oid: Oid,
+    pub(crate) typmod: i32,
+}
+
+/// The table itself.
+pub(crate) fn table() -> Result<Oid, Error> {
+    read_one("SELECT 'ha.waiting_row_entries'::regclass::oid", &[], |row| {
+        row.get(1)
+    })?
+    .ok_or(Error::Null { column: 1 })
+}
+
+/// Whether any row waits.
+pub(crate) fn any() -> Result<bool, Error> {
+    Ok(
+        read_one("SELECT EXISTS (SELECT FROM ha.waiting_row_entries)", &[], |row| {
+            row.get(1)
+        })?
+        .unwrap_or_default(),
+    )
+}
+
+/// The tables of which rows wait. One without a key any more is left out.
+pub(crate) fn tables() -> Result<Vec<WaitingTable>, Error> {
+    let found = read(
+        "SELECT c.oid, n.nspname::text, c.relname::text, k.names, k.types, k.modifiers \
+           FROM (SELECT DISTINCT relation FROM ha.waiting_row_entries) w \
+           JOIN pg_catalog.pg_class c ON c.oid = w.relation \
+           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          CROSS JOIN LATERAL ( \
+                SELECT i.indkey, i.indnkeyatts FROM pg_catalog.pg_index i \
+                 WHERE i.indrelid = c.oid AND (i.indisprimary OR c.relreplident = 'i' AND i.indisreplident) \
+                 ORDER BY c.relreplident = 'i' AND i.indisreplident DESC LIMIT 1) i \
+          CROSS JOIN LATERAL ( \
+                SELECT array_agg(a.attname::text ORDER BY p.place) AS names, \
+                       array_agg(a.atttypid ORDER BY p.place) AS types, \
+                       array_agg(a.atttypmod ORDER BY p.place) AS modifiers \
+                  FROM pg_catalog.generate_series(0, i.indnkeyatts - 1) p (place) \
+                  JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum = i.indkey[p.place]) k",
+        &[],
+        |row| {
+            let (names, types): (Vec<String>, Vec<Oid>) = (row.get(4)?, row.get(5)?);
+            let modifiers: Vec<i32> = row.get(6)?;
+            let columns = names.into_iter().zip(types).zip(modifiers);
+            Ok(WaitingTable {
+                relation: row.get(1)?,
+                namespace: row.get(2)?,
+                name: row.get(3)?,
+                columns: columns
+                    .map(|((name, type_oid), typmod)| KeyColumn {
+                        name,
+                        type_oid,
+                        typmod,
+                    })
+                    .collect(),
+            })
+        },
+    )?;
+    Ok(found)
+}
+
+/// The keys of a table's rows that wait, from the newest row to the oldest: the values of the columns, as text in the
+/// server's encoding.
+pub(crate) fn keys(table: &WaitingTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
+    let names: Vec<String> = table.columns.iter().map(|column| column.name.clone()).collect();
+    let rows = read(
+        "SELECT ARRAY(SELECT pg_catalog.encode(pg_catalog.convert_to( \
+                               w.\"values\"[pg_catalog.array_position(w.columns, n.name)], \
+                               pg_catalog.getdatabaseencoding()), 'hex') \
+                        FROM pg_catalog.unnest($2::text[]) WITH ORDINALITY n (name, place) ORDER BY n.place) \
+           FROM ha.waiting_row_entries w WHERE w.relation = $1 \
+          ORDER BY w.committed_at DESC, w.origin DESC NULLS FIRST, w.key DESC",
+        &[table.relation.into(), names.into()],
+        |row| row.get::<Vec<String>>(1),
+    )?;
+    let bytes = |hex: &String| -> Vec<u8> {
+        (0..hex.len() / 2)
+            .filter_map(|place| u8::from_str_radix(hex.get(place * 2..place * 2 + 2)?, 16).ok())
+            .collect()
+    };
+    Ok(rows.iter().map(|row| row.iter().map(bytes).collect()).collect())
+}
+
+/// Notes, with a table's rows that a copy has brought, the partitions whose TRUNCATE ends them, where those of that name are here
+/// too.
+pub(crate) fn assign(relation: Oid, (keys, partitions): (Vec<String>, Vec<String>)) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.waiting_row_entries w SET held_by = pg_catalog.to_regclass(p.name) \
+           FROM ROWS FROM (pg_catalog.unnest($2::text[]), pg_catalog.unnest($3::text[])) p (key, name) \
+          WHERE w.relation = $1 AND w.key = p.key::bytea \
+            AND pg_catalog.pg_partition_root(pg_catalog.to_regclass(p.name))::oid = $1",
+        &[relation.into(), keys.into(), partitions.into()],
+    )?;
+    Ok(())
+}
+
+/// Notes, with a table's rows that a copy has brought, which numbers their columns have here: those of another node would not
+/// do, and without any they would not follow a column that is renamed.
+pub(crate) fn number_columns(relation: Oid) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.waiting_row_entries w \
+            SET numbers = ARRAY(SELECT a.attnum FROM pg_catalog.unnest(w.columns) WITH ORDINALITY c (name, place) \
+                                  LEFT JOIN pg_catalog.pg_attribute a \
+                                         ON a.attrelid = w.held_by AND a.attname = c.name AND NOT a.attisdropped \
+                                 ORDER BY c.place) \
+          WHERE w.relation = $1 AND w.numbers IS NULL",
+        &[relation.into()],
+    )?;
+    Ok(())
+}
+
+/// Lets no row of a table, or of a partition, wait any longer that a TRUNCATE ends: those up to its time (None: all), but
+/// for those of later lives.
+pub(crate) fn truncated(relation: Oid, up_to: Option<i64>, later: Option<&LaterLives>) -> Result<(), Error> {
+    let (keys, tables) = later.map_or_else(Default::default, |later| {
+        (later.keys.clone(), later.tables.clone())
+    });
+    let older = up_to.map_or_else(|| "true".to_owned(), |at| format!("committed_at <= {}", time(at)));
+    execute(
+        &format!(
+            "DELETE FROM ha.waiting_row_entries \
+              WHERE (relation = $1 OR held_by = $1) AND key <> ALL ($2::bytea[]) \
+                AND held_by <> ALL ($3::oid[]) AND {older}"
+        ),
+        &[relation.into(), keys.into(), tables.into()],
+    )?;
+    Ok(())
+}
+
+/// Lets no row of a table wait any longer.
+pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
+    execute(
+        "DELETE FROM ha.waiting_row_entries WHERE relation = $1",
+        &[relation.into()],
+    )?;
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! `ha.replication_set_tables`: which tables belong to which sets.
+//!
+//! Every change tells running decoding sessions to look again, by an invalidation of the tables concerned: it stands
+//! in the WAL with the commit, so that they notice at exactly that position.
+
+use pgrx::pg_sys::Oid;
+
+use crate::pg::server;
+use crate::pg::spi::{Error, Row, execute, read, read_one};
+
+/// Whether the table is in the set.
+pub(crate) fn contains(set_id: i32, relation: Oid) -> Result<bool, Error> {
+    Ok(read_one(
+        "SELECT 1 FROM ha.replication_set_tables WHERE set_id = $1 AND relation = $2::oid::regclass",
+        &[set_id.into(), relation.into()],
+        |row| row.get::<i32>(1),
+    )?
+    .is_some())
+}
+
+/// The tables of a set, as far as they exist.
+pub(crate) fn of_set(set_id: i32) -> Result<Vec<Oid>, Error> {
+    read(
+        "SELECT t.relation::oid FROM ha.replication_set_tables t \
+           JOIN pg_catalog.pg_class c ON c.oid = t.relation WHERE t.set_id = $1 ORDER BY 1",
+        &[set_id.into()],
+        |row| row.get(1),
+    )
+}
+
+/// A table's place in a set.
+pub(crate) struct Member {
+    pub(crate) relation: Oid,
+    /// None: all columns.
+    pub(crate) columns: Option<Vec<String>>,
+    pub(crate) row_filter: Option<String>,
+    pub(crate) include_partitions: bool,
+}
+
+impl Member {
+    /// All rows and columns, and all partitions.
+    pub(crate) fn whole(relation: Oid) -> Member {
+        Member {
+            relation,
+            columns: None,
+            row_filter: None,
+            include_partitions: true,
+        }
+    }
+}
+
+const MEMBERS: &str = "SELECT t.relation::oid, t.columns, t.row_filter, t.include_partitions \
+     FROM ha.replication_set_tables t JOIN pg_catalog.pg_class c ON c.oid = t.relation WHERE t.set_id = $1";
+
+fn from_row(row: &Row<'_>) -> Result<Member, Error> {
+    Ok(Member {
+        relation: row.get(1)?,
+        columns: row.maybe(2)?,
+        row_filter: row.maybe(3)?,
+        include_partitions: row.get(4)?,
+    })
+}
+
+/// The tables of a set with what is sent of them, as far as they exist.
+pub(crate) fn members(set_id: i32) -> Result<Vec<Member>, Error> {
+    read(&format!("{MEMBERS} ORDER BY 1"), &[set_id.into()], from_row)
+}
+
+/// One of them.
+pub(crate) fn member(set_id: i32, relation: Oid) -> Result<Option<Member>, Error> {
+    read_one(
+        &format!("{MEMBERS} AND t.relation = $2::oid::regclass"),
+        &[set_id.into(), relation.into()],
+        from_row,
+    )
+}
+
+/// Adds a table to a set.
+pub(crate) fn insert(set_id: i32, member: &Member) -> Result<(), Error> {
+    execute(
+        "INSERT INTO ha.replication_set_tables (relation, set_id, columns, row_filter, include_partitions) \
+         VALUES ($1::oid::regclass, $2, $3, $4, $5)",
+        &[
+            member.relation.into(),
+            set_id.into(),
+            member.columns.clone().into(),
+            member.row_filter.as_deref().into(),
+            member.include_partitions.into(),
+        ],
+    )?;
+    if member.include_partitions || relation_kind(member.relation)? == Some('r') {
+        remember_deletes(member.relation)?;
+    }
+    invalidate(member.relation)
+}
+
+fn relation_kind(relation: Oid) -> Result<Option<char>, Error> {
+    let kind: Option<String> = read_one(
+        "SELECT relkind::text FROM pg_catalog.pg_class WHERE oid = $1",
+        &[relation.into()],
+        |row| row.get(1),
+    )?;
+    Ok(kind.and_then(|kind| kind.chars().next()))
+}
+
+/// Gives a table the trigger that remembers deletes, if neither it nor a table above it has one. It goes with the
+/// extension. (Its name is the table's own, since a partition gets those of the tables above it as well.)
+fn remember_deletes(relation: Oid) -> Result<(), Error> {
+    let table: Option<String> = read_one(
+        "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) \
+           FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid \
+                                              AND t.tgfoid = 'ha.remember_delete()'::pg_catalog.regprocedure)",
+        &[relation.into()],
+        |row| row.get(1),
+    )?;
+    let Some(table) = table else { return Ok(()) };
+    let name = format!("ha_remember_delete_{}", relation.to_u32());
+    execute(
+        &format!(
+            "CREATE TRIGGER {name} AFTER DELETE OR UPDATE ON {table} FOR EACH ROW \
+             EXECUTE FUNCTION ha.remember_delete()"
+        ),
+        &[],
+    )?;
+    execute(
+        &format!("ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"),
+        &[],
+    )?;
+    Ok(())
+}
+
+/// Takes that trigger from tables that are in no set any more. Where somebody is writing it stays, and does no harm.
+fn forget_deletes(relations: &[Oid]) -> Result<(), Error> {
+    let triggers: Vec<(Oid, String)> = read(
+        "SELECT t.tgrelid, pg_catalog.format('DROP TRIGGER %I ON %I.%I', t.tgname, n.nspname, c.relname) \
+           FROM pg_catalog.pg_trigger t JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid \
+           JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE t.tgrelid = ANY ($1::oid[]) AND t.tgparentid = 0 \
+            AND t.tgfoid = 'ha.remember_delete()'::pg_catalog.regprocedure \
+            AND NOT EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = t.tgrelid)",
+        &[relations.to_vec().into()],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?;
+    for (relation, drop_trigger) in triggers {
+        let all: Vec<Oid> = read(
+            "SELECT $1 UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree($1::oid::regclass)",
+            &[relation.into()],
+            |row| row.get(1),
+        )?;
+        if all.into_iter().all(server::try_lock_exclusively) {
+            execute(&drop_trigger, &[])?;
+        }
+    }
+    Ok(())
+}
+
+/// Takes a table out of a set; false if it was not in it.
+pub(crate) fn delete(set_id: i32, relation: Oid) -> Result<bool, Error> {
+    let deleted = execute(
+        "DELETE FROM ha.replication_set_tables WHERE set_id = $1 AND relation = $2::oid::regclass",
+        &[set_id.into(), relation.into()],
+    )?;
+    if deleted > 0 {
+        invalidate(relation)?;
+        forget_deletes(&[relation])?;
+    }
+    Ok(deleted > 0)
+}
+
+/// Takes all tables out of a set.
+pub(crate) fn delete_set(set_id: i32) -> Result<(), Error> {
+    let tables = of_set(set_id)?;
+    invalidate_set(set_id)?;
+    execute(
+        "DELETE FROM ha.replication_set_tables WHERE set_id = $1",
+        &[set_id.into()],
+    )?;
+    forget_deletes(&tables)
+}
+
+/// Makes decoding sessions look again at all tables of a set.
+pub(crate) fn invalidate_set(set_id: i32) -> Result<(), Error> {
+    of_set(set_id)?.into_iter().try_for_each(invalidate)
+}
+
+/// The table itself and, where it is partitioned, everything below it.
+fn invalidate(relation: Oid) -> Result<(), Error> {
+    let relations: Vec<Oid> = read(
+        "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = $1 \
+         UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree($1::oid::regclass)",
+        &[relation.into()],
+        |row| row.get(1),
+    )?;
+    relations.into_iter().for_each(server::invalidate_relation);
+    Ok(())
+}

@@ -1,0 +1,275 @@
+//! What is remembered of rows: `ha.dead_row_entries` and `ha.row_versions`, as a whole. Single entries are written and read
+//! by [`crate::logical::apply::conflict::tombstones`].
+
+use std::collections::BTreeMap;
+
+use pg_ha_model::{NodeId, PgTimestamp};
+use pg_ha_replication::conflict::types::Version;
+use pgrx::pg_sys::Oid;
+
+use crate::pg::server;
+use crate::pg::spi::{Error, execute, read, read_one};
+use crate::shmem::{tombstone_hints, watermarks};
+
+/// What deletes had to be forgotten although older changes may still arrive.
+pub(crate) struct Purged {
+    /// How many deletes were forgotten.
+    pub(crate) count: usize,
+    /// Of those that were forgotten too early, the newest of each node.
+    pub(crate) too_early: Vec<Forgotten>,
+}
+
+/// Deletes of a node were forgotten too early.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Forgotten {
+    /// Who made them, 0 where nobody can tell any more.
+    pub(crate) node: u16,
+    /// Up to when (TimestampTz).
+    pub(crate) up_to: i64,
+}
+
+/// The table of deletes, for COPY.
+pub(crate) fn table() -> Result<pgrx::pg_sys::Oid, Error> {
+    read_one("SELECT 'ha.dead_row_entries'::regclass::oid", &[], |row| {
+        row.get(1)
+    })?
+    .ok_or(Error::Null { column: 1 })
+}
+
+/// The time of an entry; of one whose transaction's time the server does not know any more, the oldest there is.
+const AT: &str = "coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin), '-infinity')";
+
+/// A TimestampTz as SQL.
+pub(crate) fn time(micros: i64) -> String {
+    match micros {
+        i64::MIN => "'-infinity'::timestamptz".to_owned(),
+        micros => {
+            format!("('2000-01-01 00:00:00+00'::timestamptz + {micros}::bigint * interval '1 microsecond')")
+        }
+    }
+}
+
+/// A timestamptz of SQL as a TimestampTz.
+pub(crate) fn micros(expression: &str) -> String {
+    format!("((extract(epoch FROM {expression}) * 1000000)::bigint - 946684800000000)")
+}
+
+/// Forgets deletes up to `settled`, unless they are newer than `kept`, those older than `expired`, and the oldest of more
+/// than `most`. Looks at `batch` entries, the oldest ones more or less.
+pub(crate) fn purge(
+    here: NodeId,
+    (settled, kept): (i64, i64),
+    expired: i64,
+    most: i64,
+    batch: usize,
+) -> Result<Purged, Error> {
+    let batch = i64::try_from(batch).unwrap_or(i64::MAX);
+    let count: i64 = read_one(
+        // Counted only where there is room for so many.
+        "SELECT CASE WHEN pg_catalog.pg_relation_size('ha.dead_row_entries') / 80 <= $1 THEN 0 \
+                     ELSE (SELECT count(*) FROM ha.dead_row_entries) END",
+        &[most.into()],
+        |row| row.get(1),
+    )?
+    .unwrap_or_default();
+    let (settled_text, expired_text) = (time(settled), time(expired));
+    let forgettable = time(settled.min(kept));
+    // Where there are too many, those that are settled are not enough: the oldest of what is looked at.
+    let crowded = if count > most {
+        format!("OR o.place <= greatest({count} - $2, {batch} / 10)")
+    } else {
+        "AND $2 IS NOT NULL".to_owned()
+    };
+    // Looked for without a lock on them: most are to stay, and the transaction gets a number only where some are not. What the
+    // snapshot around all of this shows keeps its place.
+    let chosen: Vec<String> = read(
+        &format!(
+            "SELECT o.ctid::text \
+               FROM (SELECT n.ctid, n.at, row_number() OVER (ORDER BY n.at) AS place \
+                       FROM (SELECT d.ctid, {AT} AS at FROM ha.dead_row_entries d LIMIT $1) n) o \
+              WHERE o.at <= {forgettable} OR o.at <= {expired_text} {crowded}"
+        ),
+        &[batch.into(), most.into()],
+        |row| row.get(1),
+    )?;
+    if chosen.is_empty() {
+        return Ok(Purged {
+            count: 0,
+            too_early: Vec::new(),
+        });
+    }
+    let gone: Vec<Option<Forgotten>> = crate::pg::spi::write(
+        &format!(
+            "DELETE FROM ha.dead_row_entries d \
+              WHERE d.ctid = ANY (ARRAY( \
+                        SELECT f.ctid FROM ha.dead_row_entries f WHERE f.ctid = ANY ($1::text[]::tid[]) FOR UPDATE SKIP LOCKED)) \
+             RETURNING CASE WHEN {AT} > {settled_text} THEN {} END, \
+                       CASE WHEN {AT} > {settled_text} AND d.origin IS NOT NULL THEN d.origin \
+                            WHEN {AT} > {settled_text} THEN ( \
+                                SELECT CASE written.roident WHEN 0 THEN {here} \
+                                            ELSE (SELECT node_id FROM ha.origin_ids i WHERE i.roident = written.roident) END \
+                                  FROM pg_catalog.pg_xact_commit_timestamp_origin(d.xmin) written) END",
+            micros(AT)
+        ),
+        &[chosen.into()],
+        |row| {
+            let node: Option<i32> = row.maybe(2)?;
+            Ok(row.maybe(1)?.map(|up_to| Forgotten {
+                node: node.unwrap_or_default() as u16,
+                up_to,
+            }))
+        },
+    )?;
+    let count = gone.len();
+    let mut newest = BTreeMap::new();
+    for forgotten in gone.into_iter().flatten() {
+        let known = newest.entry(forgotten.node).or_insert(forgotten.up_to);
+        *known = forgotten.up_to.max(*known);
+    }
+    let too_early = newest.into_iter().map(|(node, up_to)| Forgotten { node, up_to });
+    Ok(Purged {
+        count,
+        too_early: too_early.collect(),
+    })
+}
+
+/// Whether any delete is remembered.
+pub(crate) fn any() -> Result<bool, Error> {
+    Ok(
+        read_one("SELECT EXISTS (SELECT FROM ha.dead_row_entries)", &[], |row| {
+            row.get(1)
+        })?
+        .unwrap_or_default(),
+    )
+}
+
+/// All counts of what is remembered, at a moment at which nobody is about to remember anything; None: there is none, or
+/// somebody is.
+pub(crate) fn counts() -> Result<Option<tombstone_hints::Counts>, Error> {
+    let tables = read(
+        "SELECT pg_catalog.unnest(ARRAY['ha.dead_row_entries', 'ha.row_versions']::regclass[])::oid",
+        &[],
+        |row| row.get(1),
+    )?;
+    // Without waiting: whoever came later would wait behind.
+    let quiet = tables.into_iter().all(server::try_lock_against_writers);
+    Ok(if quiet { tombstone_hints::counts() } else { None })
+}
+
+/// Notes durably up to where deletes were forgotten too early.
+pub(crate) fn note_forgotten(forgotten: &[Forgotten]) -> Result<(), Error> {
+    for Forgotten { node, up_to } in forgotten {
+        execute(
+            &format!(
+                "INSERT INTO ha.forgotten_deletes AS f (node_id, up_to) VALUES ($1, {}) \
+                 ON CONFLICT (node_id) DO UPDATE SET up_to = greatest(f.up_to, excluded.up_to)",
+                time(*up_to)
+            ),
+            &[i32::from(*node).into()],
+        )?;
+    }
+    Ok(())
+}
+
+/// Lets changes be judged by it from now on.
+pub(crate) fn heed_forgotten(forgotten: &[Forgotten]) {
+    for Forgotten { node, up_to } in forgotten {
+        watermarks::forget(*node, PgTimestamp(*up_to));
+    }
+}
+
+/// Up to where deletes were forgotten too early; none: never.
+pub(crate) fn forgotten() -> Result<Vec<Forgotten>, Error> {
+    read(
+        &format!("SELECT node_id, {} FROM ha.forgotten_deletes", micros("up_to")),
+        &[],
+        |row| {
+            Ok(Forgotten {
+                node: row.get::<i32>(1)? as u16,
+                up_to: row.get(2)?,
+            })
+        },
+    )
+}
+
+/// What of a table belongs to a later life than that which ended at some time.
+pub(crate) struct LaterLives {
+    /// The keys (digests) of rows that were deleted later.
+    pub(crate) keys: Vec<Vec<u8>>,
+    /// The table or its partitions, where they were emptied later.
+    pub(crate) tables: Vec<Oid>,
+}
+
+impl LaterLives {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.tables.is_empty()
+    }
+}
+
+/// What stands in a table, whose rows are named by `root`, since deletes that are later than this.
+pub(crate) fn later_lives(root: Oid, version: Version, step: u32) -> Result<LaterLives, Error> {
+    let at = time(version.timestamp.0);
+    let later = format!("{AT} >= {at} AND ({AT} > {at} OR (coalesce(d.origin, $2), d.step) >= ($2, {step}))");
+    let origin = i32::from(version.origin.get());
+    let keys = read(
+        &format!(
+            "SELECT DISTINCT d.key FROM ha.dead_row_entries d \
+              WHERE d.relation = $1 AND d.key <> '' AND {later}"
+        ),
+        &[root.into(), origin.into()],
+        |row| row.get(1),
+    )?;
+    let tables = read(
+        &format!(
+            "SELECT DISTINCT d.relation FROM ha.dead_row_entries d \
+              WHERE d.key = '' AND {later} \
+                AND d.relation IN (SELECT $1 UNION ALL SELECT relid::oid FROM pg_catalog.pg_partition_tree($1))"
+        ),
+        &[root.into(), origin.into()],
+        |row| row.get(1),
+    )?;
+    Ok(LaterLives { keys, tables })
+}
+
+/// Counts of which tables anything is remembered since before the server started.
+pub(crate) fn count() -> Result<(), Error> {
+    // The server has no way to skip to the next distinct key of an index but this.
+    let of = |table: &str| {
+        format!(
+            "WITH RECURSIVE found AS ( \
+                 (SELECT relation FROM {table} ORDER BY relation LIMIT 1) \
+                 UNION ALL \
+                 SELECT (SELECT n.relation FROM {table} n WHERE n.relation > f.relation ORDER BY n.relation LIMIT 1) \
+                   FROM found f WHERE f.relation IS NOT NULL) \
+             SELECT f.relation FROM found f WHERE f.relation IS NOT NULL"
+        )
+    };
+    let number = |row: &crate::pg::spi::Row<'_>| Ok(row.get::<pgrx::pg_sys::Oid>(1)?.to_u32());
+    let deaths = read(&of("ha.dead_row_entries"), &[], number)?;
+    let versions = read(
+        &format!(
+            "WITH named AS ({}) SELECT relation FROM named \
+              UNION SELECT t.relid::oid FROM named, pg_catalog.pg_partition_tree(relation) t",
+            of("ha.row_versions")
+        ),
+        &[],
+        number,
+    )?;
+    let waiting = read(&of("ha.waiting_row_entries"), &[], number)?;
+    tombstone_hints::counted(&deaths, &versions, &waiting);
+    Ok(())
+}
+
+/// Whether a transaction of this database that was prepared before this time (TimestampTz) is still there.
+pub(crate) fn any_prepared(before: i64) -> Result<bool, Error> {
+    let found = read_one(
+        &format!(
+            "SELECT EXISTS (SELECT FROM pg_catalog.pg_prepared_xacts \
+                             WHERE database = current_database() AND prepared < {})",
+            time(before)
+        ),
+        &[],
+        |row| row.get(1),
+    )?;
+    Ok(found.unwrap_or_default())
+}

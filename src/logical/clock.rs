@@ -1,0 +1,284 @@
+//! The clock floor: no commit of this node bears a time that is not past every version that the node has met.
+//!
+//! Local commits look before they commit, wait until the clock has passed the floor, and raise it to their own time;
+//! what is applied raises it before it can be seen. The floor is in shared memory. The first commit after a start builds
+//! it again: from the state directory, and from the commit times of the newest transactions, which standbys have too.
+#![allow(unsafe_code)]
+
+pub(crate) mod file;
+
+use std::cell::Cell;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::time::{Duration, Instant};
+
+use pg_ha_model::PgTimestamp;
+use pg_ha_replication::conflict::clock_floor::{Verdict, judge};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode;
+use pgrx::{pg_guard, pg_sys};
+
+use crate::guc;
+use crate::node::identity;
+use crate::pg::error::{Answer, Report};
+use crate::pg::{latch, now, time_text, xact};
+use crate::shmem::{self, layout};
+
+/// How many of the newest transactions are looked at after a start.
+const LOOK_BACK: u32 = 100_000;
+
+/// Waits shorter than this are not left to the latch, which counts milliseconds.
+const SHORT: Duration = Duration::from_millis(2);
+
+/// Longest time without a look at the clock, which may be set.
+const LOOK: Duration = Duration::from_millis(50);
+
+thread_local! {
+    /// This process is one of pg_ha's workers: what it writes on its own account is no change of a user's.
+    static WORKER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The transaction that is committing is a local one, whose time is the clock's.
+static COMMITTING: AtomicBool = AtomicBool::new(false);
+/// The transaction around it commits a prepared one.
+static FINISHING: AtomicBool = AtomicBool::new(false);
+
+static mut PREVIOUS_ANALYZE: pg_sys::post_parse_analyze_hook_type = None;
+
+/// Called once, from `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: in the postmaster, single-threaded, before any child exists.
+    unsafe {
+        PREVIOUS_ANALYZE = pg_sys::post_parse_analyze_hook;
+        pg_sys::post_parse_analyze_hook = Some(analyzed);
+    }
+}
+
+/// From here on this process does not wait for the clock.
+pub(crate) fn never_wait() {
+    WORKER.set(true);
+}
+
+/// The newest commit time of this node, local or applied, as far as it is known; 0: not at all.
+pub(crate) fn floor() -> i64 {
+    shmem::area().map_or(0, |area| area.clock_floor.load(Acquire))
+}
+
+/// A version of this time was met, or told of.
+pub(crate) fn raise(time: i64) {
+    // It only grows; mostly it was raised before, and reading costs others less than writing.
+    if let Some(area) = shmem::area()
+        && area.clock_floor.load(Acquire) < time
+    {
+        area.clock_floor.fetch_max(time, AcqRel);
+    }
+}
+
+/// Whether there are other groups whose changes may meet this node's. Where there are none no version is compared, and a
+/// clock that was set right, or the clock of the next primary, must not keep anybody from writing.
+pub(crate) fn meets_others(others: bool) {
+    if let Some(area) = shmem::area() {
+        area.clock_alone.store(u32::from(!others), Release);
+    }
+}
+
+/// Before a transaction commits: whether it commits whatever the clock says, since it wrote nothing or is another node's.
+/// Raises nothing and cannot panic.
+pub(crate) fn need_not_wait() -> bool {
+    COMMITTING.store(false, Relaxed);
+    if !xact::wrote() {
+        return true;
+    }
+    // SAFETY: variables of this process.
+    let (origin, time) = unsafe {
+        (
+            pg_sys::replorigin_session_origin,
+            pg_sys::replorigin_session_origin_timestamp,
+        )
+    };
+    let applied = origin != 0 && u32::from(origin) != pg_sys::DoNotReplicateId && time != 0;
+    if applied {
+        // Before it can be seen.
+        raise(time);
+    }
+    applied
+}
+
+/// Whether [`after_commit`] has something to do.
+pub(crate) fn awaits_commit() -> bool {
+    FINISHING.load(Relaxed) || COMMITTING.load(Relaxed)
+}
+
+/// Before a transaction commits.
+pub(crate) fn before_commit() {
+    if need_not_wait() {
+        return;
+    }
+    if let Err(report) = pass() {
+        report.raise();
+    }
+    COMMITTING.store(true, Relaxed);
+}
+
+/// After a local transaction committed.
+pub(crate) fn after_commit() {
+    if FINISHING.swap(false, Relaxed) {
+        raise(now());
+    }
+    if COMMITTING.swap(false, Relaxed) {
+        // SAFETY: in the end of a transaction, which has taken its time.
+        raise(unsafe { pg_sys::GetCurrentTransactionStopTimestamp() });
+    }
+}
+
+/// Waits until the clock has passed the floor; refuses where that takes too long.
+fn pass() -> Answer<()> {
+    let Some(area) = shmem::area() else {
+        return Ok(());
+    };
+    if area.clock_built.load(Acquire) == NOT_BUILT {
+        build(area);
+    }
+    let mut since = None;
+    // All that this transaction can have met. What is applied while it waits is concurrent with it, and a busy node whose
+    // clock is ahead would keep it waiting for ever.
+    let mut floor = area.clock_floor.load(Acquire);
+    let mut last = i64::MIN;
+    loop {
+        let time = now();
+        if time < last {
+            // The clock was set back: local commits may be ahead of it now.
+            floor = area.clock_floor.load(Acquire);
+        }
+        last = time;
+        let most = guc::max_clock_skew();
+        let verdict = match judge(PgTimestamp(time), PgTimestamp(floor), most) {
+            // A clock that stands still, or a floor that runs ahead of it.
+            Verdict::Wait(left) if since.get_or_insert_with(Instant::now).elapsed() > most + SHORT => {
+                Verdict::TooFar(left)
+            }
+            verdict => verdict,
+        };
+        match verdict {
+            Verdict::Go => {
+                // Whoever sees what this commits may look before it has raised the floor to its own time.
+                area.clock_floor.fetch_max(time, AcqRel);
+                return Ok(());
+            }
+            _ if WORKER.get() || !waits() => return Ok(()),
+            _ if area.clock_built.load(Acquire) != BUILT || area.clock_alone.load(Acquire) != 0 => {
+                return Ok(());
+            }
+            Verdict::Wait(left) if left < SHORT => {
+                // SAFETY: sleeps.
+                unsafe { pg_sys::pg_usleep(i64::try_from(left.as_micros()).unwrap_or(1)) };
+            }
+            Verdict::Wait(left) => latch::pause(left.min(LOOK)),
+            Verdict::TooFar(behind) => {
+                let report = too_far(floor, behind, most);
+                if guc::clock_skew_refuses() {
+                    return Err(report);
+                }
+                report.warn();
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Sessions of users wait, and background workers of others; not the server's own processes.
+fn waits() -> bool {
+    // SAFETY: a variable set when the process started.
+    let kind = unsafe { pg_sys::MyBackendType };
+    kind == pg_sys::BackendType::B_BACKEND || kind == pg_sys::BackendType::B_BG_WORKER
+}
+
+fn too_far(floor: i64, behind: Duration, most: Duration) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the clock of this server is behind the newest commit that it has",
+    )
+    .detail(format!(
+        "That commit is of {}, {} ms ahead of the clock; ha.max_clock_skew is {} ms. A change committed now would lose against \
+         what it was made from.",
+        time_text(floor),
+        behind.as_millis(),
+        most.as_millis()
+    ))
+    .hint(
+        "Set the clock right, here or on the node that is ahead (clock_skew in ha.status tells), with a time service (NTP, \
+         chrony); or try again once the clock has passed that time.",
+    )
+}
+
+/// Values of `clock_built`.
+const NOT_BUILT: u32 = 0;
+const BUILT: u32 = 1;
+/// This server is no node: it has met nobody.
+const NO_NODE: u32 = 2;
+
+/// The server has become a node, or none any more.
+pub(crate) fn rebuild() {
+    if let Some(area) = shmem::area() {
+        area.clock_built.store(NOT_BUILT, Release);
+    }
+}
+
+/// Finds the floor after a start. Several processes may do it at once.
+fn build(area: &layout::Area) {
+    if !matches!(identity::on_disk(), Ok(Some(_)) | Err(_)) {
+        area.clock_built.store(NO_NODE, Release);
+        return;
+    }
+    // What cannot be read is what the commit times tell, too, but for what came from clocks that are ahead.
+    if let Ok(Some(time)) = file::load() {
+        raise(time);
+    }
+    raise(newest_commit_time());
+    area.clock_built.store(BUILT, Release);
+}
+
+/// The newest commit time among the newest transactions; 0: none is known.
+fn newest_commit_time() -> i64 {
+    // SAFETY: in a transaction of a server that is not recovering; look-ups that answer for any number.
+    unsafe {
+        if !pg_sys::track_commit_timestamp {
+            return 0;
+        }
+        let next = pg_sys::ReadNextFullTransactionId().value;
+        let newest = (1..=u64::from(LOOK_BACK).min(next.saturating_sub(3))).filter_map(|back| {
+            let xid = (next - back) as u32;
+            let (mut time, mut origin) = (0, 0);
+            let known = xid >= 3 && pg_sys::TransactionIdGetCommitTsData(xid.into(), &mut time, &mut origin);
+            known.then_some(time)
+        });
+        newest.max().unwrap_or(0)
+    }
+}
+
+/// COMMIT PREPARED commits without a word to the transaction's callbacks: it is known by its statement. (A hook around its
+/// execution would stand around all other statements too, and take the context from their errors.)
+#[pg_guard]
+unsafe extern "C-unwind" fn analyzed(
+    state: *mut pg_sys::ParseState,
+    query: *mut pg_sys::Query,
+    jumble: *mut pg_sys::JumbleState,
+) {
+    // SAFETY: the server's arguments; a node's tag tells what it is.
+    unsafe {
+        if let Some(previous) = PREVIOUS_ANALYZE {
+            pg_sys::ffi::pg_guard_ffi_boundary(|| previous(state, query, jumble));
+        }
+        let statement = (*query).utilityStmt;
+        let commits = !statement.is_null()
+            && (*statement).type_ == pg_sys::NodeTag::T_TransactionStmt
+            && (*statement.cast::<pg_sys::TransactionStmt>()).kind
+                == pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
+        if !commits {
+            return;
+        }
+    }
+    if let Err(report) = pass() {
+        report.raise();
+    }
+    FINISHING.store(true, Relaxed);
+}

@@ -1,0 +1,31 @@
+//! The clock floor, as of a moment ago: what a server that starts again with another clock must not fall behind.
+//!
+//! It is written before subscribers are told that all commits up to a time have been made, and with it whatever was
+//! applied of others until then.
+
+use std::path::PathBuf;
+
+use crate::node::state_dir::{Error, directory, ensure_directory, read_sealed, write_sealed};
+
+fn path() -> PathBuf {
+    directory().join("clock-floor")
+}
+
+/// What was written last, in microseconds since 2000; none if there is no such file.
+pub(crate) fn load() -> Result<Option<i64>, Error> {
+    let path = path();
+    let Some(payload) = read_sealed(&path)? else {
+        return Ok(None);
+    };
+    let bytes = <[u8; 8]>::try_from(payload.as_slice()).map_err(|_| Error::Damaged {
+        path,
+        reason: format!("{} bytes instead of 8", payload.len()),
+    })?;
+    Ok(Some(i64::from_le_bytes(bytes)))
+}
+
+/// Replaces it; durable on return.
+pub(crate) fn save(time: i64) -> Result<(), Error> {
+    ensure_directory()?;
+    write_sealed(&path(), &time.to_le_bytes())
+}

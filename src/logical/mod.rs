@@ -1,0 +1,10 @@
+//! Multi-master replication: capture on the writing node, output plugin, receiver, applier and table sync.
+
+pub(crate) mod apply;
+pub(crate) mod capture;
+pub(crate) mod catalog;
+pub(crate) mod clock;
+pub(crate) mod output;
+pub(crate) mod receiver;
+pub(crate) mod supervisor;
+pub(crate) mod tablesync;

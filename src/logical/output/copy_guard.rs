@@ -1,0 +1,96 @@
+//! Keeping the rights of a link's role from the owners of the tables that it copies.
+//!
+//! A copy with a row filter, of a partitioned table, or of rows' versions is a query. It names nothing of the table's owner,
+//! but the planner evaluates calls with constant arguments in the table's indexes, constraints and statistics, as whoever
+//! asks: often a superuser. So in a copier's session such queries are planned as nobody. Not as the owner: the link's role
+//! writes the query, and would gain that one's rights. Who may read the table is checked later, by the executor.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char, c_int};
+use std::sync::OnceLock;
+
+use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
+
+use crate::pg::error::Report;
+use crate::pg::run_as::Actor;
+
+static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::needs_fmgr_hook_type)> = OnceLock::new();
+
+/// Sets the hooks in this process alone, if it is a walsender. Called when it makes a slot, as a copier's does first.
+pub(crate) fn register() {
+    // SAFETY: variables of a process with one thread; the functions belong to a library that is never unloaded.
+    unsafe {
+        if pg_sys::am_walsender
+            && PREVIOUS
+                .set((pg_sys::planner_hook, pg_sys::needs_fmgr_hook))
+                .is_ok()
+        {
+            pg_sys::planner_hook = Some(plan);
+            pg_sys::needs_fmgr_hook = Some(is_opaque);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn plan(
+    query: *mut pg_sys::Query,
+    text: *const c_char,
+    options: c_int,
+    parameters: pg_sys::ParamListInfo,
+) -> *mut pg_sys::PlannedStmt {
+    // SAFETY: the server's arguments, passed on to whom they are meant for; an error's abort gives the user back.
+    unsafe {
+        let next = || match PREVIOUS.get() {
+            Some((Some(previous), _)) => {
+                pg_sys::ffi::pg_guard_ffi_boundary(|| previous(query, text, options, parameters))
+            }
+            _ => pg_sys::standard_planner(query, text, options, parameters),
+        };
+        if text.is_null() || !CStr::from_ptr(text).to_bytes().starts_with(b"COPY ") {
+            return next();
+        }
+        let acting = Actor::NOBODY.begin();
+        let planned = next();
+        acting.end();
+        refuse_code(&*planned);
+        planned
+    }
+}
+
+/// What has taken the table's name since the copier looked could have its owner's code executed: a view, or a table with a
+/// type that the row filter needs a cast for.
+///
+/// # Safety
+/// In the transaction that made the plan.
+unsafe fn refuse_code(plan: &pg_sys::PlannedStmt) {
+    // SAFETY: one list holds oids, the other what else the plan depends on that is not built in.
+    let has_code = unsafe {
+        let places = |list: *mut pg_sys::List| 0..list.as_ref().map_or(0, |list| list.length);
+        places(plan.relationOids).any(|place| {
+            pg_sys::get_rel_relkind(pg_sys::list_nth_oid(plan.relationOids, place)) as u8
+                == pg_sys::RELKIND_VIEW
+        }) || places(plan.invalItems).any(|place| {
+            let item: *mut pg_sys::PlanInvalItem = pg_sys::list_nth(plan.invalItems, place).cast();
+            (*item).cacheId == pg_sys::SysCacheIdentifier::PROCOID as c_int
+        })
+    };
+    if has_code {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            "pg_ha does not copy through a view or a user's function",
+        )
+        .detail("Something else has taken the name of the table since the copy began.")
+        .hint("Give the table its name back, or give the copy up with ha.sub_cancel_copy.")
+        .raise();
+    }
+}
+
+/// Keeps users' SQL functions from being inlined meanwhile: their text may name what nobody can see.
+#[pg_guard]
+unsafe extern "C-unwind" fn is_opaque(function: pg_sys::Oid) -> bool {
+    function.to_u32() >= pg_sys::FirstNormalObjectId && Actor::NOBODY.acts()
+        || PREVIOUS.get().and_then(|hooks| hooks.1).is_some_and(|previous| {
+            // SAFETY: the hook that was there before, with the argument meant for it.
+            unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(function)) }
+        })
+}

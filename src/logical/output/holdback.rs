@@ -1,0 +1,300 @@
+//! Logical subscribers are held back: nothing is sent to them that a standby which may be promoted lacks.
+//!
+//! All that a walsender sends passes through the server's table of functions for its connection, whatever the output
+//! plugin is. So that is the place to wait, on all versions alike: each message tells the position in the WAL that it
+//! belongs to. (The server's own `synchronized_standby_slots`, from 17 on, holds back only slots that ask for it.)
+//! Keepalives are not held: they tell no position beyond what standbys have, since a subscriber takes it for its own.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::{c_char, c_int};
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Lsn;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode;
+use pgrx::{pg_guard, pg_sys};
+
+use super::cork;
+use crate::pg::error::Report;
+use crate::pg::{latch, now, server, shmem};
+use crate::shmem::holdback::{self, Released};
+
+/// libpq.h: how a backend speaks to its client.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Methods {
+    comm_reset: unsafe extern "C-unwind" fn(),
+    flush: unsafe extern "C-unwind" fn() -> c_int,
+    flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
+    is_send_pending: unsafe extern "C-unwind" fn() -> bool,
+    put_message: unsafe extern "C-unwind" fn(c_char, *const c_char, usize) -> c_int,
+    put_message_noblock: unsafe extern "C-unwind" fn(c_char, *const c_char, usize),
+}
+
+type AuthenticationHook = Option<unsafe extern "C-unwind" fn(*mut pg_sys::Port, c_int)>;
+
+unsafe extern "C" {
+    #[link_name = "PqCommMethods"]
+    static mut METHODS: *const Methods;
+    #[link_name = "ClientAuthentication_hook"]
+    static mut AUTHENTICATION_HOOK: AuthenticationHook;
+}
+
+static PREVIOUS_HOOK: OnceLock<AuthenticationHook> = OnceLock::new();
+static SERVERS_METHODS: OnceLock<Methods> = OnceLock::new();
+static OWN_METHODS: OnceLock<Methods> = OnceLock::new();
+/// Up to where this process was released last: what is before needs no further look.
+static RELEASED: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// Since when this process has seen no controller, and when it looked last.
+    static ABANDONED: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
+}
+
+/// Between two looks: standbys mostly have a commit within a millisecond.
+const SHORT: Duration = Duration::from_millis(1);
+const LONG: Duration = Duration::from_millis(20);
+const IMPATIENCE: Duration = Duration::from_millis(100);
+/// A subscriber that hears nothing for long would give up.
+const SIGNS: Duration = Duration::from_secs(5);
+/// Without a controller nobody lets go of lost standbys: the server ends, or something is wrong.
+const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
+
+/// Header of a message of the replication protocol: its kind and a position.
+const HEADER: usize = 9;
+const DATA: u8 = b'w';
+const KEEPALIVE: u8 = b'k';
+
+/// Called once, in `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: in _PG_init, in a process with one thread; the function is of a library that is never unloaded.
+    unsafe {
+        if PREVIOUS_HOOK.set(AUTHENTICATION_HOOK).is_ok() {
+            AUTHENTICATION_HOOK = Some(on_authentication);
+        }
+    }
+}
+
+/// A session begins: from a logical walsender on, messages pass here.
+#[pg_guard]
+unsafe extern "C-unwind" fn on_authentication(port: *mut pg_sys::Port, status: c_int) {
+    // SAFETY: the previous hook gets what this one got. The table of functions is a constant of the server; its copy
+    // lives as long as the process.
+    unsafe {
+        if let Some(Some(previous)) = PREVIOUS_HOOK.get() {
+            pg_sys::ffi::pg_guard_ffi_boundary(|| previous(port, status));
+        }
+        if pg_sys::am_db_walsender && SERVERS_METHODS.set(*METHODS).is_ok() {
+            METHODS = OWN_METHODS.get_or_init(|| Methods {
+                flush_if_writable,
+                is_send_pending,
+                put_message_noblock,
+                ..*METHODS
+            });
+        }
+    }
+}
+
+/// Called after each record, and so without a guard: nothing here panics, or has to be dropped if the server raises.
+unsafe extern "C-unwind" fn flush_if_writable() -> c_int {
+    match SERVERS_METHODS.get() {
+        // SAFETY: the server's own function, in its place.
+        Some(methods) if !cork::defers() => unsafe { (methods.flush_if_writable)() },
+        _ => 0,
+    }
+}
+
+/// As [`flush_if_writable`].
+unsafe extern "C-unwind" fn is_send_pending() -> bool {
+    // SAFETY: the server's own function, in its place.
+    !cork::is_gathering()
+        && SERVERS_METHODS
+            .get()
+            .is_some_and(|methods| unsafe { (methods.is_send_pending)() })
+}
+
+/// Whether the subscriber has not taken what was to be sent to it: the walsender has to see that, and wait.
+pub(super) fn is_congested() -> bool {
+    // SAFETY: looks at the connection's buffer.
+    unsafe { is_send_pending() }
+}
+
+/// Before something that takes long: sends what has gathered. A lost connection is noticed with the next message.
+pub(super) fn send_gathered() {
+    if cork::release() {
+        // SAFETY: between two messages.
+        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| flush_if_writable()) };
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn put_message_noblock(kind: c_char, content: *const c_char, length: usize) {
+    let Some(methods) = SERVERS_METHODS.get() else {
+        return;
+    };
+    let message = if length == 0 {
+        // There may be no address then.
+        &[]
+    } else {
+        // SAFETY: the caller's message of `length` bytes, which lives during the call.
+        unsafe { core::slice::from_raw_parts(content.cast::<u8>(), length) }
+    };
+    if message.first() != Some(&DATA) {
+        cork::release();
+    }
+    let mut changed = None;
+    if kind.cast_unsigned() == b'd'
+        && let Some((&tag, position)) = message.get(..HEADER).and_then(<[u8]>::split_first)
+        && let Ok(position) = position.try_into().map(u64::from_be_bytes)
+        && is_held()
+    {
+        match tag {
+            DATA => wait_for(position),
+            KEEPALIVE => {
+                let limit = released(position);
+                if limit < position {
+                    // A server that ends asks its subscribers again and again, until they have all.
+                    end_if_abandoned();
+                    let mut copy = message.to_vec();
+                    copy[1..HEADER].copy_from_slice(&limit.to_be_bytes());
+                    changed = Some(copy);
+                }
+            }
+            _ => {}
+        }
+    }
+    let message = changed.as_deref().unwrap_or(message);
+    // SAFETY: the server's own function, with a message that it copies.
+    unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| {
+            (methods.put_message_noblock)(kind, message.as_ptr().cast(), message.len());
+        });
+    }
+}
+
+/// Whether this process decodes for a subscriber of a primary.
+fn is_held() -> bool {
+    // SAFETY: the slot of this process; a physical one has no database.
+    unsafe { pg_sys::MyReplicationSlot.as_ref() }.is_some_and(|slot| slot.data.database != pg_sys::InvalidOid)
+        && !server::in_recovery()
+}
+
+/// `position`, or up to where a subscriber may be told if that is less.
+fn released(position: u64) -> u64 {
+    if position <= RELEASED.load(Relaxed) {
+        return position;
+    }
+    let Some(area) = shmem::area() else {
+        return position;
+    };
+    match holdback::released(area) {
+        Released::All => position,
+        Released::UpTo(Lsn(limit)) => {
+            RELEASED.fetch_max(limit, Relaxed);
+            position.min(limit.max(RELEASED.load(Relaxed)))
+        }
+    }
+}
+
+/// Waits until standbys have everything before `position`. Ends with the session, the server, and whenever the group
+/// stops asking for it.
+fn wait_for(position: u64) {
+    if released(position) >= position {
+        return;
+    }
+    send_gathered();
+    let since = Instant::now();
+    let mut spoken = since;
+    let _shown = Shown::new(position);
+    while released(position) < position {
+        latch::wait(if since.elapsed() < IMPATIENCE { SHORT } else { LONG });
+        end_if_abandoned();
+        if spoken.elapsed() >= SIGNS {
+            spoken = Instant::now();
+            show_life();
+        }
+    }
+    // Whoever waited for the latch meanwhile looks again.
+    // SAFETY: this process's latch.
+    unsafe { pg_sys::SetLatch(pg_sys::MyLatch) };
+}
+
+/// Ends the stream where nobody would ever let it go on: the server is about to end and no standby comes for the rest.
+fn end_if_abandoned() {
+    let controlled = shmem::area().is_none_or(|area| area.controller_pid.load(Acquire) != 0);
+    let now = Instant::now();
+    // What was seen long ago was another time.
+    let before = ABANDONED
+        .get()
+        .filter(|(_, seen)| now - *seen < Duration::from_secs(1));
+    let since = (!controlled).then(|| before.map_or(now, |(since, _)| since));
+    ABANDONED.set(since.map(|since| (since, now)));
+    if since.is_some_and(|since| since.elapsed() >= WITHOUT_CONTROLLER) {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
+            "the stream ends: no standby has what would be sent next",
+        )
+        .detail("The server is about to end, or its pg_ha controller does not run.")
+        .hint("The subscriber gets it when it connects again.")
+        .raise();
+    }
+}
+
+/// Tells the subscriber that this process is there. Its answers are read when the wait is over.
+fn show_life() {
+    let Some(methods) = SERVERS_METHODS.get() else {
+        return;
+    };
+    // SAFETY: the entry of this walsender, where the position is that of the last record that was decoded.
+    let decoded = unsafe { pg_sys::MyWalSnd.as_ref() }.map_or(0, |sender| sender.sentPtr);
+    let mut message = vec![KEEPALIVE];
+    message.extend(released(decoded).to_be_bytes());
+    message.extend(now().to_be_bytes());
+    message.push(0);
+    // SAFETY: the server's own functions; between two messages another one may go.
+    let lost = unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| {
+            (methods.put_message_noblock)(b'd'.cast_signed(), message.as_ptr().cast(), message.len());
+            (methods.flush_if_writable)()
+        })
+    };
+    if lost != 0 {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+            "the subscriber has gone while it was held back",
+        )
+        .raise();
+    }
+}
+
+/// This process's place among those that wait, for `ha.status_slots`.
+struct Shown(Option<&'static crate::shmem::layout::HeldSender>);
+
+impl Shown {
+    fn new(position: u64) -> Shown {
+        let pid = server::process_id();
+        let place = shmem::area().and_then(|area| {
+            area.held_senders.iter().find(|place| {
+                let other = place.pid.load(Acquire);
+                (other == pid || other == 0 || !server::is_backend(other))
+                    && place.pid.compare_exchange(other, pid, Release, Relaxed).is_ok()
+            })
+        });
+        if let Some(place) = place {
+            place.position.store(position, Release);
+        }
+        Shown(place)
+    }
+}
+
+impl Drop for Shown {
+    fn drop(&mut self) {
+        if let Some(place) = self.0 {
+            place.position.store(0, Release);
+            place.pid.store(0, Release);
+        }
+    }
+}

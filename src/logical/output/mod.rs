@@ -1,0 +1,12 @@
+//! The output plugin, which runs in the provider's walsender, and what it needs to select and send changes.
+
+mod copy_guard;
+mod cork;
+pub(crate) mod fetch_row;
+pub(crate) mod holdback;
+mod origin_filter;
+pub(crate) mod origin_progress;
+mod plugin;
+pub(crate) mod publication;
+mod relation;
+pub(crate) mod session;

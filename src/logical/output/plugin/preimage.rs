@@ -1,0 +1,140 @@
+//! What triggers of tables with merge columns (see `merge_trigger.rs`) and appliers (`apply/relay.rs`) wrote into the WAL
+//! before a change, until that change comes.
+#![allow(unsafe_code)]
+
+use std::collections::{HashMap, HashSet};
+
+use pg_ha_replication::conflict::Death;
+use pg_ha_replication::protocol::codec::{Note, NoteKind};
+use pgrx::pg_sys;
+
+use super::tuple::write_value;
+use super::written;
+use crate::logical::catalog::merge_columns::from_raw;
+use crate::logical::output::relation::Published;
+use crate::logical::output::session::{Change, Session};
+use crate::pg::compat;
+
+/// A [`Note`] with values of its own.
+pub(super) struct Kept {
+    kind: NoteKind,
+    /// An applier wrote it. It is sent even if it says nothing, since a forwarded update without one is refused.
+    relayed: bool,
+    after: Option<Death>,
+    old: Vec<(u16, Option<Vec<u8>>)>,
+}
+
+/// By transaction and table: a transaction may be sent in pieces, with others in between, and a note and its change may
+/// come in different ones.
+#[derive(Default)]
+pub(super) struct Notes {
+    kept: HashMap<(u32, u32), Kept>,
+    /// By transaction: the subtransaction whose deletes stand for a TRUNCATE that was sent, and of which tables.
+    emptying: HashMap<u32, (u32, HashSet<u32>)>,
+}
+
+impl Notes {
+    pub(super) fn keep(&mut self, xid: u32, note: Note<'_>, relayed: bool) {
+        let old = note.old.into_iter();
+        self.kept.insert(
+            (xid, note.relation),
+            Kept {
+                kind: note.kind,
+                relayed,
+                after: note.after,
+                old: old
+                    .map(|(column, value)| (column, value.map(<[u8]>::to_vec)))
+                    .collect(),
+            },
+        );
+    }
+
+    /// The note of a change of this table, which is its next one since the note came. One that another change follows
+    /// was of a row that was not written after all.
+    #[inline]
+    pub(super) fn take(&mut self, xid: u32, relation: u32, change: Change) -> Option<Kept> {
+        if self.kept.is_empty() {
+            return None;
+        }
+        let note = self.kept.remove(&(xid, relation))?;
+        let fits = match note.kind {
+            NoteKind::Insert => change == Change::Insert,
+            NoteKind::Update => change == Change::Update,
+        };
+        fits.then_some(note)
+    }
+
+    /// A transaction has ended, or what was sent of it does not count.
+    pub(super) fn forget(&mut self, xid: u32) {
+        self.rolled_back(xid, xid);
+    }
+
+    /// The same of a subtransaction. A note stands directly before its change: one that has not met it belongs to it.
+    pub(super) fn rolled_back(&mut self, xid: u32, subtransaction: u32) {
+        if !self.kept.is_empty() {
+            self.kept.retain(|(of, _), _| *of != xid);
+        }
+        if self
+            .emptying
+            .get(&xid)
+            .is_some_and(|(of, _)| subtransaction == *of || subtransaction == xid)
+        {
+            self.end_emptying(xid);
+        }
+    }
+
+    pub(super) fn begin_emptying(&mut self, xid: u32, subtransaction: u32, relations: Vec<u32>) {
+        self.emptying
+            .insert(xid, (subtransaction, relations.into_iter().collect()));
+    }
+
+    pub(super) fn end_emptying(&mut self, xid: u32) {
+        self.emptying.remove(&xid);
+    }
+
+    /// Whether a delete from this table stands for a TRUNCATE that was sent.
+    pub(super) fn is_emptying(&self, xid: u32, relation: u32) -> bool {
+        self.emptying
+            .get(&xid)
+            .is_some_and(|(_, relations)| relations.contains(&relation))
+    }
+}
+
+/// Writes what is told before a change; the change follows. `with_old`: old values mean something there.
+///
+/// # Safety
+/// `desc` is the descriptor of the table that has the row, which `published` describes.
+pub(super) unsafe fn write(
+    session: &mut Session,
+    published: &mut Published,
+    desc: pg_sys::TupleDesc,
+    note: &Kept,
+    with_old: bool,
+) {
+    let with_old = with_old && !note.old.is_empty();
+    if !with_old && note.after.is_none() && !note.relayed {
+        return;
+    }
+    written(session.start_prior(published, note.after, with_old));
+    let convert = session.converts_text();
+    let out = session.encoder();
+    for column in published.columns.iter().filter(|_| with_old) {
+        let number = column.index as u16 + 1;
+        match note.old.iter().find(|(of, _)| *of == number) {
+            None => out.unchanged(),
+            Some((_, None)) => out.null(),
+            Some((_, Some(bytes))) => {
+                // SAFETY: the column is one of the descriptor's; the trigger wrote the value with the same one, since a
+                // table is not altered while it is written to.
+                unsafe {
+                    let attribute = compat::attribute(desc, column.index);
+                    match from_raw(bytes, attribute.attbyval, attribute.attlen) {
+                        Some(datum) => write_value(column, datum, convert, out),
+                        None => out.unchanged(),
+                    }
+                }
+            }
+        }
+    }
+    written(session.finish_prior());
+}

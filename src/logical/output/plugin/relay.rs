@@ -1,0 +1,100 @@
+//! What appliers wrote into the WAL for those to whom their transactions are forwarded (see `apply/relay.rs`): it is sent
+//! like the change that it stands for.
+#![allow(unsafe_code)]
+
+use pg_ha_replication::conflict::types::Operation;
+use pg_ha_replication::protocol::codec::{Relay, Truncate};
+use pgrx::{PgSqlErrorCode, pg_sys};
+
+use super::{plugin, row_change, truncated, written};
+use crate::logical::output::session::{Change, RETRIED_MESSAGE};
+use crate::pg::error::Report;
+
+/// # Safety
+/// In the callback for a signed message of transaction `xid`, which is wanted.
+pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, content: &[u8]) {
+    // SAFETY: the caller's promise. Rows were formed by the table's definition as of this place in the WAL.
+    unsafe {
+        match Relay::read(content).unwrap_or_else(|fault| unreadable(&fault.to_string())) {
+            Relay::Note(note) => plugin(ctx).notes.keep(xid, note, true),
+            Relay::Row {
+                operation,
+                relation,
+                old,
+                new,
+            } => {
+                let kind = match operation {
+                    Operation::Insert => Change::Insert,
+                    Operation::Update => Change::Update,
+                    Operation::Delete => Change::Delete,
+                };
+                let (relation, memory) = (open(relation), plugin(ctx).scratch);
+                row_change(ctx, xid, relation, kind, (row(old, memory), row(new, memory)));
+                pg_sys::RelationClose(relation);
+            }
+            Relay::Emptying {
+                subtransaction,
+                partial,
+                relations,
+            } => {
+                let opened: Vec<_> = relations.iter().map(|oid| open(*oid)).collect();
+                truncated(plugin(ctx), &opened, if partial { Truncate::PARTIAL } else { 0 });
+                opened
+                    .into_iter()
+                    .for_each(|relation| pg_sys::RelationClose(relation));
+                plugin(ctx).notes.begin_emptying(xid, subtransaction, relations);
+            }
+            Relay::Emptied => plugin(ctx).notes.end_emptying(xid),
+            Relay::Retried { position } => {
+                written(
+                    plugin(ctx)
+                        .session
+                        .message(true, 0, RETRIED_MESSAGE, &position.to_le_bytes()),
+                );
+            }
+        }
+    }
+}
+
+/// As the server opens the table of a change: without a lock, by the catalogs as they were.
+///
+/// # Safety
+/// While a transaction is decoded.
+unsafe fn open(oid: u32) -> pg_sys::Relation {
+    // SAFETY: the caller's promise.
+    let relation = unsafe { pg_sys::RelationIdGetRelation(oid.into()) };
+    if relation.is_null() {
+        unreadable(&format!("there is no table with oid {oid}"));
+    }
+    relation
+}
+
+/// An aligned copy of a row; null for none.
+///
+/// # Safety
+/// `memory` is a live context.
+unsafe fn row(bytes: &[u8], memory: pg_sys::MemoryContext) -> pg_sys::HeapTuple {
+    if bytes.is_empty() {
+        return core::ptr::null_mut();
+    }
+    // SAFETY: both allocations are as large as what is written to them.
+    unsafe {
+        let row: pg_sys::HeapTuple =
+            pg_sys::MemoryContextAllocZero(memory, size_of::<pg_sys::HeapTupleData>()).cast();
+        (*row).t_len = bytes.len() as u32;
+        (*row).t_data = pg_sys::MemoryContextAlloc(memory, bytes.len()).cast();
+        core::ptr::copy_nonoverlapping(bytes.as_ptr(), (*row).t_data.cast(), bytes.len());
+        row
+    }
+}
+
+/// Better an end of the stream than a change that is left out.
+fn unreadable(why: &str) -> ! {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+        "pg_ha cannot forward a change",
+    )
+    .detail(format!("What the WAL says of it cannot be read: {why}."))
+    .hint("If a newer version of pg_ha ran on this server before, install it again.")
+    .raise()
+}

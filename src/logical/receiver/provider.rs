@@ -1,0 +1,239 @@
+//! Who the provider is now: the member of its group that accepts writes, and whether its WAL is what was applied here.
+//!
+//! A subscription is to a group. Its stream goes on where it was, from whichever member is primary, in the slot of the same
+//! name there. What the subscriber knows of the group (members, reign, history of the WAL) it takes from every primary that
+//! it connects to, so that it finds the next one. It never goes on behind a gap: a primary that parted from what was applied
+//! here is refused with the positions.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::{Conninfo, Lsn};
+use pg_ha_replication::apply::timeline_history::Lineage;
+use pgrx::prelude::*;
+
+use super::{Ended, hide};
+use crate::logical::catalog::worker_config::{self, PlannedSubscription};
+use crate::logical::catalog::{subscription_tables, subscriptions};
+use crate::node::catalog::{self, Node};
+use crate::node::events::{self, Severity};
+use crate::node::identity;
+use crate::node::peer::find_primary::{self, NotFound};
+use crate::node::peer::handshake::{self, Response};
+use crate::pg::libpq::Patience;
+use crate::pg::walreceiver::Connection;
+use crate::pg::{bgworker, latch};
+use crate::shmem::{self, layout};
+use crate::workers::read;
+
+/// How long one member may take to answer while others may be primary.
+const MEMBER: Duration = Duration::from_secs(2);
+/// A group that has no primary is about to choose one: so long it is asked again and again,
+const CHANGE: Duration = Duration::from_secs(10);
+/// with so much time in between.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Connects to the primary of the provider's group, for a stream that starts at `start`.
+pub(super) fn connect(
+    place: &layout::Subscription,
+    subscription: &PlannedSubscription,
+    start: u64,
+) -> Result<Connection, Ended> {
+    let members = read(|| members(subscription)).map_err(Ended::Catalog)?;
+    let (dsn, told) = match members.len() {
+        0 | 1 => (subscription.dsn.clone(), None),
+        _ => find(subscription, &members).map(|(dsn, answer)| (dsn, Some(answer)))?,
+    };
+    // As native logical replication does: it is what synchronous_standby_names knows the subscription by, unless the
+    // connection string says otherwise.
+    let mut connection =
+        Connection::open(&dsn, &subscription.name).map_err(|error| Ended::Unreachable(hide(&dsn, &error)))?;
+    let answer = match told {
+        Some(answer) => answer,
+        None => ask(&dsn, &mut connection)?,
+    };
+    check(subscription, &answer, start)?;
+    if read(|| note(subscription, &dsn, &answer)).map_err(Ended::Catalog)? {
+        // Copiers and retries read it when they start; and they see it now.
+        shmem::catalog_changed();
+    }
+    if let Some(node) = &answer.node {
+        place
+            .provider_node
+            .store(node.node_id.unsigned_abs(), Ordering::Relaxed);
+    }
+    Ok(connection)
+}
+
+/// The members of the provider's group that have data.
+fn members(subscription: &PlannedSubscription) -> Result<Vec<Node>, crate::pg::spi::Error> {
+    catalog::group_of(|node| node.node_id == subscription.provider_node)
+}
+
+/// Whether the provider is one of several that could be primary.
+pub(super) fn has_others(subscription: &PlannedSubscription) -> bool {
+    read(|| members(subscription)).is_ok_and(|members| members.len() > 1)
+}
+
+/// Whether another member than the one that changes come from accepts writes now.
+pub(super) fn has_moved(subscription: &PlannedSubscription) -> bool {
+    let (Ok(members), Ok(Some(now))) = (
+        read(|| members(subscription)),
+        read(|| worker_config::subscriptions(Some(subscription.id))).map(|mut found| found.pop()),
+    ) else {
+        return false;
+    };
+    let search = || find_primary::primary(&now.dsn, &members, now.reign, Patience::Interruptible, MEMBER);
+    let found = bgworker::catch(search).ok().and_then(Result::ok);
+    let name = found
+        .and_then(|found| found.answer.node)
+        .map(|node| node.node_name);
+    name.is_some() && name != now.present_node
+}
+
+fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String, Response), Ended> {
+    let since = Instant::now();
+    loop {
+        let search = || {
+            let (first, past) = (&subscription.dsn, subscription.reign);
+            find_primary::primary(first, members, past, Patience::Interruptible, MEMBER)
+        };
+        match bgworker::catch(search).map_err(|caught| Ended::Lost(caught.describe()))? {
+            Ok(found) => return Ok((found.dsn, found.answer)),
+            Err(error @ NotFound::NoPrimary(_)) if since.elapsed() >= CHANGE => {
+                return Err(Ended::NoPrimary(error.to_string()));
+            }
+            Err(NotFound::Unreachable(error)) => return Err(Ended::Unreachable(error)),
+            Err(NotFound::NoPrimary(_)) => latch::wait(PAUSE),
+        }
+        bgworker::heed_signals(0);
+    }
+}
+
+/// Who is at the other end of a replication connection.
+fn ask(dsn: &str, connection: &mut Connection) -> Result<Response, Ended> {
+    let question = handshake::question();
+    let rows = bgworker::in_transaction(|| connection.query(&question, 1))
+        .map_err(|caught| Ended::Lost(caught.describe()))?
+        .map_err(|error| Ended::Refused(hide(dsn, &error)))?;
+    let text = rows.into_iter().flatten().flatten().next().unwrap_or_default();
+    handshake::read_answer(&text).map_err(|report| Ended::Refused(report.message().to_owned()))
+}
+
+/// Refuses who is no primary, and one whose WAL is not what was applied here.
+fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> Result<(), Ended> {
+    let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
+        return Ok(());
+    };
+    if !standing.accepts_writes {
+        let refused = format!("node \"{}\" accepts no writes now", node.node_name);
+        return Err(Ended::NoPrimary(refused));
+    }
+    match parting(subscription, &standing.lineage) {
+        Some((known, fork)) if Lsn(start) > fork => Err(Ended::Parted {
+            node: node.node_name.clone(),
+            applied: Lsn(start),
+            timeline: known.current().0,
+            fork,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// The history of the WAL that was applied here, and where that of `theirs` parted from it.
+fn parting(subscription: &PlannedSubscription, theirs: &str) -> Option<(Lineage, Lsn)> {
+    let parse = |text: &str| text.parse::<Lineage>().ok();
+    let known = subscription.lineage.as_deref().and_then(parse)?;
+    let fork = known.fork(&parse(theirs)?)?;
+    Some((known, fork))
+}
+
+/// Writes down where the changes come from, before the first of them is applied, and who else is in that group. Whether others
+/// have to know.
+fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Result<bool, String> {
+    let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
+        return Ok(false);
+    };
+    let told = |error: crate::pg::spi::Error| error.to_string();
+    let identity = identity::on_disk().map_err(|error| error.to_string())?;
+    let known = catalog::all().map_err(told)?;
+    let local = catalog::local(identity.as_ref()).map_err(told)?;
+    let theirs = format!("node \"{}\"", node.node_name);
+    let news = handshake::plan(&known, &answer.nodes, Some(&node.node_uid), &theirs);
+    let merged = match (news, &local) {
+        (Ok(plan), Some(local)) if !plan.is_empty() => {
+            handshake::merge(&answer.nodes, Some(&node.node_uid), local, &theirs).map(drop)
+        }
+        (Ok(_), _) => Ok(()),
+        (Err(report), _) => Err(report),
+    };
+    if let Err(report) = merged {
+        // Two groups may have given one number to new standbys: that must not end the stream.
+        report.log();
+    }
+    let present = subscriptions::Present {
+        node: node.node_name.clone(),
+        dsn: (!same_server(dsn, &subscription.given_dsn)).then(|| dsn.to_owned()),
+        reign: standing.reign(),
+        lineage: standing.lineage.clone(),
+    };
+    if !subscriptions::set_present(subscription.id, &subscription.given_dsn, &present).map_err(told)? {
+        return Ok(false);
+    }
+    let mut changes = false;
+    if let Some((_, fork)) = parting(subscription, &standing.lineage) {
+        let copied = subscription_tables::copy_again_beyond(subscription.id, fork.0).map_err(told)?;
+        changes = !copied.is_empty();
+        let names = |again: bool| {
+            let names = copied.iter().filter(|(_, copies)| *copies == again);
+            names
+                .map(|(name, _)| name.as_str())
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let (again, kept) = (names(true), names(false));
+        let (name, node) = (&subscription.name, &present.node);
+        if !again.is_empty() {
+            log!(
+                "pg_ha subscription \"{name}\" copies again what the last primary had and node \"{node}\" has not: {again}"
+            );
+        }
+        if !kept.is_empty() {
+            let message = format!(
+                "rows that the last primary had and node \"{node}\" has not may remain in {kept}, whose copy kept the rows \
+                 that were here"
+            );
+            log!("pg_ha subscription \"{name}\": {message}");
+            events::record(
+                "copy_beyond_failover",
+                Severity::Warning,
+                &format!("subscription \"{name}\": {message}"),
+                serde_json::json!({ "subscription": name, "tables": kept }),
+            );
+        }
+    }
+    let moved = subscription
+        .present_node
+        .as_ref()
+        .is_some_and(|before| *before != present.node);
+    if moved {
+        let (name, node) = (subscription.name.clone(), present.node);
+        log!("pg_ha subscription \"{name}\" follows its provider's group to node \"{node}\"");
+        events::record(
+            "subscription_moved",
+            Severity::Info,
+            &format!("subscription \"{name}\" follows its provider's group to node \"{node}\""),
+            serde_json::json!({ "subscription": name, "provider": node }),
+        );
+    }
+    Ok(changes || moved)
+}
+
+fn same_server(one: &str, other: &str) -> bool {
+    match (Conninfo::parse(one), Conninfo::parse(other)) {
+        (Ok(one), Ok(other)) => ["host", "hostaddr", "port"]
+            .iter()
+            .all(|key| one.get(key) == other.get(key)),
+        _ => one == other,
+    }
+}

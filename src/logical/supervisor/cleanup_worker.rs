@@ -1,0 +1,87 @@
+//! The cleaner: started by the supervisor while there are notes of things to undo on other nodes, gone when it has
+//! tried each of them once.
+//!
+//! It is a process of its own because it waits for other nodes, each for a few times `ha.connect_timeout` at worst,
+//! and the supervisor must not. What it could not undo stays noted in the state directory for the next one, so that
+//! nothing depends on its end.
+
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+
+use super::remote_cleanup;
+use crate::logical::catalog::{pending_cleanup as notes, worker_config};
+use crate::node::catalog::{self, Node};
+use crate::node::peer::connection::{Peer, Purpose};
+use crate::node::peer::handshake::{self, Request};
+use crate::pg::libpq::Patience;
+use crate::pg::{bgworker, latch};
+use crate::shmem;
+
+pub(crate) fn run() {
+    let Some(area) = shmem::area() else {
+        bgworker::exit(0)
+    };
+    if area
+        .cleaner_pid
+        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .is_err()
+    {
+        bgworker::exit(0);
+    }
+    bgworker::at_exit(forget, 0);
+    let Some(local) = shmem::local_node() else {
+        bgworker::exit(0)
+    };
+    bgworker::connect(local.database_oid);
+    if let Some(in_use) = slots_in_use() {
+        remote_cleanup::clean_up(&in_use, members_of);
+        for (note, user) in notes::elsewhere(&in_use) {
+            match founder_at(&note.dsn) {
+                // Another connection string of the node whose slot is in use.
+                Some(uid) if uid == user => notes::done(&note.dsn, &note.slot),
+                // Asking others takes time: the subscription may be this provider's again.
+                Some(_)
+                    if slots_in_use().is_some_and(|now| {
+                        notes::elsewhere(&now)
+                            .iter()
+                            .any(|(other, _)| other.slot == note.slot && other.dsn == note.dsn)
+                    }) =>
+                {
+                    // What fails stays noted.
+                    let _ = remote_cleanup::undo(&note, &members_of(&note));
+                }
+                _ => {}
+            }
+        }
+    }
+    bgworker::exit(0);
+}
+
+/// The slots of subscriptions, with the nodes that have them.
+fn slots_in_use() -> Option<Vec<String>> {
+    let subscriptions = crate::workers::read(|| worker_config::subscriptions(None)).ok()?;
+    let slots = subscriptions
+        .iter()
+        .map(|subscription| notes::in_use(&subscription.slot_name, &subscription.provider_uid));
+    Some(slots.collect())
+}
+
+/// Who may have the slot now that a note is about.
+fn members_of(note: &notes::Leftover) -> Vec<Node> {
+    crate::workers::read(|| catalog::group_of(|node| Some(&node.node_uid) == note.provider.as_ref()))
+        .unwrap_or_default()
+}
+
+/// The uid of the node by which the group is known that a connection string leads to; None if that does not say.
+fn founder_at(dsn: &str) -> Option<String> {
+    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Held).ok()?;
+    let answer = handshake::ask(&mut peer, &Request::default()).ok()?;
+    let node = answer.founder().or(answer.node.as_ref())?;
+    Some(node.node_uid.clone())
+}
+
+fn forget(_: usize) {
+    if let Some(area) = shmem::area() {
+        area.cleaner_pid.store(0, Release);
+        latch::wake(area.supervisor_pid.load(Acquire));
+    }
+}

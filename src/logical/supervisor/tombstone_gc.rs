@@ -1,0 +1,312 @@
+//! What is remembered of rows for the sake of changes that still arrive: from when on it can be forgotten, and how others
+//! learn that.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_model::{NodeId, PgTimestamp};
+use pgrx::prelude::*;
+
+use crate::guc;
+use crate::logical::catalog::messages::{self, Settled};
+use crate::logical::catalog::seen_origins;
+use crate::logical::catalog::tombstones::{self, Purged};
+use crate::logical::catalog::worker_config::{KnownNode, PlannedSubscription};
+use crate::logical::clock::{self, file};
+use crate::node::events::{self, Severity};
+use crate::pg::{self, bgworker, server};
+use crate::shmem::tombstone_hints::{self, Wanted};
+use crate::shmem::watermarks;
+
+/// A node on which nothing happens tells so at least this often.
+const IDLE: Duration = Duration::from_secs(60);
+/// Time between two looks what can be forgotten,
+const LOOK: Duration = Duration::from_secs(5);
+/// and while there is more of that than one batch.
+const MORE: Duration = Duration::from_millis(100);
+
+/// How many entries are looked at, as long as none of them has to go,
+const GLANCE: usize = 200;
+/// and once one had to.
+const BATCH: usize = 20_000;
+
+/// What the supervisor remembers of it.
+pub(super) struct Memory {
+    told: Option<Instant>,
+    /// Where the WAL was after the last telling.
+    told_at: u64,
+    /// Up to when everything was here, as it said.
+    told_settled: i64,
+    /// The clock floor that was written down.
+    floor: i64,
+    purge_next: Instant,
+    batch: usize,
+    /// What was remembered before the server started has been counted.
+    counted: bool,
+    /// When this process began, as a TimestampTz.
+    since: i64,
+    /// It is known up to where deletes were forgotten too early.
+    knows_forgotten: bool,
+    /// Up to here all commits of this node are in the WAL, as was found last.
+    last_floor: i64,
+    /// What was remembered up to some time.
+    counts: Option<(i64, tombstone_hints::Counts)>,
+    /// The groups that are known here.
+    origins: Vec<i32>,
+    /// One of these groups does not tell this node how far it is: it only subscribes, or is joining.
+    any_unheard: bool,
+    complained: String,
+}
+
+impl Memory {
+    pub(super) fn new() -> Memory {
+        Memory {
+            told: None,
+            told_at: 0,
+            told_settled: 0,
+            floor: 0,
+            purge_next: Instant::now(),
+            batch: GLANCE,
+            counted: false,
+            since: pg::now(),
+            knows_forgotten: false,
+            last_floor: 0,
+            counts: None,
+            origins: Vec::new(),
+            any_unheard: true,
+            complained: String::new(),
+        }
+    }
+
+    /// The catalogs have changed: which deletes have to be remembered. Of one other node alone what it deleted need not be:
+    /// its own changes come in their order.
+    pub(super) fn plan(&mut self, nodes: &[KnownNode], subscriptions: &[PlannedSubscription]) {
+        self.origins = nodes
+            .iter()
+            .filter(|node| node.is_origin())
+            .map(|node| node.node_id)
+            .collect();
+        tombstone_hints::want(if subscriptions.is_empty() {
+            Wanted::Nothing
+        } else if self.origins.len() <= 2 {
+            Wanted::Local
+        } else {
+            Wanted::All
+        });
+    }
+
+    /// Does what is due; returns how long nothing will have to be done.
+    pub(super) fn tend(&mut self, here: NodeId, subscriptions: &[PlannedSubscription]) -> Duration {
+        let next = match self.tell_in() {
+            Duration::ZERO => {
+                // Where it cannot be found, since commits take long, the last one is still true.
+                let floor = server::finished_commits();
+                self.last_floor = self.last_floor.max(floor);
+                let settled = self.look(here, subscriptions, self.last_floor);
+                self.tell(&settled);
+                guc::settle_interval()
+            }
+            later => {
+                self.look(here, subscriptions, pg::now());
+                later
+            }
+        };
+        // Somebody may have locked the table, or no standby may be there to confirm: the supervisor must not wait.
+        let done = bgworker::with_setting(c"lock_timeout", c"100ms", || {
+            bgworker::with_setting(c"synchronous_commit", c"off", || self.purge(here))
+        });
+        match done {
+            Ok(()) => self.complained.clear(),
+            Err(error) if self.complained != error => {
+                log!("pg_ha cannot tend ha.dead_row_entries: {error}");
+                self.complained = error;
+            }
+            Err(_) => {}
+        }
+        next.min(self.purge_next.saturating_duration_since(Instant::now()))
+    }
+
+    /// How far everything is now. `floor`: all commits of this node up to then are in the WAL.
+    fn look(&mut self, here: NodeId, subscriptions: &[PlannedSubscription], floor: i64) -> Settled {
+        let mut applied = std::collections::BTreeMap::new();
+        let (mut settled, mut acknowledged) = (PgTimestamp(floor), PgTimestamp(floor));
+        for subscription in subscriptions {
+            let Ok(provider) = NodeId::new(subscription.provider_node.cast_unsigned()) else {
+                continue;
+            };
+            let mut of = vec![provider];
+            if !subscription.forward_origins.is_empty() {
+                // Those of whom the provider told, which it did with its own.
+                let others = (1..=NodeId::MAX.get()).filter_map(|id| NodeId::new(u32::from(id)).ok());
+                of.extend(others.filter(|node| {
+                    *node != here && *node != provider && watermarks::reached(*node) != PgTimestamp::BEGIN
+                }));
+            }
+            for node in of {
+                let reached = watermarks::reached(node);
+                // What a provider tells of others is as exact as it can be.
+                settled = settled.min(if node == provider {
+                    watermarks::settled_of(node)
+                } else {
+                    reached
+                });
+                let known = (reached != PgTimestamp::BEGIN).then_some(reached.0);
+                applied.insert(node.get(), known);
+            }
+            acknowledged = acknowledged.min(watermarks::told_settled(provider));
+        }
+        // What the others do not know to be known here has to be told of with each change.
+        acknowledged = acknowledged.min(settled).min(PgTimestamp(self.told_settled));
+        // What waits in quarantine is still to arrive, and its writer knew no more than it had told by then. Looked at last:
+        // an applier says what it holds before it reads on.
+        if watermarks::any_held().is_some() {
+            acknowledged = acknowledged.min(watermarks::acknowledged());
+        }
+        watermarks::settle(settled, acknowledged);
+        let heard = || applied.keys().copied().chain([here.get()]).map(i32::from);
+        self.any_unheard = self
+            .origins
+            .iter()
+            .any(|origin| !heard().any(|node| node == *origin));
+        Settled {
+            at: pg::now(),
+            floor,
+            settled: settled.0.max(0),
+            applied,
+        }
+    }
+
+    /// When to tell subscribers: at once if anything has happened, or it is time to.
+    fn tell_in(&self) -> Duration {
+        let interval = guc::settle_interval();
+        let Some(since) = self.told.map(|told| told.elapsed()) else {
+            return Duration::ZERO;
+        };
+        if since >= IDLE || since >= interval && pg::current_wal() != self.told_at {
+            return Duration::ZERO;
+        }
+        interval.checked_sub(since).unwrap_or(interval)
+    }
+
+    fn tell(&mut self, settled: &Settled) {
+        self.told = Some(Instant::now());
+        // No commit may follow what is told of, whatever the clock does, nor after a restart.
+        clock::raise(settled.floor);
+        let floor = clock::floor();
+        if floor != self.floor {
+            if let Err(error) = file::save(floor) {
+                let error = error.to_string();
+                if self.complained != error {
+                    log!("pg_ha cannot write down how far its clock was: {error}");
+                    self.complained = error;
+                }
+                return;
+            }
+            self.floor = floor;
+        }
+        let told = crate::workers::read(|| {
+            // Once more, for subscribers that have started since.
+            if let Some(held) = watermarks::any_held() {
+                messages::tell_gap(held.0);
+            }
+            messages::tell(settled)
+        });
+        match told {
+            Ok(()) => self.told_settled = self.told_settled.max(settled.settled),
+            Err(error) => log!("pg_ha cannot tell subscribers what is settled: {error}"),
+        }
+        self.told_at = pg::current_wal();
+    }
+
+    /// Learns, once, up to where deletes were forgotten too early, and may have been in time.
+    pub(super) fn learn_forgotten(&mut self) -> Result<(), String> {
+        if !self.knows_forgotten {
+            tombstones::heed_forgotten(&crate::workers::read(tombstones::forgotten)?);
+            for (provider, settled) in crate::workers::read(seen_origins::settled)? {
+                watermarks::tell_settled(provider, settled);
+            }
+            self.knows_forgotten = true;
+        }
+        Ok(())
+    }
+
+    /// Lets changes pass without a look where what was remembered makes no difference any more.
+    fn count(&mut self) -> Result<(), String> {
+        if !self.counted {
+            // Deletes of transactions that were prepared before can be neither seen nor counted.
+            let since = self.since;
+            if crate::workers::read(|| tombstones::any_prepared(since))? {
+                return Ok(());
+            }
+            crate::workers::read(tombstones::count)?;
+            self.counted = true;
+        }
+        let mut known = watermarks::acknowledged().0;
+        if self.any_unheard {
+            // It may lack deletes that all others have: changes have to go on telling of them.
+            known = known.min(pg::now().saturating_sub(micros(guc::conflict_horizon())));
+        }
+        match &self.counts {
+            Some((at, _)) if known < *at => return Ok(()),
+            // Whose changes it will bring is not known yet.
+            _ if tombstone_hints::subscription_is_beginning() => return Ok(()),
+            Some((_, counts)) => tombstone_hints::clear(counts),
+            None => {}
+        }
+        if tombstone_hints::counts().is_none() {
+            self.counts = None;
+            return Ok(());
+        }
+        let counts = crate::workers::read(tombstones::counts)?;
+        // What was remembered by then was committed by now, here or, as far as it is applied, there.
+        let newest = watermarks::newest_reached().0.max(clock::floor()).max(pg::now());
+        self.counts = counts.map(|counts| (newest, counts));
+        Ok(())
+    }
+
+    fn purge(&mut self, here: NodeId) -> Result<(), String> {
+        if Instant::now() < self.purge_next {
+            return Ok(());
+        }
+        self.purge_next = Instant::now() + LOOK.min(guc::settle_interval());
+        self.count()?;
+        let expired = pg::now().saturating_sub(micros(guc::dead_row_retention()));
+        let (acknowledged, batch) = (watermarks::acknowledged().0, self.batch);
+        // Somebody may copy from here whose streams from others begin earlier, and who is not known here yet.
+        let kept = pg::now().saturating_sub(micros(guc::conflict_horizon()));
+        let purged = crate::workers::read(|| {
+            let most = guc::max_dead_rows();
+            let purged = tombstones::purge(here, (acknowledged, kept), expired, most, batch)?;
+            tombstones::note_forgotten(&purged.too_early)?;
+            // Before anybody can miss them.
+            tombstones::heed_forgotten(&purged.too_early);
+            Ok::<Purged, crate::pg::spi::Error>(purged)
+        })?;
+        if let Some(up_to) = purged.too_early.iter().map(|forgotten| forgotten.up_to).max() {
+            Self::complain(up_to);
+        }
+        self.batch = if purged.count == 0 { GLANCE } else { BATCH };
+        if purged.count > 0 {
+            self.purge_next = Instant::now() + MORE;
+        }
+        Ok(())
+    }
+
+    fn complain(at: i64) {
+        let what = format!(
+            "deletes up to {} had to be forgotten (ha.dead_row_retention, ha.max_dead_rows) although older changes may still \
+             arrive: such changes will be refused where they would make a row",
+            pg::time_text(at)
+        );
+        log!("pg_ha {what}");
+        events::record(
+            "deletes_forgotten",
+            Severity::Warning,
+            &what,
+            serde_json::json!({ "up_to": pg::time_text(at) }),
+        );
+    }
+}
+
+fn micros(duration: Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,49 @@
+//! Stands in for the WAL writer after the clock was set back.
+//!
+//! That one flushes when `wal_writer_delay` has passed by the wall clock, so not at all until the clock shows the old time
+//! again. Without synchronous commits nothing reaches the disk then, nor walsenders: a new slot is never ready, and a
+//! group takes its primary's disk for dead.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_model::PgTimestamp;
+use pg_ha_replication::conflict::clock_floor::Setback;
+use pgrx::prelude::*;
+
+use crate::logical::clock;
+use crate::pg::{now, server, wal};
+
+/// Time between two flushes: the WAL writer's usual one.
+const DELAY: Duration = Duration::from_millis(200);
+
+/// What the supervisor remembers of the clock.
+pub(super) struct Flush {
+    clock: Setback,
+    read_at: Instant,
+}
+
+impl Flush {
+    pub(super) fn new() -> Flush {
+        Flush {
+            // It may have been set back before this process began.
+            clock: Setback::new(PgTimestamp(now()), PgTimestamp(clock::floor())),
+            read_at: Instant::now(),
+        }
+    }
+
+    /// Flushes where the WAL writer does not; returns when to do so again.
+    pub(super) fn tend(&mut self) -> Option<Duration> {
+        let passed = self.read_at.elapsed();
+        if let Some(lost) = self.clock.read(PgTimestamp(now()), passed) {
+            log!(
+                "pg_ha finds that the clock of this server was set back by {} ms",
+                lost.as_millis()
+            );
+        }
+        self.read_at = Instant::now();
+        self.clock.is_behind().then(|| {
+            server::flush_wal(wal::end_of_records());
+            DELAY
+        })
+    }
+}

@@ -1,0 +1,409 @@
+//! The changes of the tables from their snapshot to where the applier is, in the copier's own transaction.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering::Acquire;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::{Lsn, PgTimestamp};
+use pg_ha_replication::conflict::types::Version;
+use pg_ha_replication::conflict::{Death, Outcome};
+use pg_ha_replication::origin::dedup;
+use pg_ha_replication::protocol::codec::{Decoder, Message, PROTOCOL_MAX, PROTOCOL_MIN, Truncate};
+use pg_ha_replication::protocol::negotiate::PluginOptions;
+use pg_ha_replication::protocol::validate::StreamCheck;
+
+use super::provider::Moment;
+use super::worker::{Failure, Piece, Work};
+use crate::logical::apply::conflict::sync_versions;
+use crate::logical::apply::exec::table::{Look, RowChange};
+use crate::logical::apply::exec::truncate::delete_rows;
+use crate::logical::apply::exec::unique_conflict;
+use crate::logical::apply::preimage::Kept;
+use crate::logical::apply::relation_map::Tables;
+use crate::logical::apply::resolve::{Judging, Origins, Witness};
+use crate::logical::apply::toast_fetch::Completer;
+use crate::logical::catalog::copied_progress::NodeProgress;
+use crate::logical::catalog::{parked_rows, subscription_tables as catalog};
+use crate::logical::clock;
+use crate::pg::walreceiver::{Connection, Received, StatusSender};
+use crate::pg::{bgworker, server};
+use crate::shmem::tablesync::Phase;
+use crate::shmem::{self, tombstone_hints};
+
+/// Longest time without a look around.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Time between two reports to the provider.
+const REPORT: Duration = Duration::from_secs(5);
+
+/// Time between two looks whether the applier waits for this process instead of answering it.
+const LOOK_FOR_LOCKS: Duration = Duration::from_secs(2);
+
+/// The tables on their way.
+pub(super) struct CatchUp<'w> {
+    work: &'w Work,
+    tables: Tables,
+    completer: Completer,
+    check: StreamCheck,
+    /// What was told before the change that comes next.
+    prior: Option<Kept>,
+    origins: Origins,
+    /// The numbers of our tables in the stream, as far as the provider has described them, each with its place among
+    /// the pieces of work.
+    relations: HashMap<u32, usize>,
+    /// The pieces by schema and name.
+    pieces: HashMap<(&'w str, &'w str), usize>,
+    /// The transaction whose changes are coming.
+    open: Option<Version>,
+    /// The step of its last TRUNCATE of each table.
+    truncated: HashMap<pgrx::pg_sys::Oid, u32>,
+    start: u64,
+    /// All transactions that end before it have come.
+    position: u64,
+    /// Where the last one that came ended.
+    last: u64,
+    /// Whether there are third nodes, whose changes may be on their way here.
+    others: bool,
+    /// The provider has applied none of them since the snapshot, on which its own could rest.
+    complete: bool,
+    /// What the copy holds of third nodes: more with each transaction that is forwarded.
+    progress: &'w mut [NodeProgress],
+}
+
+impl<'w> CatchUp<'w> {
+    pub(super) fn new(work: &'w Work, moment: &Moment, progress: &'w mut [NodeProgress]) -> CatchUp<'w> {
+        let (start, others) = (moment.start, moment.others);
+        let waits = tombstone_hints::any_waiting();
+        sync_versions::begin((others || waits).then_some(moment.horizon));
+        unique_conflict::look(waits);
+        let mut completer = Completer::new(&work.subscription.dsn, work.provider);
+        if others {
+            completer.learn(PgTimestamp(moment.now));
+        }
+        CatchUp {
+            work,
+            tables: Tables::new(work.subscription.id),
+            completer,
+            check: StreamCheck::new(),
+            prior: None,
+            origins: Origins::new(work.here),
+            relations: HashMap::new(),
+            pieces: work
+                .pieces
+                .iter()
+                .enumerate()
+                .map(|(number, piece)| ((piece.table.schema.as_str(), piece.table.name.as_str()), number))
+                .collect(),
+            open: None,
+            truncated: HashMap::new(),
+            start,
+            position: start,
+            last: start,
+            others,
+            complete: true,
+            progress,
+        }
+    }
+
+    /// Streams until the applier is reached and waits there; returns the position up to which everything is here.
+    pub(super) fn run(mut self, connection: &mut Connection, slot: &str) -> Result<u64, Failure> {
+        let options = self.options()?;
+        connection
+            .start(slot, self.start, &options.to_pairs())
+            .map_err(Failure::Refused)?;
+        let mut reporter = Reporter::new(connection.status_sender());
+        let mut looked_for_locks = Instant::now();
+        let mut heard = Instant::now();
+        loop {
+            server::check_for_interrupts();
+            if !self.work.place.is_wanted() {
+                return Err(Failure::Unwanted);
+            }
+            if let Some(end) = self.meet_applier() {
+                self.tables.close();
+                let gone = |piece: &Piece| !piece.rewritten.borrow().is_empty();
+                if let Some(number) = self.work.pieces.iter().position(gone) {
+                    self.work.at.set(Some(number));
+                    return Err(Failure::Rewritten);
+                }
+                bgworker::with_latest_snapshot(sync_versions::write_gathered);
+                self.completer.tell_learned()?;
+                return Ok(end);
+            }
+            let lost = |error: crate::pg::walreceiver::StreamError| Failure::Lost(error.to_string());
+            match connection.receive().map_err(lost)? {
+                Received::Nothing => {
+                    reporter.report(self.position, false)?;
+                    if heard.elapsed() > server::replication_timeout() {
+                        return Err(Failure::Lost("the provider has fallen silent".to_owned()));
+                    }
+                    if self.work.meeting().phase() == Phase::Waiting
+                        && looked_for_locks.elapsed() >= LOOK_FOR_LOCKS
+                    {
+                        looked_for_locks = Instant::now();
+                        self.look_for_locks()?;
+                    }
+                    connection.wait(LOOK);
+                }
+                Received::End => return Err(Failure::Lost("the provider ended the stream".to_owned())),
+                Received::Data { payload, .. } => {
+                    heard = Instant::now();
+                    self.frame(payload)?;
+                    reporter.report(self.position, false)?;
+                }
+                Received::Keepalive {
+                    wal_end,
+                    reply_requested,
+                    ..
+                } => {
+                    heard = Instant::now();
+                    if self.open.is_none() {
+                        self.position = self.position.max(wal_end);
+                    }
+                    reporter.report(self.position, reply_requested)?;
+                }
+            }
+        }
+    }
+
+    /// Between two transactions: whether it is time to ask the applier where it is, and whether its answer is reached.
+    fn meet_applier(&self) -> Option<u64> {
+        if self.open.is_some() {
+            return None;
+        }
+        match self.work.meeting().phase() {
+            Phase::CatchingUp => {
+                // An applier that is far behind, as apply_delay wants it, is met before what would tell that a table was emptied.
+                let awaits_truncate = |piece: &Piece| {
+                    self.position < piece.rewritten_before.get() && !piece.rewritten.borrow().is_empty()
+                };
+                if self.position >= self.work.place.applied_lsn.load(Acquire)
+                    && !self.work.pieces.iter().any(awaits_truncate)
+                {
+                    self.work.ask_for_position();
+                }
+                None
+            }
+            Phase::Handing => {
+                let target = self.work.meeting().target.load(Acquire);
+                (self.position >= target).then(|| target.max(self.last))
+            }
+            _ => None,
+        }
+    }
+
+    /// An applier that waits for a lock of ours (a TRUNCATE that reaches our table through a foreign key, say) will
+    /// never answer, and the server cannot see that as a deadlock: make way.
+    fn look_for_locks(&self) -> Result<(), Failure> {
+        let applier = self.work.place.applier_pid.load(Acquire);
+        let blocked = applier != 0 && bgworker::with_latest_snapshot(|| catalog::waits_for_us(applier))?;
+        if blocked { Err(Failure::InTheWay) } else { Ok(()) }
+    }
+
+    fn options(&self) -> Result<PluginOptions, Failure> {
+        let local = shmem::local_node().ok_or(Failure::Unwanted)?;
+        Ok(PluginOptions {
+            proto_min: PROTOCOL_MIN,
+            proto_max: PROTOCOL_MAX,
+            server_version_num: server::version_number(),
+            extension_version: env!("CARGO_PKG_VERSION").to_owned(),
+            node_id: self.work.here,
+            node_name: local.node_name.as_str().to_owned(),
+            provider_uid: self.work.subscription.provider_uid.clone(),
+            applied_lsn: Lsn(self.start),
+            encoding: server::encoding(),
+            replication_sets: self.work.subscription.replication_sets.clone(),
+            forward_origins: self.work.subscription.forward_origins.clone(),
+            // The copy's transaction cannot wait for others to commit.
+            streaming: false,
+            two_phase: false,
+        })
+    }
+
+    fn frame(&mut self, frame: &[u8]) -> Result<(), Failure> {
+        let mut decoder = Decoder::new(frame);
+        while let Some(message) = decoder.next()? {
+            self.check.observe(&message)?;
+            self.message(&message)?;
+        }
+        Ok(())
+    }
+
+    fn message(&mut self, message: &Message<'_>) -> Result<(), Failure> {
+        match message {
+            Message::Hello(hello) if hello.node_id != self.work.provider => {
+                return Err(Failure::Answer(format!(
+                    "it is node {}, not {}, which this subscription was made for",
+                    hello.node_id, self.work.provider
+                )));
+            }
+            Message::Begin(begin) => {
+                clock::raise(begin.commit_ts.0);
+                self.completer.begin(begin.xid);
+                if self.others {
+                    self.completer.learn(begin.commit_ts);
+                    if begin.origin != self.work.provider || begin.seen.iter().next().is_some() {
+                        self.complete = false;
+                        // A value may be free there and not here.
+                        unique_conflict::look(true);
+                    }
+                }
+                let origin = i32::from(begin.origin.get());
+                if let Some(known) = self.progress.iter_mut().find(|known| known.node_id == origin) {
+                    known.lsn = known.lsn.max(begin.origin_lsn.0);
+                }
+                self.open = Some(Version {
+                    timestamp: begin.commit_ts,
+                    origin: begin.origin,
+                });
+            }
+            Message::Commit(commit) => {
+                self.open = None;
+                self.truncated.clear();
+                self.completer.rest();
+                self.last = commit.end_lsn.0;
+                self.position = self.position.max(self.last);
+            }
+            Message::Relation(relation) => {
+                // All of them, since a partition of ours is truncated under its own name.
+                self.tables.describe(relation);
+                let found = self.pieces.get(&(relation.namespace, relation.name)).copied();
+                match (self.relations.get(&relation.id).copied(), found) {
+                    (Some(before), now) if now != Some(before) => {
+                        self.work.at.set(Some(before));
+                        return Err(Failure::Renamed);
+                    }
+                    (None, Some(number)) => {
+                        self.relations.insert(relation.id, number);
+                    }
+                    _ => {}
+                }
+            }
+            Message::Insert(insert) => {
+                self.row(insert.relation, &RowChange::Insert(&insert.new, Look::First))?;
+            }
+            Message::Update(update) => {
+                let old = update.old.as_ref().map(|(kind, tuple)| (*kind, tuple));
+                let change = RowChange::Update(old, &update.new);
+                self.row(update.relation, &change)?;
+            }
+            Message::Delete(delete) => {
+                let change = RowChange::Delete(delete.old.0, &delete.old.1);
+                self.row(delete.relation, &change)?;
+            }
+            Message::Truncate(truncate) => {
+                for id in truncate.relations.iter() {
+                    self.truncate(id, truncate.flags & Truncate::PARTIAL != 0)?;
+                }
+            }
+            Message::Prior(prior) => self.prior = Some(Kept::keep(prior)?),
+            Message::Hello(_) | Message::Logical(_) => {}
+            // The check has refused them: they were not asked for.
+            Message::StreamStart(_)
+            | Message::StreamCommit(_)
+            | Message::StreamAbort(_)
+            | Message::StreamAbortSub(_)
+            | Message::Prepare(_)
+            | Message::CommitPrepared(_)
+            | Message::RollbackPrepared(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Empties one of the tables, or the partition of one that the provider truncated.
+    fn truncate(&mut self, id: u32, partial: bool) -> Result<(), Failure> {
+        self.tables.close();
+        let name = if let Some(number) = self.relations.get(&id) {
+            let piece = &self.work.pieces[*number];
+            piece.rewritten.borrow_mut().clear();
+            piece.table.qualified_name()
+        } else {
+            // Not opened: it may be another copier's, which would wait for our lock on it until we end, as we for its.
+            let name = self.tables.described(id)?.1.qualified_name();
+            for piece in &self.work.pieces {
+                piece.rewritten.borrow_mut().remove(&name);
+            }
+            let table = self.tables.described(id)?.1;
+            let above =
+                bgworker::with_latest_snapshot(|| catalog::tables_above(&table.namespace, &table.name))?;
+            let ours = |(schema, name): &(String, String)| {
+                self.pieces.contains_key(&(schema.as_str(), name.as_str()))
+            };
+            if !above.iter().any(ours) {
+                return Ok(());
+            }
+            name
+        };
+        if partial {
+            // Which rows stayed there, those of a copy do not tell before it is committed.
+            return Err(Failure::PartlyEmptied(name));
+        }
+        bgworker::with_latest_snapshot(|| delete_rows::empty(&name))?;
+        if let (Some(oid), Some(version)) = (
+            bgworker::with_latest_snapshot(|| catalog::oid_of(&name))?,
+            self.open,
+        ) {
+            sync_versions::remember_truncate(oid, (version.timestamp.0, version.origin.get()), |table| {
+                let step = Death::step_of_truncate(self.truncated.get(&table).copied());
+                self.truncated.insert(table, step);
+                step
+            });
+            bgworker::with_latest_snapshot(|| parked_rows::truncated(oid, None, None))?;
+        }
+        Ok(())
+    }
+
+    fn row(&mut self, relation: u32, change: &RowChange<'_, '_>) -> Result<(), Failure> {
+        let told = self.prior.take();
+        let (Some(remote), Some(number)) = (self.open, self.relations.get(&relation).copied()) else {
+            return Ok(());
+        };
+        self.work.at.set(Some(number));
+        let (target, table, _) = self.tables.open(relation)?;
+        let mut judging = Judging::new(
+            remote,
+            dedup::Verdict::Apply,
+            target,
+            Witness::Copy {
+                complete: self.complete,
+            },
+            &mut self.origins,
+        )
+        .knowing(told.as_ref().and_then(Kept::prior));
+        let outcome = self
+            .completer
+            .apply(target, table, relation, change, &mut judging)?;
+        if !matches!(outcome, Outcome::Do(_)) {
+            return Err(Failure::Undecided);
+        }
+        self.work.at.set(None);
+        Ok(())
+    }
+}
+
+/// What the provider has been told.
+struct Reporter {
+    sender: StatusSender,
+    at: Instant,
+}
+
+impl Reporter {
+    fn new(sender: StatusSender) -> Reporter {
+        Reporter {
+            sender,
+            at: Instant::now(),
+        }
+    }
+
+    fn report(&mut self, position: u64, now: bool) -> Result<(), Failure> {
+        if now || self.at.elapsed() >= REPORT {
+            self.at = Instant::now();
+            // The provider need not keep anything for this slot: it goes with the connection. Asking for an answer
+            // tells a silent provider from one that is gone.
+            self.sender
+                .send(position, position, position, !now)
+                .map_err(|error| Failure::Lost(error.to_string()))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,10 @@
+//! Table sync: the initial copy of a table and its catch-up with the change stream.
+
+mod catchup;
+mod conflict_metadata;
+mod copy;
+mod deferred_indexes;
+mod provider;
+pub(crate) mod schema_dump;
+mod wait_for_provider;
+pub(crate) mod worker;

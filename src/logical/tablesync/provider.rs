@@ -1,0 +1,592 @@
+//! What the copier asks of the provider.
+
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use pg_ha_model::NodeId;
+use pg_ha_replication::origin::dedup::Shape;
+use pg_ha_replication::origin::sync_progress::{self, AppliedAfter};
+use pgrx::pg_sys;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode;
+
+use super::copy::Format;
+use super::worker::Failure;
+use crate::logical::apply::conflict::row_versions::KeyExpression;
+use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable, Target};
+use crate::logical::catalog::copied_progress::{self, NodeProgress};
+use crate::logical::catalog::origins;
+use crate::logical::catalog::subscription_tables::{PendingTable, wanted};
+use crate::logical::catalog::tombstones::{Forgotten, micros};
+use crate::node::peer::connection::literal;
+use crate::pg::datum::CANONICAL;
+use crate::pg::relation::with_partitions;
+use crate::pg::walreceiver::{Connection, StreamError};
+
+/// The table as the provider has it.
+pub(super) struct Described {
+    pub(super) table: Rc<RemoteTable>,
+    /// An ordinary table, whose children by inheritance are tables of their own.
+    only: bool,
+    oid: u32,
+    /// Which rows are sent; None: all.
+    condition: Option<String>,
+    pub(super) server_version: u32,
+}
+
+/// What the provider says of the moment of a snapshot.
+pub(super) struct Moment {
+    /// The slot's position: the snapshot holds what was committed before it, the slot's stream brings what comes after.
+    pub(super) start: u64,
+    /// What was committed before this time (TimestampTz) is older than the conflict horizon.
+    pub(super) horizon: i64,
+    /// The provider knows of nodes beside itself and us.
+    pub(super) others: bool,
+    /// The provider got rows by a copy not longer ago than the conflict horizon.
+    pub(super) copied: bool,
+    /// What the provider's clock showed (TimestampTz): all rows are older.
+    pub(super) now: i64,
+    /// Up to when it has forgotten deletes although older changes may still arrive.
+    pub(super) forgotten: Vec<Forgotten>,
+    /// Changes that it received are in quarantine there.
+    pub(super) quarantine: bool,
+    /// Copies of its own are due.
+    pub(super) copying: bool,
+}
+
+/// Begins a transaction whose snapshot is that of a new temporary slot.
+pub(super) fn open_snapshot(
+    connection: &mut Connection,
+    slot: &str,
+    horizon: Duration,
+    here: NodeId,
+    provider: NodeId,
+) -> Result<Moment, Failure> {
+    // Where the server has it.
+    let no_limit = "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings \
+                     WHERE name = 'transaction_timeout'";
+    connection.query(no_limit, 1).map_err(Failure::Refused)?;
+    // A provider that cannot get rid of rows must notice as well, or it would keep the slot until its system gives up.
+    let give_up = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
+                    WHERE name = 'wal_sender_timeout' AND pg_catalog.current_setting('tcp_user_timeout') IN ('0', '0ms')";
+    connection.query(give_up, 1).map_err(Failure::Refused)?;
+    for (name, value) in CANONICAL {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let command = format!("SET {name} = {}", literal(&value));
+        connection.command(&command).map_err(Failure::Refused)?;
+    }
+    let forerunner = forerunner(connection, slot)?;
+    for command in [
+        // Rather an error than rows that row security hides; and nobody there waits for us with a limit.
+        "SET row_security = off",
+        "SET statement_timeout = 0",
+        "SET lock_timeout = 0",
+        "SET idle_in_transaction_session_timeout = 0",
+        // Keys are compared as text.
+        "SET TimeZone = 'UTC'",
+        "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ",
+    ] {
+        connection.command(command).map_err(Failure::Refused)?;
+    }
+    let command = format!("CREATE_REPLICATION_SLOT \"{slot}\" TEMPORARY LOGICAL pg_ha USE_SNAPSHOT");
+    let row = one(connection.query(&command, 4).map_err(Failure::Refused)?)?;
+    // From here on locks of tables alone are waited for, and whoever has one may wait for a table of ours.
+    connection
+        .command("SET LOCAL lock_timeout = '60s'")
+        .map_err(Failure::Refused)?;
+    let start = position(&row, 1)?;
+    if let Some(forerunner) = forerunner {
+        let name = literal(&forerunner);
+        for command in [
+            format!(
+                "SELECT pg_catalog.pg_replication_slot_advance({name}, '{}')::text",
+                pg_ha_model::Lsn(start)
+            ),
+            format!("SELECT pg_catalog.pg_drop_replication_slot({name})::text"),
+        ] {
+            connection.query(&command, 1).map_err(Failure::Refused)?;
+        }
+    }
+    // In microseconds: a number has no time zone.
+    let query = format!(
+        "SELECT (extract(epoch FROM pg_catalog.now() - timestamptz '2000-01-01 00:00:00+00') * 1000000)::bigint - {}, \
+                EXISTS (SELECT FROM ha.nodes WHERE kind IN ('data', 'former') AND node_id NOT IN ({here}, {provider})), \
+                EXISTS (SELECT FROM ha.row_versions), \
+                (SELECT pg_catalog.string_agg(node_id || ' ' || {}, ',') FROM ha.forgotten_deletes), {}, \
+                EXISTS (SELECT FROM ha.exception_transactions WHERE state = 'pending'), \
+                EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init')",
+        horizon.as_micros(),
+        micros("up_to"),
+        micros("pg_catalog.clock_timestamp()")
+    );
+    let row = one(connection.query(&query, 7).map_err(Failure::Refused)?)?;
+    Ok(Moment {
+        start,
+        horizon: number(&row, 0)?,
+        others: text(&row, 1)? == "t",
+        copied: text(&row, 2)? == "t",
+        forgotten: match row.get(3) {
+            Some(Some(_)) => forgotten(text(&row, 3)?)?,
+            _ => Vec::new(),
+        },
+        now: number(&row, 4)?,
+        quarantine: text(&row, 5)? == "t",
+        copying: text(&row, 6)? == "t",
+    })
+}
+
+/// Reads pairs of a node and a time.
+fn forgotten(pairs: &str) -> Result<Vec<Forgotten>, Failure> {
+    let read = |pair: &str| {
+        let (node, up_to) = pair.split_once(' ')?;
+        Some(Forgotten {
+            node: node.parse().ok()?,
+            up_to: up_to.parse().ok()?,
+        })
+    };
+    pairs
+        .split(',')
+        .map(|pair| read(pair).ok_or_else(|| Failure::Answer(pair.to_owned())))
+        .collect()
+}
+
+/// Another slot that is there before the one of a copy, and reads over the place where that begins, so that it can always
+/// be read: `sql_api::slots::Forerunner` tells why. None where the provider has no room for it.
+fn forerunner(connection: &mut Connection, slot: &str) -> Result<Option<String>, Failure> {
+    let name = format!("{slot}_0");
+    let command = format!("CREATE_REPLICATION_SLOT \"{name}\" TEMPORARY LOGICAL pg_ha NOEXPORT_SNAPSHOT");
+    match connection.query(&command, 4) {
+        Ok(_) => Ok(Some(name)),
+        Err(StreamError::Provider { sqlstate, .. })
+            if sqlstate == PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED as i32 =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(Failure::Refused(error)),
+    }
+}
+
+/// How far the provider has applied other nodes. Before a snapshot that comes later: this contains all of it, since a
+/// new slot waits for the transactions that run.
+pub(super) fn progress(connection: &mut Connection) -> Result<Vec<NodeProgress>, Failure> {
+    let rows = connection
+        .query(copied_progress::QUERY, 4)
+        .map_err(Failure::Refused)?;
+    rows.iter()
+        .map(|row| {
+            Ok(NodeProgress {
+                node_id: number(row, 0)?,
+                node_uid: text(row, 1)?.to_owned(),
+                lsn: position(row, 2)?,
+                replication_sets: text(row, 3)?.to_owned(),
+            })
+        })
+        .collect()
+}
+
+/// The same for a moment ago, when the provider's WAL ended at `start`, exactly. `before`: what it was before that moment.
+pub(super) fn progress_at(
+    connection: &mut Connection,
+    start: u64,
+    before: &[NodeProgress],
+) -> Result<Vec<NodeProgress>, Failure> {
+    let mut progress = progress(connection)?;
+    // What it has applied by now was there at that moment, or is found behind it. What is retried comes late.
+    let query = format!(
+        "SELECT o.node_id::text, (o.lane = 0)::text, f.lsn::text FROM ha.applied_after('{}') f \
+           JOIN ha.origin_ids o ON o.roident = f.roident AND o.ordinal >= 0 AND o.lane < {}",
+        pg_ha_model::Lsn(start),
+        origins::retries_of(0)
+    );
+    let mut behind: HashMap<i32, Vec<AppliedAfter>> = HashMap::new();
+    for row in &connection.query(&query, 3).map_err(Failure::Refused)? {
+        behind.entry(number(row, 0)?).or_default().push(AppliedAfter {
+            itself: text(row, 1)? == "true",
+            position: pg_ha_model::Lsn(position(row, 2)?),
+        });
+    }
+    for known in &mut progress {
+        let before = before.iter().find(|before| before.node_id == known.node_id);
+        known.lsn = sync_progress::had_applied(
+            before.map(|before| pg_ha_model::Lsn(before.lsn)),
+            pg_ha_model::Lsn(known.lsn),
+            behind.remove(&known.node_id).unwrap_or_default(),
+        )
+        .0;
+    }
+    Ok(progress)
+}
+
+/// Looks at the table in the snapshot: its columns and rows as the stream sends them.
+pub(super) fn describe(
+    connection: &mut Connection,
+    table: &PendingTable,
+    sets: &[String],
+) -> Result<Described, Failure> {
+    let query = format!(
+        "SELECT c.oid::bigint::text, c.relkind::text, pg_catalog.current_setting('server_version_num') \
+           FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE n.nspname = {} AND c.relname = {}",
+        literal(&table.schema),
+        literal(&table.name)
+    );
+    let mut rows = connection.query(&query, 3).map_err(Failure::Refused)?;
+    let row = rows.pop().ok_or(Failure::NotThere)?;
+    let (oid, kind, server_version) = (number::<u32>(&row, 0)?, text(&row, 1)?, number(&row, 2)?);
+    if !matches!(kind, "r" | "p") {
+        return Err(Failure::NoTable);
+    }
+    let wanted = wanted(sets);
+    // What stands above it and carries it along.
+    let above = format!(
+        "WITH {wanted} SELECT a.relid::regclass::text FROM pg_catalog.pg_partition_ancestors({oid}) a \
+           JOIN wanted w ON w.relid = a.relid WHERE a.relid <> {oid} AND w.include_partitions LIMIT 1"
+    );
+    if let Some(row) = connection.query(&above, 1).map_err(Failure::Refused)?.pop() {
+        return Err(Failure::PartOf(text(&row, 0)?.to_owned()));
+    }
+    Ok(Described {
+        condition: condition(connection, &wanted, oid)?,
+        table: Rc::new(RemoteTable {
+            namespace: table.schema.clone(),
+            name: table.name.clone(),
+            full_identity: false,
+            columns: columns(connection, &wanted, oid)?,
+        }),
+        only: kind == "r",
+        oid,
+        server_version,
+    })
+}
+
+/// Which rows the sets send: those that one of the table's places in them lets through, and those of its partitions
+/// that these let through by places of their own. None: all.
+fn condition(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Option<String>, Failure> {
+    let query = format!(
+        "WITH {wanted} SELECT w.relid::bigint::text, w.row_filter FROM wanted w JOIN pg_catalog.pg_class c ON c.oid = w.relid \
+          WHERE w.replicate_insert AND (w.include_partitions OR c.relkind <> 'p') \
+            AND w.relid = ANY ({})",
+        with_partitions(&oid.to_string())
+    );
+    let places = connection.query(&query, 2).map_err(Failure::Refused)?;
+    let mut conditions = Vec::new();
+    let mut published = false;
+    for place in &places {
+        let whole = number::<u32>(place, 0)? == oid;
+        let filter = place.get(1).and_then(Option::as_deref);
+        published |= whole;
+        match (whole, filter) {
+            (true, None) => return Ok(None),
+            (true, Some(filter)) => conditions.push(format!("({filter})")),
+            (false, filter) => conditions.push(format!(
+                "(tableoid IN (SELECT relid FROM pg_catalog.pg_partition_tree({})) AND ({}))",
+                text(place, 0)?,
+                filter.unwrap_or("true")
+            )),
+        }
+    }
+    if published {
+        Ok(Some(conditions.join(" OR ")))
+    } else {
+        Err(Failure::NotPublished)
+    }
+}
+
+/// The columns that the sets send: those of the lists, with the key where rows have to be found again.
+fn columns(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Vec<RemoteColumn>, Failure> {
+    let query = format!(
+        "WITH {wanted} \
+         SELECT a.attname::text, a.atttypid::bigint::text, n.nspname || '.' || t.typname, a.atttypmod::text \
+           FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \
+           JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+           JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace \
+          WHERE a.attrelid = {oid} AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' \
+            AND EXISTS (SELECT FROM wanted w \
+                         WHERE w.relid = a.attrelid \
+                           AND (w.columns IS NULL OR a.attname::text = ANY (w.columns) \
+                                OR w.needs_key AND (c.relreplident = 'f' OR EXISTS \
+                                   (SELECT FROM pg_catalog.pg_index i \
+                                     WHERE i.indrelid = c.oid AND a.attnum = ANY (i.indkey) \
+                                       AND (c.relreplident = 'd' AND i.indisprimary \
+                                            OR c.relreplident = 'i' AND i.indisreplident))))) \
+          ORDER BY a.attnum"
+    );
+    connection
+        .query(&query, 4)
+        .map_err(Failure::Refused)?
+        .into_iter()
+        .map(|row| {
+            Ok(RemoteColumn {
+                name: text(&row, 0)?.to_owned(),
+                type_oid: pg_sys::Oid::from_u32(number(&row, 1)?),
+                type_name: text(&row, 2)?.to_owned(),
+                typmod: number(&row, 3)?,
+                key: false,
+                counted: true,
+            })
+        })
+        .collect()
+}
+
+impl Described {
+    /// Refuses where changes of the table are in quarantine on the provider, whoever made them: they count as applied there, so
+    /// that they would come neither with the copy nor, later, by a stream.
+    pub(super) fn require_applied(&self, connection: &mut Connection) -> Result<(), Failure> {
+        let names = self.names();
+        let mut digests = Vec::new();
+        for row in &connection.query(&names, 2).map_err(Failure::Refused)? {
+            let shape = Shape::new(text(row, 0)?, text(row, 1)?, []);
+            digests.push(shape.table().cast_signed().to_string());
+        }
+        let first = format!(
+            "SELECT c.exception_id::text, t.remote_origin::text \
+               FROM ha.exception_transactions t JOIN ha.exception_changes c USING (transaction_id) \
+              WHERE t.state = 'pending' AND c.table_digests && '{{{}}}'::bigint[] ORDER BY c.exception_id LIMIT 1",
+            digests.join(",")
+        );
+        match connection.query(&first, 2).map_err(Failure::Refused)?.pop() {
+            None => Ok(()),
+            Some(row) => Err(Failure::InQuarantine {
+                exception: text(&row, 0)?.to_owned(),
+                origin: text(&row, 1)?.to_owned(),
+            }),
+        }
+    }
+
+    /// A query for all names that its changes may come by: of the table, of those above it, and of its partitions.
+    fn names(&self) -> String {
+        let oid = self.oid;
+        format!(
+            "SELECT n.nspname::text, c.relname::text \
+               FROM (SELECT {oid}::oid AS relid UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree({oid}) \
+                      UNION SELECT relid::oid FROM pg_catalog.pg_partition_ancestors({oid})) t \
+               JOIN pg_catalog.pg_class c ON c.oid = t.relid \
+               JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace"
+        )
+    }
+
+    /// The nodes, by id and name, from which the provider has yet to copy the table itself. It leaves their changes of it out
+    /// meanwhile, and counts them as applied.
+    pub(super) fn due_from(&self, connection: &mut Connection) -> Result<Vec<(i32, String)>, Failure> {
+        let query = format!(
+            "SELECT n.node_id::text, n.node_name::text \
+               FROM ha.subscription_tables t JOIN ha.subscriptions s USING (subscription_id) \
+               JOIN ha.nodes n ON n.node_name = s.provider_node \
+              WHERE t.state = 'init' AND (t.nspname::text, t.relname::text) IN ({})",
+            self.names()
+        );
+        let rows = connection.query(&query, 2).map_err(Failure::Refused)?;
+        rows.iter()
+            .map(|row| Ok((number(row, 0)?, text(row, 1)?.to_owned())))
+            .collect()
+    }
+
+    /// Which of the table and its partitions have been written anew since the snapshot, or were emptied: such rows bear a
+    /// transaction that the snapshot does not see, so that the copy holds none of them. With the position before which that was
+    /// committed: the server flushes such a commit before anybody can see it. To be asked with the table locked by the copy.
+    pub(super) fn rewritten(&self, connection: &mut Connection) -> Result<(HashSet<String>, u64), Failure> {
+        let query = format!(
+            "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), pg_catalog.pg_current_wal_flush_lsn()::text \
+               FROM pg_catalog.unnest({}) o \
+               JOIN pg_catalog.pg_class c ON c.oid = o JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+              WHERE c.relkind = 'r' AND c.relfilenode <> pg_catalog.pg_relation_filenode(c.oid)",
+            with_partitions(&self.oid.to_string())
+        );
+        let (mut names, mut before) = (HashSet::new(), 0);
+        for row in &connection.query(&query, 2).map_err(Failure::Refused)? {
+            names.insert(text(row, 0)?.to_owned());
+            before = before.max(position(row, 1)?);
+        }
+        Ok((names, before))
+    }
+
+    /// The statement by which the provider sends the versions of the youngest rows that are not older than the horizon,
+    /// as rows of `ha.row_versions`; at most so many. `provider`: whose the rows are that bear no origin. Rows that
+    /// the provider itself got by a copy look older than they are: of them its entries come.
+    pub(super) fn versions_command(
+        &self,
+        target: &Target,
+        key: &KeyExpression,
+        &Moment { horizon, copied, .. }: &Moment,
+        most: i32,
+        provider: NodeId,
+    ) -> String {
+        let name = self.table.qualified_name();
+        let only = if self.only { "ONLY " } else { "" };
+        let condition = self.condition.as_deref().unwrap_or("true");
+        let since =
+            format!("timestamptz '2000-01-01 00:00:00+00' + interval '1 microsecond' * {horizon}::bigint");
+        let oid = self.oid;
+        let (columns, digest) = (&key.columns, &key.digest);
+        // Those that an ALTER TABLE wrote anew are older than it.
+        let changed = match copied {
+            true => "xmin NOT IN (SELECT holds_for FROM ha.row_versions WHERE key = '')",
+            false => "true",
+        };
+        let written = format!(
+            // Where a row's last writer is not who wrote it, its version is noted.
+            "SELECT r.key, coalesce(v.committed_at, r.ha_at) AS at, \
+                    CASE WHEN v.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE v.origin END AS node, \
+                    v.null_columns, r.ha_table \
+               FROM (SELECT {digest} AS key, ha_table, ha_at, ha_origin, ha_xmin \
+                       FROM (SELECT {columns}, tableoid AS ha_table, pg_catalog.pg_xact_commit_timestamp(xmin) AS ha_at, \
+                                    pg_catalog.pg_xact_commit_timestamp_origin(xmin) AS ha_origin, xmin AS ha_xmin \
+                               FROM {only}{name} \
+                              WHERE pg_catalog.pg_xact_commit_timestamp(xmin) >= {since} AND ({condition}) AND {changed} \
+                              ORDER BY ha_at DESC LIMIT {most}) youngest) r \
+               LEFT JOIN ha.origin_ids o ON o.roident = (r.ha_origin).roident \
+               LEFT JOIN ha.row_versions v \
+                      ON v.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid) \
+                         AND v.key = r.key AND v.holds_for = r.ha_xmin"
+        );
+        let all = if copied {
+            format!(
+                "SELECT DISTINCT ON (key) * FROM ({written} \
+                  UNION ALL \
+                 SELECT v.key, v.committed_at, v.origin, v.null_columns, NULL FROM ha.row_versions v \
+                  WHERE v.committed_at >= {since} AND v.key <> '' \
+                    AND v.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid)) both_kinds \
+                  ORDER BY key, ha_table IS NULL, at DESC, node DESC LIMIT {most}"
+            )
+        } else {
+            written
+        };
+        let numbers: Vec<String> = target
+            .columns
+            .iter()
+            .map(|column| format!("({}, {})", literal(&column.name), column.index + 1))
+            .collect();
+        let numbers = numbers.join(", ");
+        format!(
+            "COPY (SELECT {}::oid, key, at, node, CASE WHEN null_columns IS NOT NULL THEN ARRAY( \
+                          SELECT number FROM pg_catalog.pg_attribute JOIN (VALUES {numbers}) here (name, number) ON name = attname \
+                           WHERE attrelid = coalesce(ha_table, {oid}) AND attnum = ANY (null_columns)) END \
+                     FROM ({all}) found) TO STDOUT",
+            key.relation.to_u32()
+        )
+    }
+
+    /// The statement by which the provider sends the deletes that it remembers of the table's rows, as rows of
+    /// `ha.dead_row_entries`.
+    pub(super) fn deaths_command(&self, key: &KeyExpression, provider: NodeId) -> String {
+        let (oid, relation) = (self.oid, key.relation.to_u32());
+        format!(
+            "COPY (SELECT {relation}::oid, key, step, at, node FROM {} \
+                    WHERE relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid) \
+                      AND key <> '' AND at IS NOT NULL) TO STDOUT",
+            deaths(provider)
+        )
+    }
+
+    /// The last TRUNCATE that the provider remembers of the table, and of each of its partitions.
+    pub(super) fn truncates(
+        &self,
+        connection: &mut Connection,
+        provider: NodeId,
+    ) -> Result<Vec<Truncated>, Failure> {
+        let query = format!(
+            "SELECT DISTINCT ON (c.oid) n.nspname::text, c.relname::text, {}::text, node::text, step::text FROM {} \
+               JOIN pg_catalog.pg_class c ON c.oid = relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+              WHERE relation = ANY ({}) AND key = '' AND at IS NOT NULL AND node IS NOT NULL \
+              ORDER BY c.oid, at DESC, deaths.node DESC, deaths.step DESC",
+            micros("at"),
+            deaths(provider),
+            with_partitions(&self.oid.to_string())
+        );
+        let rows = connection.query(&query, 5).map_err(Failure::Refused)?;
+        rows.iter()
+            .map(|row| {
+                let name = (text(row, 0)?.to_owned(), text(row, 1)?.to_owned());
+                Ok((name, (number(row, 2)?, number(row, 3)?), number(row, 4)?))
+            })
+            .collect()
+    }
+
+    /// The statement by which the provider sends the rows that are to be in the table and wait, as rows of
+    /// `ha.waiting_row_entries`.
+    pub(super) fn waiting_command(&self, key: &KeyExpression) -> String {
+        let (oid, relation) = (self.oid, key.relation.to_u32());
+        format!(
+            "COPY (SELECT {relation}::oid, w.key, {relation}::oid, w.columns, w.\"values\", w.committed_at, w.origin, \
+                          w.null_columns, w.rivals, w.since \
+                     FROM ha.waiting_row_entries w \
+                    WHERE w.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid)) TO STDOUT"
+        )
+    }
+
+    /// Of those that belong into partitions: their keys as text, and the qualified names of these.
+    pub(super) fn partitions_of_waiting(
+        &self,
+        connection: &mut Connection,
+    ) -> Result<(Vec<String>, Vec<String>), Failure> {
+        let query = format!(
+            "SELECT key::text, held_by::pg_catalog.regclass::text FROM ha.waiting_row_entries \
+              WHERE relation = pg_catalog.pg_partition_root({})::oid",
+            self.oid
+        );
+        let rows = connection.query(&query, 2).map_err(Failure::Refused)?;
+        rows.iter()
+            .map(|row| Ok((text(row, 0)?.to_owned(), text(row, 1)?.to_owned())))
+            .collect()
+    }
+
+    /// The statement by which the provider sends the rows.
+    pub(super) fn copy_command(&self, format: Format) -> String {
+        let columns: Vec<String> = self
+            .table
+            .columns
+            .iter()
+            .map(|column| pgrx::spi::quote_identifier(&column.name))
+            .collect();
+        let (name, columns) = (self.table.qualified_name(), columns.join(", "));
+        let source = match &self.condition {
+            None if self.only && !columns.is_empty() => format!("{name} ({columns})"),
+            None if self.only => name,
+            None => format!("(SELECT {columns} FROM {name})"),
+            Some(condition) if self.only => format!("(SELECT {columns} FROM ONLY {name} WHERE {condition})"),
+            Some(condition) => format!("(SELECT {columns} FROM {name} WHERE {condition})"),
+        };
+        format!("COPY {source} TO STDOUT WITH (FORMAT {})", format.as_str())
+    }
+}
+
+/// A table by schema and name; when it was emptied (TimestampTz), and by which node; the step of that.
+type Truncated = ((String, String), (i64, u16), u32);
+
+/// For a FROM: the deletes that the provider remembers, each with its version.
+fn deaths(provider: NodeId) -> String {
+    format!(
+        "(SELECT d.relation, d.key, d.step, coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \
+                 CASE WHEN d.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE d.origin END AS node \
+            FROM ha.dead_row_entries d \
+            LEFT JOIN ha.origin_ids o ON o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident) deaths"
+    )
+}
+
+type Row = Vec<Option<String>>;
+
+fn one(rows: Vec<Row>) -> Result<Row, Failure> {
+    rows.into_iter()
+        .next()
+        .ok_or_else(|| Failure::Answer("no row".to_owned()))
+}
+
+fn text(row: &Row, column: usize) -> Result<&str, Failure> {
+    row.get(column)
+        .and_then(Option::as_deref)
+        .ok_or_else(|| Failure::Answer(format!("nothing in column {column}")))
+}
+
+/// A position in the WAL.
+fn position(row: &Row, column: usize) -> Result<u64, Failure> {
+    let parsed = text(row, column)?.parse::<pg_ha_model::Lsn>();
+    parsed
+        .map(|lsn| lsn.0)
+        .map_err(|error| Failure::Answer(error.to_string()))
+}
+
+fn number<T: std::str::FromStr>(row: &Row, column: usize) -> Result<T, Failure> {
+    let text = text(row, column)?;
+    text.parse()
+        .map_err(|_| Failure::Answer(format!("\"{text}\" is no number")))
+}

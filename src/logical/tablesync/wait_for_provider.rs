@@ -1,0 +1,204 @@
+//! What was changed here, by this node or by third ones, must be with the provider before its table replaces ours, or it
+//! is lost here: it would not come again, neither with the copy nor by a stream.
+
+use std::time::{Duration, Instant};
+
+use pgrx::prelude::*;
+
+use pg_ha_model::{Lsn, slot_name};
+
+use super::provider;
+use super::worker::{Failure, Piece, Work, complain};
+use crate::guc;
+use crate::logical::catalog::copied_progress::{self, NodeProgress};
+use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows};
+use crate::logical::catalog::worker_config;
+use crate::node::events::{self, Severity};
+use crate::pg::slot::view;
+use crate::pg::walreceiver::Connection;
+use crate::pg::{bgworker, latch, origin, server, spi};
+
+/// Time between two questions.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// How long the provider may wait before it answers one.
+const ASKING: Duration = Duration::from_millis(500);
+
+/// Waits until the provider has all of third nodes that this node's subscriptions to them, enabled or not, will not bring: what
+/// is before their slots, or has been passed. For as long as that takes, since the copy would be wrong for good; after
+/// `ha.connect_timeout` its tables say why. Outside of a transaction.
+pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+    let subscriptions =
+        || crate::workers::read(|| worker_config::subscriptions(None)).map_err(Failure::Catalog);
+    let mut others = subscriptions()?;
+    others.retain(|other| other.provider_node != i32::from(work.provider.get()));
+    if others.is_empty() {
+        return Ok(());
+    }
+    let here = crate::workers::read(copied_progress::here).map_err(Failure::Catalog)?;
+    let there = in_transaction(|| provider::progress(connection))?;
+    let started = Instant::now();
+    for other in others {
+        let of = |progress: &[NodeProgress]| {
+            let known = progress.iter().find(|known| known.node_uid == other.provider_uid);
+            known.map_or(0, |known| known.lsn)
+        };
+        let position = Lsn(other.start_after(of(&here)));
+        // The progress of a node that writes nothing is not always recorded; the provider's stream knows. It answers at once
+        // where that node's changes do not come to it at all.
+        let question = format!(
+            "SELECT ha.pass_sync_event({}, '{position}', '{} ms', '{{{}}}')::text",
+            pgrx::spi::quote_literal(&other.provider_name),
+            ASKING.as_millis(),
+            work.here
+        );
+        let mut said = false;
+        while of(&there) < position.0 && subscriptions()?.iter().any(|now| now.id == other.id) {
+            if !work.place.is_wanted() {
+                return Err(Failure::Unwanted);
+            }
+            let answer = in_transaction(|| connection.query(&question, 1).map_err(Failure::Refused))?;
+            if answer.iter().flatten().any(Option::is_some) {
+                break;
+            }
+            if !said && started.elapsed() >= guc::connect_timeout() {
+                said = true;
+                let behind = Failure::Behind {
+                    node: other.provider_name.clone(),
+                    subscription: other.name.clone(),
+                    position,
+                };
+                complain(work, &behind);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The server keeps the rows of an answer with a transaction.
+fn in_transaction<R>(ask: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
+    bgworker::in_transaction(ask).map_err(|caught| Failure::Lost(caught.message))?
+}
+
+/// Refuses a table that the provider has yet to copy from these nodes, by id and name. Not where nothing is replaced and their
+/// rows come here anyway: nodes that all begin with copies from each other would wait for ever.
+pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>) -> Result<(), Failure> {
+    if due.is_empty() {
+        return Ok(());
+    }
+    let mut coming = Vec::new();
+    if piece.table.existing_rows != ExistingRows::Truncate {
+        coming = bgworker::with_latest_snapshot(|| catalog::due_from(&piece.table))?;
+        coming.push(work.here.get().into());
+    }
+    match due.into_iter().find(|(id, _)| !coming.contains(id)) {
+        Some((_, node)) => Err(Failure::DueThere {
+            table: piece.table.qualified_name(),
+            node,
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Waits, where rows are to be replaced, until the provider has applied of this node and of others what is here, for
+/// `ha.connect_timeout` at most: it may be stopped, or receive less of them than we do, and then never gets there. Nobody
+/// changes these tables meanwhile.
+pub(super) fn wait_for_provider(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+    let of_others = |progress| of_third_nodes(work, progress);
+    let mut replaced = false;
+    for (number, piece) in work.pieces.iter().enumerate() {
+        if piece.table.existing_rows == ExistingRows::Truncate {
+            replaced = true;
+            work.at.set(Some(number));
+            bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
+        }
+    }
+    work.at.set(None);
+    let (applied, written) = match replaced {
+        true => (
+            of_others(bgworker::with_latest_snapshot(copied_progress::here)?),
+            mark_own_changes(work)?,
+        ),
+        false => (Vec::new(), 0),
+    };
+    let started = Instant::now();
+    loop {
+        let there = of_others(provider::progress(connection)?);
+        let lags = |known: &&NodeProgress| {
+            there
+                .iter()
+                .any(|other| other.node_uid == known.node_uid && other.lsn < known.lsn)
+        };
+        let behind = match applied.iter().find(lags) {
+            Some(other) => Some(format!("node {}", other.node_id)),
+            None if own_changes_are_there(work, written)? => None,
+            None => Some("this node".to_owned()),
+        };
+        let Some(behind) = behind else {
+            return Ok(());
+        };
+        if started.elapsed() >= guc::connect_timeout() {
+            warn(work, &behind);
+            return Ok(());
+        }
+        server::check_for_interrupts();
+        if !work.place.is_wanted() {
+            return Err(Failure::Unwanted);
+        }
+        latch::wait(LOOK);
+    }
+}
+
+/// But for this node and the provider.
+pub(super) fn of_third_nodes(work: &Work, mut progress: Vec<NodeProgress>) -> Vec<NodeProgress> {
+    let ours = [work.here, work.provider].map(|node| i32::from(node.get()));
+    progress.retain(|known| !ours.contains(&known.node_id));
+    progress
+}
+
+/// Where what this node has written so far ends; 0 if the provider does not subscribe to us. A message asks it to confirm
+/// that it has come as far.
+fn mark_own_changes(work: &Work) -> Result<u64, Failure> {
+    if slots_of_provider(work)?.is_empty() {
+        return Ok(0);
+    }
+    let end = bgworker::with_latest_snapshot(view::end_of_wal)?;
+    // It belongs to no transaction, so that it gives ours no number which the provider would wait for.
+    let asked = origin::unmarked(|| origin::log_message(spi::SYNC_MESSAGE, "before a copy", false));
+    server::flush_wal(asked);
+    Ok(end)
+}
+
+fn own_changes_are_there(work: &Work, written: u64) -> Result<bool, Failure> {
+    Ok(written == 0
+        || slots_of_provider(work)?
+            .iter()
+            .all(|slot| slot.position >= Some(written)))
+}
+
+/// The slots here that the provider reads our changes from.
+fn slots_of_provider(work: &Work) -> Result<Vec<view::Confirmed>, Failure> {
+    let prefix = slot_name::prefix(work.provider);
+    Ok(bgworker::with_latest_snapshot(|| view::confirmed_by(&prefix))?)
+}
+
+fn warn(work: &Work, behind: &str) {
+    let message = format!(
+        "{} of subscription \"{}\" is copied anew although its provider has not applied all that {behind} has changed here; \
+         what comes to the provider later is missing here: copy again once it is there",
+        work.describe(),
+        work.subscription.name
+    );
+    log!("pg_ha {message}");
+    let tables: Vec<String> = work
+        .pieces
+        .iter()
+        .map(|piece| piece.table.qualified_name())
+        .collect();
+    events::record(
+        "table_resync",
+        Severity::Warning,
+        &message,
+        serde_json::json!({ "subscription": work.subscription.name, "tables": tables }),
+    );
+}

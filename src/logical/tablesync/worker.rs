@@ -1,0 +1,584 @@
+//! The copier: brings one table of a subscription from its provider, or several small ones, and ends. Started by the
+//! supervisor, up to `ha.sync_workers` at once for each subscription.
+//!
+//! Everything happens in one local transaction: the rows that were here go, those of the provider come, as of the
+//! snapshot of a temporary slot, the indexes of a larger table are built once its rows are there, then come the changes
+//! of these tables that the provider committed since, up to where the applier is; and the catalog notes the position. So
+//! a crash of any process on either side, at any moment, leaves the tables as they were and their copy still due. How
+//! the applier takes over is told in [`tablesync`].
+//!
+//! The rows bear the replication origin of copies from that provider, and the time of the conflict horizon as of the
+//! snapshot. The true versions of younger rows come along, into `ha.row_versions`: a change that the provider had, and
+//! overwritten, before the copy does not win here when it arrives late from a third node.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::time::Duration;
+
+use pg_ha_model::{Lsn, NodeId};
+use pg_ha_replication::protocol::codec::CodecError;
+use pg_ha_replication::protocol::validate::StreamError as OrderError;
+use pgrx::prelude::*;
+
+use super::catchup::CatchUp;
+use super::copy::{self as copy_in, Format};
+use super::provider::{self, Moment};
+use super::{conflict_metadata, deferred_indexes, wait_for_provider};
+use crate::guc;
+use crate::logical::apply::conflict::row_versions;
+use crate::logical::apply::exec::error_context::take_place;
+use crate::logical::apply::exec::target::Target;
+use crate::logical::apply::exec::truncate::delete_rows;
+use crate::logical::apply::exec::{self, ApplyError};
+use crate::logical::apply::toast_fetch::CompleteError;
+use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows, PendingTable};
+use crate::logical::catalog::worker_config::{self, PlannedSubscription};
+use crate::logical::catalog::{copied_progress, origins};
+use crate::logical::clock;
+use crate::node::events::{self, Severity};
+use crate::pg::origin::{self, Origin};
+use crate::pg::walreceiver::{Connection, StreamError};
+use crate::pg::{bgworker, latch, run_as, server, spi};
+use crate::shmem::tablesync::{self, Phase};
+use crate::shmem::{self, layout, subscription};
+
+/// Why a copy ended without success.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("could not connect to the provider: {0}")]
+    Unreachable(StreamError),
+    #[error("the connection to the provider was lost: {0}")]
+    Lost(String),
+    #[error("the provider refused: {0}")]
+    Refused(StreamError),
+    #[error("the provider has no table of that name")]
+    NotThere,
+    #[error("the provider publishes it in none of the subscription's replication sets")]
+    NotPublished,
+    #[error("on the provider it is neither a table nor a partitioned table")]
+    NoTable,
+    #[error("the provider sends it as part of {0}")]
+    PartOf(String),
+    #[error(
+        "changes of it by node \"{origin}\" are in quarantine on the provider, from exception {exception} on, and would be missing \
+         here for good: retry or discard them there first, with ha.exception_retry() or ha.exception_discard()"
+    )]
+    InQuarantine { origin: String, exception: String },
+    #[error(
+        "the provider has not applied the changes of node \"{node}\" up to {position}, from where subscription \
+         \"{subscription}\" brings them, and they would come neither way; the copy goes on once it has (is its own subscription \
+         enabled? see ha.status_subscriptions there), or, if that node is lost for good, once \"{subscription}\" is dropped"
+    )]
+    Behind {
+        node: String,
+        subscription: String,
+        position: Lsn,
+    },
+    #[error(
+        "the provider has yet to copy {table} from node \"{node}\" itself, and lacks that node's changes of it; this copy goes \
+         on once that one is done, or was given up there with ha.sub_cancel_copy()"
+    )]
+    DueThere { table: String, node: String },
+    #[error("the provider's answer cannot be understood: {0}")]
+    Answer(String),
+    #[error(transparent)]
+    Row(#[from] ApplyError),
+    #[error(transparent)]
+    Complete(#[from] CompleteError),
+    #[error(transparent)]
+    Empty(#[from] delete_rows::EmptyError),
+    #[error("the stream cannot be read: {0}")]
+    Codec(#[from] CodecError),
+    #[error("the stream is out of order: {0}")]
+    Order(#[from] OrderError),
+    #[error(
+        "the table holds rows here already; empty it, or let ha.sub_resync_table() replace what it holds"
+    )]
+    NotEmpty,
+    #[error("several rows would have the same values {values} in unique constraint \"{constraint}\"")]
+    Duplicate { constraint: String, values: String },
+    #[error("the applier waits for this table, so that the copy made way and starts over")]
+    InTheWay,
+    #[error("the table was written anew on the provider after the copy had begun, which starts over")]
+    Rewritten,
+    #[error(
+        "a TRUNCATE of another node has emptied a part of table {0} on the provider meanwhile; the copy begins anew"
+    )]
+    PartlyEmptied(String),
+    #[error("a change that was made meanwhile would have to be set aside; the copy begins anew, with it")]
+    Undecided,
+    #[error("the table was renamed or dropped on the provider during the copy")]
+    Renamed,
+    #[error("{0}")]
+    Raised(String),
+    #[error("reading the catalogs failed: {0}")]
+    Catalog(String),
+    /// The subscription was disabled or dropped, or nobody wants the copy any more.
+    #[error("the copy is not wanted any more")]
+    Unwanted,
+}
+
+impl From<spi::Error> for Failure {
+    fn from(error: spi::Error) -> Self {
+        Failure::Catalog(error.to_string())
+    }
+}
+
+impl Failure {
+    /// Whether the next attempt may well succeed. Otherwise somebody has to look.
+    fn is_passing(&self) -> bool {
+        matches!(
+            self,
+            Failure::Unreachable(_)
+                | Failure::Lost(_)
+                | Failure::Behind { .. }
+                | Failure::DueThere { .. }
+                | Failure::InTheWay
+                | Failure::Rewritten
+                | Failure::PartlyEmptied(_)
+                | Failure::Undecided
+                | Failure::Unwanted
+        ) || matches!(
+            self,
+            // Somebody there has the table locked for long.
+            Failure::Refused(StreamError::Provider { sqlstate, .. })
+                if *sqlstate == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE as i32
+        )
+    }
+}
+
+/// Indexes of a table with at least this many bytes are built after its rows have come.
+const WORTH_DEFERRING: i64 = 1 << 20;
+
+/// What a copier works on.
+pub(crate) struct Work {
+    pub(super) place: &'static layout::Subscription,
+    pub(super) subscription: PlannedSubscription,
+    /// At least one.
+    pub(super) pieces: Vec<Piece>,
+    /// The one that is being worked on, while it is one alone.
+    pub(super) at: Cell<Option<usize>>,
+    pub(super) here: NodeId,
+    pub(super) provider: NodeId,
+    origin: Origin,
+    /// This node knows of others beside the provider.
+    others: bool,
+}
+
+/// One of the tables.
+pub(crate) struct Piece {
+    copy: &'static layout::RunningCopy,
+    pub(super) table: PendingTable,
+    /// What the snapshot shows no rows of any more, by qualified name: right if the stream brings a TRUNCATE, which it was then.
+    pub(super) rewritten: RefCell<HashSet<String>>,
+    /// That comes before this position of the provider, if it comes.
+    pub(super) rewritten_before: Cell<u64>,
+}
+
+pub(crate) fn run(index: usize) {
+    let Some(area) = shmem::area() else {
+        bgworker::exit(0)
+    };
+    let Some(copy) = area.copies.get(index) else {
+        bgworker::exit(0)
+    };
+    if copy
+        .pid
+        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .is_err()
+    {
+        bgworker::exit(0);
+    }
+    for copy in tablesync::led_by(index) {
+        copy.pid.store(bgworker::process_id(), Release);
+    }
+    bgworker::at_exit(forget, index);
+    let Some(place) = subscription::find(copy.subscription_id()).filter(|_| copy.subscription_id() != 0)
+    else {
+        bgworker::exit(0)
+    };
+    if !place.is_wanted() {
+        bgworker::exit(0);
+    }
+    bgworker::connect(area.local.read(|local| local.database_oid));
+    crate::logical::apply::worker::settle();
+    exec::unique_conflict::look(true);
+    match prepare(place, index) {
+        Ok(None) => {}
+        Ok(Some(work)) => {
+            if let Err(failure) = perform(&work) {
+                exec::abort();
+                complain(&work, &failure);
+            }
+        }
+        Err(error) => log!("pg_ha copier cannot start: {error}"),
+    }
+    bgworker::exit(0);
+}
+
+pub(crate) fn forget(index: usize) {
+    if let Some(area) = shmem::area() {
+        let place = subscription::find(area.copies[index].subscription_id());
+        // Whatever was committed, the applier looks at it before it goes on.
+        area.catalog_generation.fetch_add(1, AcqRel);
+        // That for which this process was started last, since the applier waits for that one.
+        for copy in tablesync::led_by(index).iter().rev() {
+            copy.release();
+        }
+        if let Some(place) = place {
+            latch::wake(place.applier_pid.load(Acquire));
+        }
+        latch::wake(area.supervisor_pid.load(Acquire));
+    }
+}
+
+/// Reads what there is to do; None when there is nothing (any more).
+fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<Work>, String> {
+    let copies = tablesync::led_by(index);
+    let Some(subscription_id) = copies.first().map(|copy| copy.subscription_id()) else {
+        return Ok(None);
+    };
+    let ids: Vec<i32> = copies.iter().map(|copy| copy.table_id()).collect();
+    let subscription = crate::workers::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
+    let mut tables = crate::workers::read(|| catalog::pending_among(&ids))?;
+    let pieces: Vec<Piece> = copies
+        .into_iter()
+        .filter_map(|copy| {
+            let found = tables
+                .iter()
+                .position(|table| table.table_id == copy.table_id())?;
+            Some(Piece {
+                copy,
+                table: tables.swap_remove(found),
+                rewritten: RefCell::default(),
+                rewritten_before: Cell::new(0),
+            })
+        })
+        .collect();
+    // The applier is met in the place of the table that this process was started for.
+    let (Some(subscription), true) = (
+        subscription,
+        pieces.first().is_some_and(|piece| piece.copy.leads()),
+    ) else {
+        return Ok(None);
+    };
+    let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
+    let here = local.origin().map_err(|error| error.to_string())?;
+    let provider = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
+    run_as::run_as(subscription.options.run_as());
+    wait_for_applier(place);
+    let origin = crate::workers::read(|| origins::ensure_for_copies(provider, &subscription.provider_uid))?
+        .ok_or_else(|| "the replication origin of copies could not be made".to_owned())?;
+    let nodes = crate::workers::read(worker_config::nodes)?;
+    let ours = [here, provider].map(|node| i32::from(node.get()));
+    let others = nodes
+        .iter()
+        .any(|node| node.is_origin() && !ours.contains(&node.node_id));
+    Ok(Some(Work {
+        others,
+        place,
+        subscription,
+        pieces,
+        at: Cell::new(None),
+        here,
+        provider,
+        origin,
+    }))
+}
+
+/// Waits until an applier runs that knows that these tables are to be left alone: from now on it applies no change of
+/// them, so that none can come both by the stream and by the copy.
+fn wait_for_applier(place: &layout::Subscription) {
+    let Some(area) = shmem::area() else { return };
+    // What was read of the catalog just now is older than this.
+    let wanted = area.catalog_generation.fetch_add(1, AcqRel) + 1;
+    while place.gates_generation.load(Acquire) < wanted {
+        latch::wake(place.applier_pid.load(Acquire));
+        bgworker::heed_signals(0);
+        if !place.is_wanted() {
+            bgworker::exit(0);
+        }
+        latch::wait(Duration::from_millis(200));
+    }
+}
+
+fn perform(work: &Work) -> Result<(), Failure> {
+    let application_name = format!(
+        "pg_ha {} {} copy {}",
+        work.here,
+        work.subscription.name,
+        work.describe()
+    );
+    let outcome = bgworker::catch(|| {
+        let mut connection =
+            Connection::open(&work.subscription.dsn, &application_name).map_err(Failure::Unreachable)?;
+        wait_for_provider::wait_for_third_nodes(work, &mut connection)?;
+        bring(work, &mut connection)
+    });
+    match outcome {
+        Ok(outcome) => outcome,
+        Err(caught) => Err(match caught.sqlstate {
+            PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE | PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION => {
+                Failure::Lost(caught.message)
+            }
+            _ => Failure::Raised(match copy_in::take_error_context() {
+                Some(context) => format!("{}; {context}", caught.describe()),
+                None => match take_place() {
+                    Some(place) => format!("{place}: {}", caught.describe()),
+                    None => caught.describe(),
+                },
+            }),
+        }),
+    }
+}
+
+/// The whole copy, in one local transaction.
+fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+    exec::begin();
+    origin::mark_unsent();
+    let slot = format!(
+        "pg_ha_{}_copy_{}_{}_{}",
+        work.here,
+        work.subscription.id,
+        work.pieces[0].table.table_id,
+        bgworker::process_id()
+    );
+    wait_for_provider::wait_for_provider(work, connection)?;
+    let before = provider::progress(connection)?;
+    let mut moment = provider::open_snapshot(
+        connection,
+        &slot,
+        guc::conflict_horizon(),
+        work.here,
+        work.provider,
+    )?;
+    moment.others |= work.others;
+    let start = moment.start;
+    let mut progress =
+        wait_for_provider::of_third_nodes(work, provider::progress_at(connection, start, &before)?);
+    for (number, piece) in work.pieces.iter().enumerate() {
+        work.at.set(Some(number));
+        bring_rows(work, piece, connection, &moment)?;
+    }
+    work.at.set(None);
+    connection.command("COMMIT").map_err(Failure::Refused)?;
+
+    let end = CatchUp::new(work, &moment, &mut progress).run(connection, &slot)?;
+    // What is written here from now on has seen these rows, and has to be newer.
+    clock::raise(moment.now);
+    // The applier waits from here on: rather start over than wait for a session that holds on to the catalog's row.
+    bgworker::set(c"lock_timeout", c"2s");
+    for piece in &work.pieces {
+        let (rows, bytes) = (piece.copy.rows.load(Relaxed), piece.copy.bytes.load(Relaxed));
+        let noted =
+            bgworker::with_latest_snapshot(|| catalog::set_copied(piece.table.table_id, end, rows, bytes))?;
+        if !noted {
+            return Err(Failure::Unwanted);
+        }
+        bgworker::with_latest_snapshot(|| copied_progress::note(piece.table.table_id, &progress))?;
+    }
+    bgworker::set(c"lock_timeout", c"0");
+    commit(work, moment.horizon)?;
+    let rows: u64 = work
+        .pieces
+        .iter()
+        .map(|piece| piece.copy.rows.load(Relaxed))
+        .sum();
+    log!(
+        "pg_ha copied {} of subscription \"{}\": {rows} rows as of {}, with changes up to {}",
+        work.describe(),
+        work.subscription.name,
+        Lsn(start),
+        Lsn(end)
+    );
+    Ok(())
+}
+
+/// The rows of one table, as of the snapshot.
+fn bring_rows(
+    work: &Work,
+    piece: &Piece,
+    connection: &mut Connection,
+    moment: &Moment,
+) -> Result<(), Failure> {
+    let described = provider::describe(connection, &piece.table, &work.subscription.replication_sets)?;
+    if moment.quarantine {
+        described.require_applied(connection)?;
+    }
+    if moment.copying {
+        wait_for_provider::require_copied(work, piece, described.due_from(connection)?)?;
+    }
+    let target = Target::resolve(&described.table)?;
+    if moment.others && (row_versions::key_expression(&target).is_none() || !target.merges.is_empty()) {
+        // What is written meanwhile may be in the copy too, and nobody could tell.
+        bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
+        // Who waits for this table now has to look what came with it.
+        server::invalidate_relation(target.oid);
+    }
+    prepare_table(&piece.table)?;
+    let deferred = if piece.table.expected_bytes >= WORTH_DEFERRING {
+        bgworker::with_latest_snapshot(|| deferred_indexes::defer(target.oid))?
+    } else {
+        Vec::new()
+    };
+    let mut unchecked = bgworker::with_latest_snapshot(|| deferred_indexes::unchecked(target.oid))?;
+    unchecked.retain(|(index, _)| !deferred.contains(index));
+    if !unchecked.is_empty() {
+        // Others must not write until they are checked: before there is anything that those could wait for.
+        bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
+    }
+    piece.copy.set_phase(Phase::Copying);
+    let format = if described.server_version / 10_000 == server::version_number() / 10_000
+        && target.columns.iter().all(|column| column.receive.is_some())
+    {
+        Format::Binary
+    } else {
+        Format::Text
+    };
+    connection
+        .start_copy(&described.copy_command(format))
+        .map_err(Failure::Refused)?;
+    let rows = copy_in::into(&target, format, connection, &mut |bytes| {
+        piece.copy.rows.fetch_add(1, Relaxed);
+        piece.copy.bytes.fetch_add(bytes as u64, Relaxed);
+    })?;
+    piece.copy.rows.store(rows, Relaxed);
+    let (rewritten, before) = described.rewritten(connection)?;
+    piece.rewritten.replace(rewritten);
+    piece.rewritten_before.set(before);
+    conflict_metadata::bring_versions(work, piece, &described, &target, connection, moment)?;
+    drop(target);
+    if !unchecked.is_empty() || !deferred.is_empty() {
+        piece.copy.set_phase(Phase::Indexing);
+    }
+    for (index, can_be_asked) in unchecked {
+        // The rows that were here before may be many, and people read them.
+        if can_be_asked && piece.table.existing_rows == ExistingRows::Keep {
+            let found = bgworker::with_latest_snapshot(|| deferred_indexes::duplicate(index))?;
+            if let Some((constraint, values)) = found {
+                return Err(Failure::Duplicate { constraint, values });
+            }
+        } else {
+            bgworker::with_latest_snapshot(|| deferred_indexes::build(index))?;
+        }
+    }
+    for index in deferred {
+        bgworker::with_latest_snapshot(|| deferred_indexes::build(index))?;
+    }
+    piece.copy.set_phase(Phase::CatchingUp);
+    Ok(())
+}
+
+/// Sees to the rows that the table holds already.
+fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
+    let name = table.qualified_name();
+    bgworker::with_latest_snapshot(|| match table.existing_rows {
+        ExistingRows::Refuse if catalog::holds_rows(&name)? || !catalog::shrink(&name)? => {
+            Err(Failure::NotEmpty)
+        }
+        ExistingRows::Refuse => Ok(()),
+        ExistingRows::Truncate => Ok(delete_rows::empty(&name)?),
+        ExistingRows::Keep => Ok(()),
+    })
+}
+
+/// Commits under the origin of copies from this provider, as of the conflict horizon: rows whose version is not noted are
+/// older. Copiers take turns, since a replication origin can be set up
+/// by one process at a time.
+pub(crate) fn commit(work: &Work, horizon: i64) -> Result<(), Failure> {
+    for piece in &work.pieces {
+        origin::unmarked(|| bgworker::with_latest_snapshot(|| catalog::tell_of_copy(&piece.table)))?;
+    }
+    let number = work.origin.0;
+    exec::lock_copies(number);
+    work.origin.commit_once(horizon);
+    exec::unlock_copies(number);
+    Ok(())
+}
+
+/// Notes and logs why the copy did not work out: for the table that was worked on, or for all of them.
+pub(crate) fn complain(work: &Work, failure: &Failure) {
+    if matches!(failure, Failure::Unwanted) {
+        return;
+    }
+    let failed: Vec<&PendingTable> = match work.at.get() {
+        Some(number) if !failure.is_passing() => vec![&work.pieces[number].table],
+        _ => work.pieces.iter().map(|piece| &piece.table).collect(),
+    };
+    let subscription = &work.subscription.name;
+    let why = hide(&work.subscription.dsn, &failure.to_string());
+    let reason = |table: &PendingTable| {
+        let name = table.qualified_name();
+        let advice = match failure {
+            Failure::NotThere | Failure::NotPublished | Failure::NoTable | Failure::PartOf(_) => format!(
+                "; if that is meant, SELECT ha.sub_cancel_copy({}, {}) gives the copy up",
+                pgrx::spi::quote_literal(subscription),
+                pgrx::spi::quote_literal(&name)
+            ),
+            _ => String::new(),
+        };
+        format!("copy of table {name} failed: {why}{advice}")
+    };
+    let lasting = !failure.is_passing();
+    let changed = crate::workers::read(|| {
+        failed.iter().try_fold(false, |changed, table| {
+            Ok::<_, spi::Error>(catalog::set_error(table.table_id, &reason(table), lasting)? || changed)
+        })
+    });
+    if let (true, Some(first)) = (changed.unwrap_or(true), failed.first()) {
+        let others = match failed.len() - 1 {
+            0 => String::new(),
+            others => format!(" (and with it that of {others} others)"),
+        };
+        let message = format!("subscription \"{subscription}\": {}{others}", reason(first));
+        log!("pg_ha {message}");
+        let severity = if lasting {
+            Severity::Error
+        } else {
+            Severity::Warning
+        };
+        events::record(
+            "subscription",
+            severity,
+            &message,
+            serde_json::json!({ "subscription": subscription, "table": first.qualified_name() }),
+        );
+    }
+}
+
+/// Without the secrets that libpq might have repeated from the connection string.
+fn hide(dsn: &str, text: &str) -> String {
+    match pg_ha_model::Conninfo::parse(dsn) {
+        Ok(parsed) => parsed
+            .iter()
+            .filter(|(keyword, value)| pg_ha_model::conninfo::is_secret(keyword) && value.len() > 2)
+            .fold(text.to_owned(), |text, (_, secret)| {
+                text.replace(secret, pg_ha_model::conninfo::MASK)
+            }),
+        Err(_) => text.to_owned(),
+    }
+}
+
+impl Work {
+    /// For messages: the table, or the first one and how many others.
+    pub(crate) fn describe(&self) -> String {
+        let first = self.pieces[0].table.qualified_name();
+        match self.pieces.len() {
+            1 => format!("table {first}"),
+            count => format!("table {first} and {} others", count - 1),
+        }
+    }
+
+    /// The place in which the applier is met.
+    pub(crate) fn meeting(&self) -> &'static layout::RunningCopy {
+        self.pieces[0].copy
+    }
+
+    /// Asks the applier to say where it is.
+    pub(crate) fn ask_for_position(&self) {
+        self.meeting().set_phase(Phase::Waiting);
+        self.place.handover.store(1, Release);
+        latch::wake(self.place.applier_pid.load(Acquire));
+    }
+}

@@ -1,0 +1,8 @@
+//! The local node: its identity, state directory, event log and connections to peers.
+
+pub(crate) mod catalog;
+pub(crate) mod events;
+pub(crate) mod identity;
+pub(crate) mod peer;
+pub(crate) mod session_limits;
+pub(crate) mod state_dir;

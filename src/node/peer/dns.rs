@@ -1,0 +1,84 @@
+//! Host names to addresses, without waiting: the resolver's own thread waits.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crate::pg::thread;
+
+/// How long an answer is good for.
+const FRESH: Duration = Duration::from_secs(30);
+
+/// What is known of a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Resolved {
+    /// Not yet; ask again later.
+    Pending,
+    /// Connect by this name: it is an address, or the directory of a socket.
+    AsIs,
+    Addresses(Vec<String>),
+    Failed(String),
+}
+
+/// Answers of the resolver, and the questions on their way.
+#[derive(Debug, Default)]
+pub(crate) struct Resolver {
+    known: HashMap<String, (Instant, Result<Vec<String>, String>)>,
+    asked: HashMap<String, JoinHandle<Result<Vec<String>, String>>>,
+}
+
+impl Resolver {
+    /// What is known of `host`; a question is sent if there is nothing fresh.
+    pub(crate) fn resolve(&mut self, host: &str) -> Resolved {
+        if host.is_empty() || host.starts_with('/') || host.starts_with('@') || host.parse::<IpAddr>().is_ok()
+        {
+            return Resolved::AsIs;
+        }
+        if let Some(question) = self.asked.remove(host) {
+            if !question.is_finished() {
+                self.asked.insert(host.to_owned(), question);
+                return self.last_known(host);
+            }
+            let answer = question
+                .join()
+                .unwrap_or_else(|_| Err("the resolver failed".to_owned()));
+            self.known.insert(host.to_owned(), (Instant::now(), answer));
+        }
+        let fresh = self
+            .known
+            .get(host)
+            .is_some_and(|(since, _)| since.elapsed() < FRESH);
+        if !fresh {
+            let name = host.to_owned();
+            match thread::spawn(move || look_up(&name)) {
+                Ok(question) => {
+                    self.asked.insert(host.to_owned(), question);
+                }
+                Err(error) => return Resolved::Failed(error.to_string()),
+            }
+        }
+        self.last_known(host)
+    }
+
+    fn last_known(&self, host: &str) -> Resolved {
+        match self.known.get(host) {
+            None => Resolved::Pending,
+            Some((_, Ok(address))) => Resolved::Addresses(address.clone()),
+            Some((_, Err(error))) => Resolved::Failed(error.clone()),
+        }
+    }
+}
+
+fn look_up(host: &str) -> Result<Vec<String>, String> {
+    match (host, 0).to_socket_addrs() {
+        Ok(addresses) => {
+            let addresses: Vec<String> = addresses.map(|address| address.ip().to_string()).collect();
+            match addresses.is_empty() {
+                true => Err(format!("no address is known for host \"{host}\"")),
+                false => Ok(addresses),
+            }
+        }
+        Err(error) => Err(format!("could not resolve host \"{host}\": {error}")),
+    }
+}

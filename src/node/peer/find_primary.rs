@@ -1,0 +1,93 @@
+//! Finding the primary of another group: whichever member accepts writes now.
+//!
+//! Any member tells where the others are, so that one that answers is enough. A member that is no primary, or an old one
+//! that does not know yet that its reign is over, is passed over.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use pg_ha_model::{Conninfo, Epoch};
+
+use super::connection::{Peer, PeerError, Purpose};
+use super::handshake::{self, Request, Response};
+use crate::node::catalog::Node;
+use crate::pg::error::Report;
+use crate::pg::libpq::Patience;
+
+/// Most members asked in one search: more than a group can have.
+const MOST: usize = 32;
+
+/// The member that accepts writes.
+pub(crate) struct Found {
+    pub(crate) peer: Peer,
+    /// The connection string that leads there.
+    pub(crate) dsn: String,
+    pub(crate) answer: Response,
+}
+
+/// Why there is none.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub(crate) enum NotFound {
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("no member of its group accepts writes now (asked: {0})")]
+    NoPrimary(String),
+}
+
+/// The connection string of a subscription, `own`, with the address in a member's.
+pub(crate) fn towards(own: &str, member: &str) -> Option<String> {
+    let own = Conninfo::parse(own).ok()?;
+    Some(own.led_to(&Conninfo::parse(member).ok()?).to_conninfo())
+}
+
+/// Asks where `first` leads to, then `members` and whoever they name, each for `timeout` at most. `past`: the newest reign
+/// that is known; one that is older is over.
+pub(crate) fn primary(
+    first: &str,
+    members: &[Node],
+    past: Epoch,
+    patience: Patience,
+    timeout: Duration,
+) -> Result<Found, NotFound> {
+    let mut due: VecDeque<String> = VecDeque::from([first.to_owned()]);
+    due.extend(members.iter().filter_map(|member| towards(first, &member.dsn)));
+    let mut asked: Vec<String> = Vec::new();
+    let (mut unreachable, mut others) = (None, Vec::new());
+    while let Some(dsn) = due.pop_front() {
+        if asked.contains(&dsn) || asked.len() >= MOST {
+            continue;
+        }
+        asked.push(dsn.clone());
+        match ask(&dsn, patience, timeout) {
+            Err(error) => {
+                unreachable.get_or_insert(error);
+            }
+            Ok((peer, answer)) => {
+                let Some(standing) = &answer.standing else {
+                    continue;
+                };
+                let reign = standing.reign();
+                if standing.accepts_writes && (reign.number == 0 || reign >= past) {
+                    return Ok(Found { peer, dsn, answer });
+                }
+                let Some(node) = &answer.node else { continue };
+                others.push(format!("\"{}\"", node.node_name));
+                let of_group = |other: &&Node| other.group_name == node.group_name && other.has_data();
+                let named = answer.nodes.iter().filter(of_group);
+                due.extend(named.filter_map(|member| towards(first, &member.dsn)));
+            }
+        }
+    }
+    match (others.is_empty(), unreachable) {
+        (true, Some(error)) => Err(NotFound::Unreachable(error)),
+        _ => Err(NotFound::NoPrimary(others.join(", "))),
+    }
+}
+
+fn ask(dsn: &str, patience: Patience, timeout: Duration) -> Result<(Peer, Response), String> {
+    let told = |error: PeerError| error.to_string();
+    let mut peer = Peer::connect_within(dsn, Purpose::Sql, patience, timeout).map_err(told)?;
+    let answer = handshake::ask(&mut peer, &Request::default())
+        .map_err(|report: Report| report.message().to_owned())?;
+    Ok((peer, answer))
+}

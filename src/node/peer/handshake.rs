@@ -1,0 +1,307 @@
+//! What nodes tell each other, through `ha.node_exchange`: which nodes they know, so that an id or a name never stands for
+//! two, where the members of a group are, and which of them is primary.
+//!
+//! The caller first asks with an empty list, which changes nothing, checks the answer against what it knows itself,
+//! and only then sends its own list; a conflict seen by either side thus leaves both as they were. Every call is one
+//! short transaction on the callee, made while the caller holds no lock on its own catalog: two nodes that subscribe
+//! to each other at the same time cannot wait for one another.
+
+use pg_ha_model::Epoch;
+use pg_ha_replication::apply::timeline_history::Lineage;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::connection::{Peer, literal};
+use crate::guc;
+use crate::node::catalog::{self, Node};
+use crate::node::events::{self, Severity};
+use crate::node::identity;
+use crate::pg::error::{Answer, Report, sentence};
+use crate::pg::{server, wal, xact};
+use crate::shmem::{self, fence, layout};
+
+/// The version of what is exchanged.
+pub(crate) const FORMAT: u32 = 1;
+
+/// The logical message by which subscribers learn that the members of their provider's group have changed: all of them.
+pub(crate) const MEMBERS_MESSAGE: &str = "pg_ha.members";
+
+/// What the caller sends.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(crate) format: u32,
+    /// The calling node's uid: what it says about itself and the members of its group replaces what was known.
+    #[serde(default)]
+    pub(crate) from: Option<String>,
+    #[serde(default)]
+    pub(crate) nodes: Vec<Node>,
+    /// Uids of nodes that an earlier call added and that are to be forgotten, since the caller gave up.
+    #[serde(default)]
+    pub(crate) forget: Vec<String>,
+}
+
+/// Whether a server is the one to ask for its group's changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Standing {
+    pub(crate) accepts_writes: bool,
+    /// The reign, as far as this server knows; zero where it is not known yet.
+    pub(crate) generation: u32,
+    pub(crate) epoch: u64,
+    /// [`Lineage`] of its WAL.
+    pub(crate) lineage: String,
+}
+
+impl Standing {
+    /// That of this server.
+    pub(crate) fn here() -> Standing {
+        let timeline = wal::end().timeline;
+        let file = server::data_directory().join(format!("pg_wal/{:08X}.history", timeline.0));
+        // A server on its first timeline has none.
+        let history = std::fs::read_to_string(file).unwrap_or_default();
+        let open = |area: &layout::Area| fence::closed(&area.fence).is_none();
+        let area = shmem::area();
+        let (generation, epoch) = area.map_or((0, 0), |area| {
+            area.group.read(|group| (group.generation, group.epoch))
+        });
+        Standing {
+            accepts_writes: !server::in_recovery() && area.is_some_and(open),
+            generation,
+            epoch,
+            lineage: Lineage::from_history_file(timeline, &history).to_string(),
+        }
+    }
+
+    pub(crate) fn reign(&self) -> Epoch {
+        Epoch {
+            generation: self.generation,
+            number: self.epoch,
+        }
+    }
+}
+
+/// What it is answered.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Response {
+    pub(crate) format: u32,
+    pub(crate) protocol_min: u16,
+    pub(crate) protocol_max: u16,
+    pub(crate) extension_version: String,
+    pub(crate) server_version_num: u32,
+    pub(crate) encoding: String,
+    /// The answering node, if there is one.
+    pub(crate) node: Option<Node>,
+    /// The node that founded its group, by whose number others know the group's changes.
+    #[serde(default)]
+    pub(crate) origin: Option<i32>,
+    #[serde(default)]
+    pub(crate) standing: Option<Standing>,
+    pub(crate) nodes: Vec<Node>,
+    /// Uids of the nodes that this call added.
+    pub(crate) added: Vec<String>,
+}
+
+impl Response {
+    /// The node that founded the group of the answering one.
+    pub(crate) fn founder(&self) -> Option<&Node> {
+        let origin = self.origin?;
+        self.nodes.iter().find(|node| node.node_id == origin)
+    }
+}
+
+/// Calls the function on a peer.
+pub(crate) fn ask(peer: &mut Peer, request: &Request) -> Answer<Response> {
+    let text = written(request)?;
+    let rows = peer.query("SELECT ha.node_exchange($1::jsonb)::text", &[&text])?;
+    read_answer(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
+}
+
+/// The question that changes nothing, as SQL without parameters.
+pub(crate) fn question() -> String {
+    let text = written(&Request::default()).unwrap_or_default();
+    format!("SELECT ha.node_exchange({}::jsonb)::text", literal(&text))
+}
+
+/// Reads what the function has answered.
+pub(crate) fn read_answer(text: &str) -> Answer<Response> {
+    serde_json::from_str(text).map_err(|error| invalid("answer", &error))
+}
+
+fn written(request: &Request) -> Answer<String> {
+    serde_json::to_string(&Request {
+        format: FORMAT,
+        from: request.from.clone(),
+        nodes: request.nodes.clone(),
+        forget: request.forget.clone(),
+    })
+    .map_err(|error| invalid("request", &error))
+}
+
+pub(crate) fn invalid(what: &str, error: &serde_json::Error) -> Report {
+    Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        format!("invalid node exchange {what}"),
+    )
+    .detail(sentence(&error.to_string()))
+    .hint("This function is called by other nodes; install the same version of pg_ha on all of them.")
+}
+
+/// What to do with the nodes that another node knows.
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    insert: Vec<Node>,
+    update: Vec<Node>,
+    /// Members that have left their group.
+    gone: Vec<Node>,
+}
+
+impl Plan {
+    /// Everything is known already.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.insert.is_empty() && self.update.is_empty() && self.gone.is_empty()
+    }
+}
+
+/// Compares what another node knows with what is known here. Pure. `theirs` says whose knowledge `incoming` is.
+pub(crate) fn plan(known: &[Node], incoming: &[Node], from: Option<&str>, theirs: &str) -> Answer<Plan> {
+    let mut plan = Plan::default();
+    let group = incoming
+        .iter()
+        .find(|node| from == Some(node.node_uid.as_str()))
+        .map(|node| node.group_name.as_str());
+    let is_theirs = |node: &Node| group == Some(node.group_name.as_str());
+    let has_left = |node: &&Node| {
+        let named = incoming.iter().any(|other| other.node_uid == node.node_uid);
+        is_theirs(node) && !node.is_origin() && !named
+    };
+    plan.gone = known.iter().filter(has_left).cloned().collect();
+    for node in incoming {
+        if let Some(same) = known.iter().find(|known| known.node_uid == node.node_uid) {
+            if same.node_id != node.node_id || same.node_name != node.node_name {
+                return Err(duplicate(same, node, "node", &node.node_name, theirs));
+            }
+            if is_theirs(node) && same != node {
+                plan.update.push(node.clone());
+            }
+            continue;
+        }
+        let others = || {
+            let here = known.iter().filter(|node| !has_left(node));
+            here.chain(&plan.insert)
+        };
+        if let Some(other) = others()
+            .find(|other| other.group_name == node.group_name && other.is_origin() && node.is_origin())
+        {
+            return Err(duplicate(other, node, "group name", &node.group_name, theirs));
+        }
+        if let Some(other) = others().find(|other| other.node_name == node.node_name) {
+            return Err(duplicate(other, node, "node name", &node.node_name, theirs));
+        }
+        if let Some(other) = others().find(|other| other.node_id == node.node_id) {
+            return Err(duplicate(
+                other,
+                node,
+                "node id",
+                &node.node_id.to_string(),
+                theirs,
+            ));
+        }
+        plan.insert.push(node.clone());
+    }
+    Ok(plan)
+}
+
+fn duplicate(here: &Node, there: &Node, what: &str, value: &str, theirs: &str) -> Report {
+    let describe = |node: &Node| {
+        format!(
+            "node \"{}\" with id {} (uid {})",
+            node.node_name, node.node_id, node.node_uid
+        )
+    };
+    let value = if what == "node id" {
+        value.to_owned()
+    } else {
+        format!("\"{value}\"")
+    };
+    Report::new(
+        Code::ERRCODE_DUPLICATE_OBJECT,
+        format!("{what} {value} is taken by two nodes"),
+    )
+    .detail(format!(
+        "Known here is {}, known to {theirs} is {}.",
+        describe(here),
+        describe(there)
+    ))
+    .hint(
+        "Ids and names must be unique among all nodes that know one another: drop one of the two with \
+         ha.node_drop and create it again with another name (a standby) or with node_id => <a free number>. \
+         If one of them no longer exists, ha.node_drop makes the nodes that still know it forget it.",
+    )
+}
+
+/// Takes over what another node knows; returns the uids of the nodes that were new. Locks the table.
+pub(crate) fn merge(
+    incoming: &[Node],
+    from: Option<&str>,
+    local: &Node,
+    theirs: &str,
+) -> Answer<Vec<String>> {
+    catalog::lock()?;
+    let known = catalog::all()?;
+    // Nobody knows the local node better than itself.
+    let from = from.filter(|uid| *uid != local.node_uid);
+    let plan = plan(&known, incoming, from, theirs)?;
+    let total = known.len() + plan.insert.len();
+    if total > usize::try_from(guc::max_nodes()).unwrap_or_default() {
+        return Err(Report::new(
+            Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            format!("too many nodes for node \"{}\"", local.node_name),
+        )
+        .detail(format!(
+            "There would be {total}, ha.max_nodes is {}.",
+            guc::max_nodes()
+        ))
+        .hint("Raise ha.max_nodes in postgresql.conf there and restart the server."));
+    }
+    // An id or a name that was given up may have been given again.
+    for node in &plan.gone {
+        catalog::delete(node.node_id)?;
+    }
+    for node in &plan.insert {
+        catalog::insert(node)?;
+        announce(node);
+    }
+    for node in &plan.update {
+        catalog::update_settings(node)?;
+    }
+    if !plan.is_empty() {
+        xact::after_commit(shmem::catalog_changed);
+    }
+    Ok(plan.insert.into_iter().map(|node| node.node_uid).collect())
+}
+
+/// Takes over what that message says. In a transaction.
+pub(crate) fn take_members(content: &[u8]) -> Answer<()> {
+    let members: Vec<Node> = serde_json::from_slice(content).map_err(|error| invalid("message", &error))?;
+    let local = catalog::local(identity::on_disk()?.as_ref())?;
+    let (Some(first), Some(local)) = (members.first(), local) else {
+        return Ok(());
+    };
+    let theirs = format!("group \"{}\"", first.group_name);
+    if plan(&catalog::all()?, &members, Some(&first.node_uid), &theirs)?.is_empty() {
+        return Ok(());
+    }
+    merge(&members, Some(&first.node_uid), &local, &theirs).map(drop)
+}
+
+fn announce(node: &Node) {
+    let (id, name) = (node.node_id, node.node_name.clone());
+    xact::after_commit(move || {
+        events::record(
+            "node_known",
+            Severity::Info,
+            &format!("node \"{name}\" became known"),
+            json!({"node_id": id, "node_name": name}),
+        );
+    });
+}

@@ -1,0 +1,22 @@
+//! Speaking to other nodes over their PostgreSQL port.
+
+pub(crate) mod connection;
+pub(crate) mod dns;
+pub(crate) mod find_primary;
+pub(crate) mod handshake;
+
+use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::ConninfoError;
+
+/// Has a peer that vanished without a word noticed by the kernel, long before PostgreSQL's own time-outs.
+pub(crate) fn notice_silence(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
+    [
+        ("connect_timeout", "3"),
+        ("keepalives_idle", "2"),
+        ("keepalives_interval", "1"),
+        ("keepalives_count", "3"),
+        ("tcp_user_timeout", "5000"),
+    ]
+    .into_iter()
+    .try_for_each(|(keyword, value)| conninfo.set_default(keyword, value))
+}

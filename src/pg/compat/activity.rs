@@ -1,0 +1,30 @@
+//! How a process without a database gets a row in `pg_stat_activity` on PostgreSQL 15 to 18.
+
+use pgrx::pg_sys;
+
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+unsafe extern "C-unwind" {
+    fn SharedInvalBackendInit(send_only: bool);
+}
+
+/// Does the part of connecting that needs no catalogs, so that it works during recovery too. The row goes with the process.
+///
+/// # Safety
+/// Once, at the start of a background worker that never connects.
+pub(crate) unsafe fn show_this_process() {
+    // SAFETY: the caller's promise; the order is that of InitPostgres. Before 17 the row's number is that of a place among
+    // those who are told of invalidations: as for the startup process, one that never has to read them.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16"))]
+        pg_sys::ffi::pg_guard_ffi_boundary(|| SharedInvalBackendInit(true));
+        pg_sys::pgstat_beinit();
+        pg_sys::InitializeSessionUserIdStandalone();
+        #[cfg(not(feature = "pg18"))]
+        pg_sys::pgstat_bestart();
+        #[cfg(feature = "pg18")]
+        {
+            pg_sys::pgstat_bestart_initial();
+            pg_sys::pgstat_bestart_final();
+        }
+    }
+}

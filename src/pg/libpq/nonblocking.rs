@@ -1,0 +1,237 @@
+//! A libpq connection that never waits: whoever has it waits on its socket, together with other sockets, and lets it
+//! go on when that is ready.
+
+use std::ffi::{c_char, c_int};
+use std::ptr::NonNull;
+
+use pgrx::pg_sys;
+
+use super::{Error, Rows};
+use crate::pg::libpq;
+
+/// What a link waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wants {
+    Read,
+    Write,
+}
+
+/// What a link has to tell after a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Go on waiting.
+    Waiting,
+    /// The connection is open; a question may be asked.
+    Connected,
+    /// The answer to the question; the next may be asked.
+    Answered(Result<Rows, Error>),
+    /// There is no connection (any more).
+    Failed(Error),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Connecting,
+    Idle,
+    /// A question was asked; `flushing` while not all of it has left.
+    Asked {
+        flushing: bool,
+    },
+}
+
+/// A connection on its way, idle, or waiting for an answer. Closed when dropped.
+pub(crate) struct Link {
+    raw: NonNull<libpq::PgConn>,
+    phase: Phase,
+    wants: Wants,
+    answer: Option<Result<Rows, Error>>,
+}
+
+impl Link {
+    /// Begins to connect. Host names would be resolved here, blocking: give `hostaddr`.
+    pub(crate) fn start(parameters: &[(&str, &str)]) -> Result<Link, Error> {
+        let owned = parameters
+            .iter()
+            .map(|(keyword, value)| Ok((libpq::c_string(keyword)?, libpq::c_string(value)?)))
+            .collect::<Result<Vec<_>, Error>>()?;
+        let mut keywords: Vec<*const c_char> = owned.iter().map(|(keyword, _)| keyword.as_ptr()).collect();
+        let mut values: Vec<*const c_char> = owned.iter().map(|(_, value)| value.as_ptr()).collect();
+        keywords.push(std::ptr::null());
+        values.push(std::ptr::null());
+        // SAFETY: counts this process's descriptors; given back in `drop` (or just below).
+        if !unsafe { pg_sys::AcquireExternalFD() } {
+            return Err(Error::NoFile);
+        }
+        // SAFETY: both arrays end with null and their strings outlive the call, which copies them.
+        let raw = unsafe { libpq::PQconnectStartParams(keywords.as_ptr(), values.as_ptr(), 0) };
+        let Some(raw) = NonNull::new(raw) else {
+            // SAFETY: acquired above.
+            unsafe { pg_sys::ReleaseExternalFD() };
+            return Err(Error::no_connection("out of memory"));
+        };
+        let link = Link {
+            raw,
+            phase: Phase::Connecting,
+            wants: Wants::Write,
+            answer: None,
+        };
+        // SAFETY: a live connection; the processor is a static function that touches nothing.
+        unsafe {
+            libpq::tell_sqlstates(raw.as_ptr());
+            libpq::PQsetNoticeProcessor(raw.as_ptr(), Some(libpq::ignore_notice), std::ptr::null_mut());
+            if libpq::PQstatus(raw.as_ptr()) == libpq::CONNECTION_BAD {
+                return Err(libpq::refusal_of(raw.as_ptr()));
+            }
+        }
+        Ok(link)
+    }
+
+    /// The socket to wait on; it may be another one after a step.
+    pub(crate) fn socket(&self) -> c_int {
+        // SAFETY: a live connection.
+        unsafe { libpq::PQsocket(self.raw.as_ptr()) }
+    }
+
+    pub(crate) fn wants(&self) -> Wants {
+        self.wants
+    }
+
+    /// Whether a question may be asked.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+    }
+
+    /// Asks: one statement with text parameters. Only while idle.
+    pub(crate) fn ask(&mut self, sql: &str, parameters: &[&str]) -> Result<(), Error> {
+        let sql = libpq::c_string(sql)?;
+        let owned = parameters
+            .iter()
+            .map(|value| libpq::c_string(value))
+            .collect::<Result<Vec<_>, Error>>()?;
+        let values: Vec<*const c_char> = owned.iter().map(|value| value.as_ptr()).collect();
+        // SAFETY: `values` has as many elements as is said; null arrays mean text format and inferred types; all of
+        // it is copied by the call.
+        let sent = unsafe {
+            libpq::PQsendQueryParams(
+                self.raw.as_ptr(),
+                sql.as_ptr(),
+                values.len() as c_int,
+                std::ptr::null(),
+                values.as_ptr(),
+                std::ptr::null(),
+                std::ptr::null(),
+                0,
+            )
+        };
+        if sent == 0 {
+            return Err(Error::Lost(self.message()));
+        }
+        self.answer = None;
+        self.phase = Phase::Asked { flushing: true };
+        self.flush()
+    }
+
+    /// Goes on; to be called when the socket is ready as wanted (or at any time).
+    pub(crate) fn step(&mut self) -> Step {
+        let stepped = match self.phase {
+            Phase::Connecting => self.connect(),
+            Phase::Idle => self.listen(),
+            Phase::Asked { .. } => self.collect(),
+        };
+        stepped.unwrap_or_else(Step::Failed)
+    }
+
+    fn connect(&mut self) -> Result<Step, Error> {
+        // SAFETY: a live connection; polling when nothing is ready does no harm.
+        match unsafe { libpq::PQconnectPoll(self.raw.as_ptr()) } {
+            libpq::PGRES_POLLING_OK => {
+                // SAFETY: a live connection.
+                if unsafe { libpq::PQsetnonblocking(self.raw.as_ptr(), 1) } != 0 {
+                    return Err(Error::Lost(self.message()));
+                }
+                self.phase = Phase::Idle;
+                self.wants = Wants::Read;
+                Ok(Step::Connected)
+            }
+            libpq::PGRES_POLLING_READING => {
+                self.wants = Wants::Read;
+                Ok(Step::Waiting)
+            }
+            libpq::PGRES_POLLING_WRITING => {
+                self.wants = Wants::Write;
+                Ok(Step::Waiting)
+            }
+            // SAFETY: a live connection.
+            _ => Err(unsafe { libpq::refusal_of(self.raw.as_ptr()) }),
+        }
+    }
+
+    /// Nothing was asked: what comes is a notice, or the end.
+    fn listen(&mut self) -> Result<Step, Error> {
+        self.consume()?;
+        // SAFETY: a live connection.
+        if unsafe { libpq::PQstatus(self.raw.as_ptr()) } == libpq::CONNECTION_BAD {
+            return Err(Error::Lost(self.message()));
+        }
+        Ok(Step::Waiting)
+    }
+
+    fn collect(&mut self) -> Result<Step, Error> {
+        self.consume()?;
+        self.flush()?;
+        loop {
+            // SAFETY: a live connection.
+            if unsafe { libpq::PQisBusy(self.raw.as_ptr()) } != 0 {
+                return Ok(Step::Waiting);
+            }
+            // SAFETY: not busy, so that this does not block.
+            let result = libpq::QueryResult::new(unsafe { libpq::PQgetResult(self.raw.as_ptr()) });
+            let Some(result) = result else {
+                self.phase = Phase::Idle;
+                self.wants = Wants::Read;
+                let answer = self.answer.take();
+                return Ok(Step::Answered(answer.unwrap_or_else(|| Ok(Rows::new()))));
+            };
+            // An error that comes after rows is the answer.
+            let outcome = result.outcome(|| self.message());
+            if !matches!(self.answer, Some(Err(_))) {
+                self.answer = Some(outcome);
+            }
+        }
+    }
+
+    fn consume(&self) -> Result<(), Error> {
+        // SAFETY: a live connection.
+        if unsafe { libpq::PQconsumeInput(self.raw.as_ptr()) } == 0 {
+            return Err(Error::Lost(self.message()));
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), Error> {
+        // SAFETY: a live connection in non-blocking mode.
+        let left = unsafe { libpq::PQflush(self.raw.as_ptr()) };
+        if left < 0 {
+            return Err(Error::Lost(self.message()));
+        }
+        self.phase = Phase::Asked { flushing: left > 0 };
+        self.wants = if left > 0 { Wants::Write } else { Wants::Read };
+        Ok(())
+    }
+
+    fn message(&self) -> String {
+        // SAFETY: a live connection.
+        unsafe { libpq::message_of(self.raw.as_ptr()) }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        // SAFETY: `raw` came from PQconnectStartParams and is finished once, here; the descriptor was acquired in
+        // `start`.
+        unsafe {
+            libpq::PQfinish(self.raw.as_ptr());
+            pg_sys::ReleaseExternalFD();
+        }
+    }
+}

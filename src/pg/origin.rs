@@ -1,0 +1,270 @@
+//! Replication origins: the server's own bookkeeping of how far each origin has been applied, atomic with the data.
+
+use std::cell::Cell;
+use std::ffi::CString;
+
+use pg_ha_replication::origin::name::{OriginKind, OriginName};
+use pgrx::pg_sys;
+
+use super::compat;
+
+thread_local! {
+    /// The origin that this process has set up.
+    static SET_UP: Cell<Option<Origin>> = const { Cell::new(None) };
+}
+
+/// Lets go of the origin that is set up, if any.
+fn leave_session() {
+    if SET_UP.take().is_some() {
+        // SAFETY: there is one.
+        unsafe { pg_sys::replorigin_session_reset() };
+    }
+}
+
+/// A replication origin of this server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Origin(pub(crate) u16);
+
+impl Origin {
+    /// Looks an origin up by name. In a transaction.
+    pub(crate) fn find(name: &str) -> Option<Origin> {
+        let name = CString::new(name).ok()?;
+        // SAFETY: a catalog look-up by a nul-terminated name.
+        let number = unsafe { pg_sys::replorigin_by_name(name.as_ptr(), true) };
+        (number != 0).then_some(Origin(number))
+    }
+
+    /// Makes one. In a transaction; needs no superuser in a worker.
+    pub(crate) fn create(name: &str) -> Option<Origin> {
+        let name = CString::new(name).ok()?;
+        // SAFETY: nul-terminated name; raises where it exists.
+        Some(Origin(unsafe { pg_sys::replorigin_create(name.as_ptr()) }))
+    }
+
+    /// Its name; None when there is no such origin. In a transaction.
+    pub(crate) fn name(self) -> Option<String> {
+        let mut name = core::ptr::null_mut();
+        // SAFETY: a catalog look-up; the name is palloc'd text.
+        unsafe {
+            pg_sys::replorigin_by_oid(self.0, true, &mut name)
+                .then(|| core::ffi::CStr::from_ptr(name).to_string_lossy().into_owned())
+        }
+    }
+
+    /// Whether it is the one that rows copied from a node bear; None when it is none of ours, whose number may stand for
+    /// another origin later. In a transaction.
+    pub(crate) fn is_of_copies(self) -> Option<bool> {
+        let name = OriginName::parse(&self.name()?)?;
+        Some(name.kind == OriginKind::Copy)
+    }
+
+    /// How far it has been applied, durably: flushes this server's WAL as far as that takes.
+    pub(crate) fn durable_progress(self) -> u64 {
+        // SAFETY: reads shared memory and flushes WAL; not during recovery.
+        unsafe { pg_sys::replorigin_get_progress(self.0, true) }
+    }
+
+    /// How far it has been applied, durably or not.
+    pub(crate) fn progress(self) -> u64 {
+        // SAFETY: reads shared memory.
+        unsafe { pg_sys::replorigin_get_progress(self.0, false) }
+    }
+
+    /// Makes this process the one that advances the origin, by [`crate::logical::apply::exec::commit`], instead of the one it advanced
+    /// before. Raises when another process does already, or when the server has no room for it. Outside a transaction,
+    /// or before its first change.
+    pub(crate) fn use_in_session(self) {
+        thread_local! {
+            static REGISTERED: Cell<bool> = const { Cell::new(false) };
+        }
+        if SET_UP.get() == Some(self) {
+            return;
+        }
+        leave_session();
+        // SAFETY: none is set up; what is stamped on commits is exactly what is set up.
+        unsafe { compat::origin_session_setup(self.0) };
+        SET_UP.set(Some(self));
+        if !REGISTERED.replace(true) {
+            // Registered after the process connected to its database, so that it runs before the transaction that a
+            // FATAL error interrupts is aborted.
+            super::bgworker::at_exit(|_| Origin::stamp_nothing(), 0);
+        }
+    }
+
+    /// From here to the end of the transaction all that it writes bears the origin: a server that decodes it for others
+    /// sees at once that it is not this node's own. If only the commit bore it, a large transaction would travel back
+    /// to where it came from before that came out. The position comes with the commit alone, see [`crate::logical::apply::exec::commit`]
+    /// and [`crate::logical::apply::exec::abort`].
+    ///
+    /// The session must have set up this origin.
+    pub(crate) fn mark_changes(self) {
+        // SAFETY: a variable of this process; what ends the transaction takes it back.
+        unsafe { pg_sys::replorigin_session_origin = self.0 };
+    }
+
+    /// Writes down that everything of the origin up to `position` has been dealt with, although nothing was committed for
+    /// it; returns where the record ends, which is durable once the WAL is flushed that far, as is all that was committed
+    /// before this call. Between transactions. Raises when another process has the origin set up.
+    pub(crate) fn record(self, position: u64) -> u64 {
+        // Not even this process may have it set up; the next transaction sets it up again.
+        if SET_UP.get() == Some(self) {
+            leave_session();
+        }
+        // SAFETY: outside a transaction. The first call writes the record and moves the position under one lock, which a
+        // checkpoint takes too; XactLastRecEnd is then the end of that record. The second one notes that end, for who
+        // asks how far the WAL has to be on disk before the position may be relied on.
+        unsafe {
+            pg_sys::replorigin_advance(self.0, position, 0, false, true);
+            let end = pg_sys::XactLastRecEnd;
+            pg_sys::replorigin_advance(self.0, position, end, false, false);
+            pg_sys::XactLastRecEnd = 0;
+            // The WAL writer flushes it with what else there is.
+            pg_sys::XLogSetAsyncXactLSN(end);
+            end
+        }
+    }
+
+    /// Ends the stamping of commits: what this process commits or aborts from here on is local.
+    pub(crate) fn stamp_nothing() {
+        // SAFETY: variables of this process (replication/origin.h), read when a transaction ends.
+        unsafe {
+            pg_sys::replorigin_session_origin = 0;
+            pg_sys::replorigin_session_origin_lsn = 0;
+            pg_sys::replorigin_session_origin_timestamp = 0;
+        }
+    }
+
+    /// Commits the open transaction under this origin, with this time and without a position, and lets go of the
+    /// origin. Other processes must be kept from doing the same meanwhile: one at a time can have an origin set up.
+    pub(crate) fn commit_once(self, timestamp: i64) {
+        super::run_as::fire_deferred();
+        // SAFETY: in a transaction, in a session without an origin of its own; what is stamped on the commit is what is
+        // set up, and both are taken back once it is done.
+        unsafe {
+            compat::origin_session_setup(self.0);
+            pg_sys::replorigin_session_origin = self.0;
+            pg_sys::replorigin_session_origin_lsn = 0;
+            pg_sys::replorigin_session_origin_timestamp = timestamp;
+            pg_sys::CommitTransactionCommand();
+            Origin::stamp_nothing();
+            pg_sys::replorigin_session_reset();
+        }
+    }
+}
+
+/// Bears the messages that pg_ha writes to the WAL for itself. Anybody may write messages with its prefixes, by
+/// pg_logical_emit_message(); but whose the records are nobody can say who is no superuser. The server gives numbers from 1 on, and
+/// never comes this far.
+const SIGNATURE: u16 = 0xFFFE;
+
+/// Another mark on what this process writes, while it lives. It ends with an error too: that may be a subtransaction's, and
+/// the changes that follow must bear their origin.
+struct Marked {
+    before: u16,
+}
+
+impl Marked {
+    fn begin(mark: u16) -> Marked {
+        // SAFETY: a variable of this process.
+        let before = unsafe { (&raw mut pg_sys::replorigin_session_origin).replace(mark) };
+        Marked { before }
+    }
+}
+
+impl Drop for Marked {
+    fn drop(&mut self) {
+        // SAFETY: a variable of this process.
+        unsafe { pg_sys::replorigin_session_origin = self.before };
+    }
+}
+
+/// Lets work write messages that the output plugin takes for pg_ha's own. It must do nothing else, nor heed interrupts.
+pub(super) fn signed<R>(work: impl FnOnce() -> R) -> R {
+    // SAFETY: a variable of this process.
+    let is_own = unsafe { pg_sys::replorigin_session_origin } == 0;
+    // Else it belongs to what is being applied.
+    let _until_done = is_own.then(|| Marked::begin(SIGNATURE));
+    work()
+}
+
+/// Writes a logical message of pg_ha's own, sent with the current transaction at this place among its changes, or whatever becomes
+/// of that; returns where it ends. `prefix`: without zero bytes.
+pub(crate) fn log_message(prefix: &str, content: &str, transactional: bool) -> u64 {
+    let prefix = CString::new(prefix).unwrap_or_default();
+    compat::log_message(&prefix, content.as_bytes(), transactional)
+}
+
+/// Whether this is the origin of such a message.
+pub(crate) fn is_signature(origin: u16) -> bool {
+    origin == SIGNATURE
+}
+
+/// The origin that what this process writes now bears; None where that is its node's own, or sent to nobody.
+pub(crate) fn of_changes() -> Option<Origin> {
+    // SAFETY: a variable of this process.
+    let origin = unsafe { pg_sys::replorigin_session_origin };
+    (origin != 0 && origin != pg_sys::DoNotReplicateId as u16).then_some(Origin(origin))
+}
+
+/// Lets work write what is this node's own, in a transaction that applies another node's changes.
+pub(crate) fn as_local<R>(work: impl FnOnce() -> R) -> R {
+    let _until_done = Marked::begin(0);
+    work()
+}
+
+/// Lets work write what is nobody's own change, and sent to nobody, in a transaction that applies another node's.
+pub(crate) fn unsent<R>(work: impl FnOnce() -> R) -> R {
+    let _until_done = Marked::begin(pg_sys::DoNotReplicateId as u16);
+    work()
+}
+
+/// Lets work write for those to whom the transaction is sent on, in a transaction that [`mark_unsent`] began.
+pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
+    // SAFETY: a variable of this process; after an error the transaction is given up, and what follows it is local.
+    unsafe { pg_sys::replorigin_session_origin = 0 };
+    let result = work();
+    mark_unsent();
+    result
+}
+
+/// What this process writes from now on is nobody's own change: it is not sent to other nodes. (Origins proper can be
+/// set up by one process at a time; this mark stands for none, so that it needs no such thing.)
+pub(crate) fn mark_unsent() {
+    // SAFETY: a variable of this process. The value is PostgreSQL's own "do not replicate", which commits without an
+    // origin set up.
+    unsafe { pg_sys::replorigin_session_origin = pg_sys::DoNotReplicateId as u16 };
+}
+
+/// A time (TimestampTz) after which nothing was committed of what the server does not know the time of any more; the least there is
+/// if it knows none. The newest time among the oldest transactions that it knows, up to the first one of this node's own: those of
+/// other nodes bear earlier times than what was committed here before them.
+pub(crate) fn oldest_commit_time() -> i64 {
+    thread_local! {
+        /// As of which oldest transaction.
+        static KNOWN: Cell<(u32, i64)> = const { Cell::new((0, i64::MIN)) };
+    }
+    /// So many are looked at.
+    const TRIES: u32 = 10_000;
+    let oldest = compat::oldest_commit_timestamp_xid();
+    if u32::from(oldest) == 0 {
+        return i64::MIN;
+    }
+    let (known, time) = KNOWN.get();
+    if known == u32::from(oldest) && time != i64::MIN {
+        return time;
+    }
+    let mut time = i64::MIN;
+    for step in 0..TRIES {
+        let xid = u32::from(oldest).wrapping_add(step).max(3);
+        let (mut found, mut origin) = (0, 0);
+        // SAFETY: answers for any number.
+        if unsafe { pg_sys::TransactionIdGetCommitTsData(xid.into(), &mut found, &mut origin) } {
+            time = time.max(found);
+            if origin == 0 {
+                break;
+            }
+        }
+    }
+    KNOWN.set((u32::from(oldest), time));
+    time
+}

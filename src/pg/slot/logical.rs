@@ -1,0 +1,260 @@
+//! Logical slots as the controller sees them: those of a primary, and a standby's copies of them. Works in a process
+//! without a database, also during recovery.
+//!
+//! PostgreSQL makes no logical slot on a standby from what another server says, before 17. So the copy's fields are set
+//! here, as the server's own synchronisation does it (slotsync.c): the caller sees to it that everything is there that
+//! decoding from it needs.
+
+use std::ffi::{CStr, CString};
+
+use pg_ha_failover::slots::{Place, precedes};
+use pg_ha_model::Lsn;
+use pgrx::pg_sys;
+
+use crate::pg::compat::{self, slot};
+use crate::pg::{bgworker, wal};
+
+/// A logical slot that outlives its session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LogicalSlot {
+    pub(crate) name: String,
+    pub(crate) plugin: String,
+    pub(crate) database: u32,
+    pub(crate) place: Place,
+    pub(crate) two_phase: bool,
+    pub(crate) two_phase_at: u64,
+    pub(crate) failover: bool,
+    /// The server takes it for a copy of a primary's.
+    pub(crate) marked: bool,
+    /// It has not lost what its reader needs.
+    pub(crate) valid: bool,
+}
+
+/// All of them.
+pub(crate) fn logical_slots() -> Vec<LogicalSlot> {
+    let mut found = Vec::new();
+    // SAFETY: reads a setting.
+    let places = unsafe { pg_sys::max_replication_slots };
+    for index in 0..places {
+        let mut name = pg_sys::NameData::default();
+        // SAFETY: copies the name under the slots' lock; a slot's place in shared memory is never freed.
+        let slot = unsafe {
+            if !pg_sys::ReplicationSlotName(index, &mut name) {
+                continue;
+            }
+            pg_sys::SearchNamedReplicationSlot(name.data.as_ptr(), true)
+        };
+        found.extend(read(slot));
+    }
+    found
+}
+
+/// What one slot says; None for physical and passing ones, or where it changes too fast to be read now.
+fn read(slot: *const pg_sys::ReplicationSlot) -> Option<LogicalSlot> {
+    if slot.is_null() {
+        return None;
+    }
+    // Its spinlock takes an inline function. A slot changes seldom and at once: two equal readings are one that was.
+    let copied = || {
+        // SAFETY: plain words in shared memory.
+        unsafe { std::ptr::read_volatile(&raw const (*slot).data) }
+    };
+    let told = |data: &pg_sys::ReplicationSlotPersistentData| LogicalSlot {
+        name: text(&data.name),
+        plugin: text(&data.plugin),
+        database: data.database.to_u32(),
+        place: Place {
+            restart: Lsn(data.restart_lsn),
+            confirmed: Lsn(data.confirmed_flush),
+            catalog_xmin: data.catalog_xmin.into(),
+        },
+        two_phase: data.two_phase,
+        two_phase_at: data.two_phase_at,
+        failover: slot::slot_wants_failover(data),
+        marked: slot::slot_is_marked(data),
+        valid: slot::slot_is_valid(data),
+    };
+    (0..10).find_map(|_| {
+        let first = copied();
+        std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
+        let again = copied();
+        let lasts = first.persistency == pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;
+        let one = told(&first);
+        (lasts && one.database != 0 && one == told(&again)).then_some(one)
+    })
+}
+
+fn text(name: &pg_sys::NameData) -> String {
+    // SAFETY: the server's names are zero-terminated.
+    unsafe { CStr::from_ptr(name.data.as_ptr()) }
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// Whether a slot of this name is there and has lost what its reader needs.
+pub(crate) fn is_lost(name: &str) -> bool {
+    let Ok(name) = CString::new(name) else {
+        return false;
+    };
+    // SAFETY: looks the name up under the slots' lock; a slot's place is never freed.
+    unsafe { pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true).as_ref() }
+        .is_some_and(|slot| !slot::slot_is_valid(&slot.data))
+}
+
+/// Holds off a DROP DATABASE that is being replayed: the server would end if it met a slot in use there.
+struct Database(pg_sys::LOCKTAG);
+
+const SHARED: i32 = pg_sys::AccessShareLock as i32;
+
+impl Database {
+    /// None: it is being dropped.
+    fn keep(oid: u32) -> Option<Database> {
+        let tag = pg_sys::LOCKTAG {
+            locktag_field1: 0,
+            locktag_field2: pg_sys::DatabaseRelationId.to_u32(),
+            locktag_field3: oid,
+            locktag_field4: 0,
+            locktag_type: pg_sys::LockTagType::LOCKTAG_OBJECT as u8,
+            locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
+        };
+        // SAFETY: a lock of the session, without waiting; it needs no transaction.
+        let taken = bgworker::catch(|| unsafe { pg_sys::LockAcquire(&tag, SHARED, true, true) });
+        match taken {
+            Ok(pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL) | Err(_) => None,
+            Ok(_) => Some(Database(tag)),
+        }
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        // SAFETY: pairs with `keep`; warns where there is no such lock, and raises nothing.
+        unsafe { pg_sys::LockRelease(&self.0, SHARED, true) };
+    }
+}
+
+/// Makes the copy of a slot. `complete` is called once it holds WAL and snapshots, and sees to it that they are there;
+/// where it fails nothing is left. `marked`: the server is told that it is a copy.
+pub(crate) fn make(
+    slot: &LogicalSlot,
+    marked: bool,
+    complete: impl FnOnce() -> Result<(), String>,
+) -> Result<(), String> {
+    let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
+    let name = CString::new(slot.name.as_str()).map_err(|error| error.to_string())?;
+    let made = bgworker::catch(|| {
+        // SAFETY: a worker without a slot of its own makes one, which nobody else can take before it is let go of; one
+        // that was not made to last vanishes then.
+        unsafe {
+            slot::create_passing_slot(name.as_ptr(), slot.two_phase);
+            let own = &mut *pg_sys::MyReplicationSlot;
+            set_name(&mut own.data.plugin, &slot.plugin);
+            own.data.catalog_xmin = slot.place.catalog_xmin.into();
+            own.effective_catalog_xmin = own.data.catalog_xmin;
+            own.data.restart_lsn = slot.place.restart.0;
+            own.data.confirmed_flush = slot.place.confirmed.0;
+            own.data.two_phase_at = slot.two_phase_at;
+            slot::mark_copied(&mut own.data, marked, slot.failover);
+            // Last: it makes a logical slot of it, whose snapshots checkpoints keep.
+            own.data.database = pg_sys::Oid::from(slot.database);
+            pg_sys::ReplicationSlotsComputeRequiredXmin(false);
+            pg_sys::ReplicationSlotsComputeRequiredLSN();
+        }
+        let complete = complete();
+        // SAFETY: as above.
+        unsafe {
+            if complete.is_ok() {
+                pg_sys::ReplicationSlotPersist();
+            }
+            pg_sys::ReplicationSlotRelease();
+        }
+        complete
+    });
+    made.map_err(|caught| {
+        wal::let_go();
+        caught.describe()
+    })?
+}
+
+/// Moves a copy to where its slot is.
+pub(crate) fn follow(slot: &LogicalSlot, marked: bool) -> Result<(), String> {
+    let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
+    change(&slot.name, |own| {
+        own.data.catalog_xmin = slot.place.catalog_xmin.into();
+        own.data.restart_lsn = slot.place.restart.0;
+        own.data.confirmed_flush = slot.place.confirmed.0;
+        own.data.two_phase = slot.two_phase;
+        own.data.two_phase_at = slot.two_phase_at;
+        slot::mark_copied(&mut own.data, marked, slot.failover);
+    })
+}
+
+/// Drops a copy that nobody reads from.
+pub(crate) fn discard(slot: &LogicalSlot) -> Result<(), String> {
+    let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
+    // A slot that is marked as a copy is not dropped during recovery, whoever asks.
+    change(&slot.name, |own| {
+        slot::mark_copied(&mut own.data, false, false);
+    })?;
+    wal::drop_slot(&slot.name)
+}
+
+/// Has a physical slot, which nobody reads from, keep catalog rows from this transaction on; 0: none.
+pub(crate) fn keep_catalog_rows(name: &str, from: u32) -> Result<(), String> {
+    change(name, |own| {
+        own.data.catalog_xmin = from.into();
+    })
+}
+
+/// From which transaction on a slot keeps catalog rows; 0: it keeps none.
+pub(crate) fn kept_catalog_rows(name: &str) -> Option<u32> {
+    let name = CString::new(name).ok()?;
+    // SAFETY: looks the name up under the slots' lock; a slot's place is never freed, and this is one word of it.
+    unsafe { pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true).as_ref() }
+        .map(|slot| slot.effective_catalog_xmin.into())
+}
+
+/// Changes what a slot keeps, on disk before anything is let go of.
+fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> Result<(), String> {
+    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+    // SAFETY: this process takes the slot, so that nobody else changes it, and lets go of it. Each field is one word,
+    // which readers see whole. What is kept in effect falls back at once and moves on only when that is on disk.
+    let changed = bgworker::catch(|| unsafe {
+        compat::slot_acquire(c_name.as_ptr());
+        let own = pg_sys::MyReplicationSlot;
+        set(&mut *own);
+        let (wanted, kept): (u32, u32) = (
+            (*own).data.catalog_xmin.into(),
+            (*own).effective_catalog_xmin.into(),
+        );
+        if wanted != 0 && (kept == 0 || precedes(wanted, kept)) {
+            (*own).effective_catalog_xmin = wanted.into();
+            pg_sys::ReplicationSlotsComputeRequiredXmin(false);
+        }
+        pg_sys::ReplicationSlotMarkDirty();
+        pg_sys::ReplicationSlotSave();
+        (*own).effective_catalog_xmin = wanted.into();
+        pg_sys::ReplicationSlotsComputeRequiredXmin(false);
+        pg_sys::ReplicationSlotsComputeRequiredLSN();
+        pg_sys::ReplicationSlotRelease();
+    });
+    changed.map_err(|caught| {
+        wal::let_go();
+        caught.describe()
+    })
+}
+
+fn set_name(name: &mut pg_sys::NameData, text: &str) {
+    let room = name.data.len() - 1;
+    for (place, byte) in name.data.iter_mut().zip(text.bytes().take(room)) {
+        *place = byte.cast_signed();
+    }
+}
+
+/// Notes in the WAL which transactions run, so that slots whose readers are up to date can let go of older WAL.
+pub(crate) fn log_running_transactions() {
+    // SAFETY: what the background writer does every fifteen seconds; needs no transaction, and is not for recovery.
+    let logged = bgworker::catch(|| unsafe { pg_sys::LogStandbySnapshot() });
+    // Whoever needs it asks again.
+    drop(logged);
+}

@@ -1,0 +1,121 @@
+//! Programs that this process runs beside the server.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+
+use pg_ha_model::conninfo::{self, Conninfo};
+
+/// Takes the secrets out of a program's connection parameters, which go on its command line for all to see, and gives them
+/// to it in another way: the password by the environment, others by a service file that is nowhere but in memory.
+pub(crate) fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<()> {
+    if let Some(password) = parameters.remove("password") {
+        command.env("PGPASSWORD", password);
+    }
+    let others: Vec<(String, String)> = parameters
+        .iter()
+        .filter(|(keyword, _)| conninfo::is_secret(keyword))
+        .map(|(keyword, value)| (keyword.to_owned(), value.to_owned()))
+        .collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    if parameters.get("service").is_some() {
+        // There can be only one service, and the program would show them to all.
+        let keywords: Vec<&str> = others.iter().map(|(keyword, _)| keyword.as_str()).collect();
+        return Err(io::Error::other(format!(
+            "a connection string that names a service cannot have {} as well: it belongs into the service file",
+            keywords.join(", ")
+        )));
+    }
+    // SAFETY: the name ends with a zero byte; the descriptor is nobody else's.
+    let mut file = unsafe {
+        match libc::memfd_create(c"pg_ha_service".as_ptr(), 0) {
+            -1 => return Err(io::Error::last_os_error()),
+            descriptor => File::from_raw_fd(descriptor),
+        }
+    };
+    writeln!(file, "[pg_ha]")?;
+    for (keyword, value) in others {
+        writeln!(file, "{keyword}={value}")?;
+        parameters.remove(&keyword);
+    }
+    parameters.set("service", "pg_ha").map_err(io::Error::other)?;
+    command.env("PGSERVICEFILE", format!("/proc/self/fd/{}", file.as_raw_fd()));
+    // SAFETY: does nothing; the file stays open here for as long as the program may be started.
+    unsafe {
+        command.pre_exec(move || {
+            let _inherited = &file;
+            Ok(())
+        });
+    }
+    Ok(())
+}
+
+/// The program that this process waits for; 0: none.
+static RUNNING: AtomicI32 = AtomicI32::new(0);
+
+/// A program that runs, and ends with this value or with this process, which also takes in how it ended: where the postmaster is
+/// the first process of a container it would take an orphan that was killed for a session that crashed, and end all others.
+pub(crate) struct Running(Child);
+
+impl Running {
+    pub(crate) fn new(child: Child) -> Running {
+        static REGISTERED: AtomicBool = AtomicBool::new(false);
+        RUNNING.store(child.id().cast_signed(), Ordering::Release);
+        if !REGISTERED.swap(true, Ordering::AcqRel) {
+            super::bgworker::at_exit(|_| end_running(), 0);
+        }
+        Running(child)
+    }
+
+    pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        let ended = self.0.try_wait();
+        if matches!(ended, Ok(Some(_))) {
+            RUNNING.store(0, Ordering::Release);
+        }
+        ended
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        end_running();
+    }
+}
+
+fn end_running() {
+    let child = RUNNING.swap(0, Ordering::AcqRel);
+    if child > 0 {
+        // SAFETY: a child of this process that nobody has waited for, so that the number is still its own.
+        unsafe {
+            libc::kill(child, libc::SIGKILL);
+            libc::waitpid(child, std::ptr::null_mut(), 0);
+        }
+    }
+}
+
+/// Has the system end a program when this process ends, however that happens: nobody would wait for it any more. Signals
+/// that are held back here reach the program.
+pub(crate) fn end_with_us(command: &mut Command) {
+    let us = std::process::id();
+    // SAFETY: in the child between fork and exec, with system calls alone.
+    unsafe {
+        command.pre_exec(move || {
+            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
+                return Err(io::Error::last_os_error());
+            }
+            let mut none: libc::sigset_t = std::mem::zeroed();
+            libc::sigemptyset(&raw mut none);
+            libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut());
+            // That may have happened before.
+            if libc::getppid().cast_unsigned() != us {
+                return Err(io::Error::from(io::ErrorKind::Interrupted));
+            }
+            Ok(())
+        });
+    }
+}

@@ -1,0 +1,128 @@
+//! Waiting on the latch, the postmaster's end and several sockets at once.
+
+use std::time::Duration;
+
+use pgrx::pg_sys;
+
+use super::libpq::nonblocking::Wants;
+use super::{compat, latch};
+
+/// What ended a wait.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Woken {
+    pub(crate) postmaster_gone: bool,
+    /// Those of the sockets, by their index in what was given, that are ready.
+    pub(crate) sockets: Vec<usize>,
+}
+
+/// Waits until one of them is ready, the latch is set, or `timeout` is over. The latch is reset. Raises nothing.
+pub(crate) fn wait(sockets: &[(i32, Wants)], timeout: Duration) -> Woken {
+    let mut woken = Woken::default();
+    let milliseconds = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX).min(60_000);
+    let capacity = sockets.len() + 2;
+    let mut occurred = vec![pg_sys::WaitEvent::default(); capacity];
+    // SAFETY: the set is freed below and nothing in between can unwind: adding what is valid and waiting raise only
+    // where the system runs out of descriptors, which ends this worker. The latch is this process's; the sockets are
+    // open (their links live, by the borrow of the caller).
+    let count = unsafe {
+        let set = compat::create_wait_event_set(capacity as i32);
+        pg_sys::AddWaitEventToSet(
+            set,
+            pg_sys::WL_LATCH_SET,
+            pg_sys::PGINVALID_SOCKET,
+            pg_sys::MyLatch,
+            std::ptr::null_mut(),
+        );
+        pg_sys::AddWaitEventToSet(
+            set,
+            pg_sys::WL_POSTMASTER_DEATH,
+            pg_sys::PGINVALID_SOCKET,
+            std::ptr::null_mut(),
+            std::ptr::null_mut(),
+        );
+        for (index, (socket, wants)) in sockets.iter().enumerate() {
+            let events = match wants {
+                Wants::Read => pg_sys::WL_SOCKET_READABLE,
+                Wants::Write => pg_sys::WL_SOCKET_WRITEABLE,
+            };
+            // The position in what was given travels as a number, never as a pointer.
+            pg_sys::AddWaitEventToSet(
+                set,
+                events,
+                *socket,
+                std::ptr::null_mut(),
+                std::ptr::without_provenance_mut(index + 1),
+            );
+        }
+        let count = pg_sys::WaitEventSetWait(
+            set,
+            milliseconds,
+            occurred.as_mut_ptr(),
+            capacity as i32,
+            pg_sys::PG_WAIT_EXTENSION,
+        );
+        pg_sys::FreeWaitEventSet(set);
+        count
+    };
+    for event in occurred.iter().take(usize::try_from(count).unwrap_or_default()) {
+        if event.events & pg_sys::WL_LATCH_SET != 0 {
+            // SAFETY: this process's latch.
+            unsafe { pg_sys::ResetLatch(pg_sys::MyLatch) };
+        }
+        woken.postmaster_gone |= event.events & pg_sys::WL_POSTMASTER_DEATH != 0;
+        if let Some(index) = event.user_data.addr().checked_sub(1) {
+            woken.sockets.push(index);
+        }
+    }
+    woken
+}
+
+/// Waits for this process's latch and one socket, again and again. What the kernel needs to know of them it is told once:
+/// the server's own function for it (WaitLatchOrSocket) does so at each wait, which costs five calls more, in the way of
+/// what has just arrived.
+pub(crate) struct SocketWait {
+    set: *mut pg_sys::WaitEventSet,
+    pub(crate) socket: pg_sys::pgsocket,
+}
+
+impl SocketWait {
+    /// The socket stays open for as long as there are waits.
+    pub(crate) fn new(socket: pg_sys::pgsocket) -> SocketWait {
+        let nothing = std::ptr::null_mut;
+        // SAFETY: the set is freed in `drop`; the latch is this process's, the socket open (the caller's promise).
+        let set = unsafe {
+            let set = compat::create_wait_event_set(3);
+            for (events, socket, latch) in [
+                (pg_sys::WL_LATCH_SET, pg_sys::PGINVALID_SOCKET, pg_sys::MyLatch),
+                (pg_sys::WL_EXIT_ON_PM_DEATH, pg_sys::PGINVALID_SOCKET, nothing()),
+                (pg_sys::WL_SOCKET_READABLE, socket, nothing()),
+            ] {
+                pg_sys::AddWaitEventToSet(set, events, socket, latch, nothing().cast());
+            }
+            set
+        };
+        SocketWait { set, socket }
+    }
+
+    /// Waits until something has arrived, the latch is set (it is reset) or the time is over. Exits the process if the
+    /// postmaster died; raises what CHECK_FOR_INTERRUPTS raises.
+    pub(crate) fn wait(&self, timeout: Duration) {
+        let mut occurred = pg_sys::WaitEvent::default();
+        let (milliseconds, what) = (latch::milliseconds(timeout), pg_sys::PG_WAIT_EXTENSION);
+        // SAFETY: the set lives as long as this; there is room for one event. Any other is met at the next wait.
+        unsafe {
+            let count = pg_sys::WaitEventSetWait(self.set, milliseconds, &mut occurred, 1, what);
+            if count > 0 && occurred.events & pg_sys::WL_LATCH_SET != 0 {
+                pg_sys::ResetLatch(pg_sys::MyLatch);
+            }
+        }
+        pgrx::check_for_interrupts!();
+    }
+}
+
+impl Drop for SocketWait {
+    fn drop(&mut self) {
+        // SAFETY: freed once.
+        unsafe { pg_sys::FreeWaitEventSet(self.set) };
+    }
+}

@@ -1,0 +1,476 @@
+//! Where this server's WAL is, who follows it, and whom it follows: readings of shared memory, which never wait, and
+//! small requests. All of it works in a process without a database, also during recovery.
+
+pub(crate) mod files;
+
+use std::ffi::{CStr, CString};
+
+use pg_ha_model::group::WalEnd;
+use pg_ha_model::{Lsn, Timeline};
+use pgrx::pg_sys;
+
+use super::slot::logical;
+use super::{bgworker, compat, server};
+
+/// Where the WAL ends that this server would have after a crash or a promotion.
+///
+/// On a standby that is what was received and flushed, where that is further than what was replayed: before the first
+/// byte of a stream has come, the receiver's position is where it *asked* for one, at a segment's beginning.
+pub(crate) fn end() -> WalEnd {
+    // SAFETY: reads shared memory.
+    unsafe {
+        if !pg_sys::RecoveryInProgress() {
+            let mut timeline = 0;
+            let lsn = pg_sys::GetFlushRecPtr(&mut timeline);
+            return WalEnd {
+                timeline: Timeline(timeline),
+                lsn: Lsn(lsn),
+            };
+        }
+        let (mut received_timeline, mut replayed_timeline) = (0, 0);
+        let received = pg_sys::GetWalRcvFlushRecPtr(std::ptr::null_mut(), &mut received_timeline);
+        let replayed = pg_sys::GetXLogReplayRecPtr(&mut replayed_timeline);
+        if received > replayed {
+            WalEnd {
+                timeline: Timeline(received_timeline),
+                lsn: Lsn(received),
+            }
+        } else {
+            WalEnd {
+                timeline: Timeline(replayed_timeline),
+                lsn: Lsn(replayed),
+            }
+        }
+    }
+}
+
+/// Whether a standby has seen the end of the WAL that it has. After a start it replays what is there first; until it has
+/// come to the end of that, what it has replayed tells nothing of what it once acknowledged.
+pub(crate) fn end_is_known() -> bool {
+    // The startup process asks for a stream, and so sets this position, once there is nothing more here.
+    // SAFETY: reads shared memory.
+    let received = unsafe { pg_sys::GetWalRcvFlushRecPtr(std::ptr::null_mut(), std::ptr::null_mut()) };
+    received != 0 || recovery_waits_for_wal()
+}
+
+/// Whether the startup process has nothing to replay, and nobody to stream from; or waits for a stream.
+fn recovery_waits_for_wal() -> bool {
+    const WAITS: [u32; 2] = [
+        pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM,
+        pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
+    ];
+    recovery_waits(|event| WAITS.contains(&event))
+}
+
+/// Whether the startup process waits for a session: for its lock, its pin of a buffer, its snapshot or its files.
+pub(crate) fn recovery_waits_for_reads() -> bool {
+    // The second one's name is not the same in all versions.
+    const CLASSES: [u32; 2] = [pg_sys::PG_WAIT_LOCK, 0x0400_0000];
+    const WAITS: [u32; 2] = [
+        pg_sys::WaitEventIPC::WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT,
+        pg_sys::WaitEventIPC::WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE,
+    ];
+    recovery_waits(|event| CLASSES.contains(&(event & 0xFF00_0000)) || WAITS.contains(&event))
+}
+
+/// Whether the startup process waits for something that none of the server's other own processes ever waits for.
+fn recovery_waits(is_meant: impl Fn(u32) -> bool) -> bool {
+    // SAFETY: the array has as many elements as its head says, those of sessions and workers first, and lives as long as the
+    // server. What a process waits for is one word, which it writes without a lock.
+    unsafe {
+        let Some(header) = pg_sys::ProcGlobal.as_ref() else {
+            return false;
+        };
+        (pg_sys::MaxBackends as usize..header.allProcCount as usize)
+            .map(|index| std::ptr::read_volatile(&raw const (*header.allProcs.add(index)).wait_event_info))
+            .any(is_meant)
+    }
+}
+
+/// The end of the WAL of a primary, on disk or not.
+fn inserted() -> Lsn {
+    // SAFETY: reads shared memory; not during recovery.
+    Lsn(unsafe { pg_sys::GetXLogInsertRecPtr() })
+}
+
+/// Where the last record of a primary's WAL ends. [`inserted`] is where the next one begins: behind the head of a page, where
+/// that one comes first on it, and there is nothing to flush there.
+pub(crate) fn end_of_records() -> u64 {
+    // SizeOfXLogLongPHD and SizeOfXLogShortPHD, of the first page of a segment and of others, are both aligned to 8 bytes.
+    let long = size_of::<pg_sys::XLogLongPageHeaderData>().next_multiple_of(8) as u64;
+    let short = size_of::<pg_sys::XLogPageHeaderData>().next_multiple_of(8) as u64;
+    let next = inserted().0;
+    if next % segment_size() == long {
+        next - long
+    } else if next % u64::from(pg_sys::XLOG_BLCKSZ) == short {
+        next - short
+    } else {
+        next
+    }
+}
+
+/// Asks the walwriter to write and flush up to here, without waiting for it. There must be WAL up to here: else the server
+/// panics.
+pub(crate) fn flush_soon(lsn: Lsn) {
+    // SAFETY: notes the position in shared memory and sets the walwriter's latch.
+    unsafe { pg_sys::XLogSetAsyncXactLSN(lsn.0) };
+}
+
+/// Up to where a standby has replayed.
+pub(crate) fn replayed() -> Lsn {
+    // SAFETY: reads shared memory.
+    Lsn(unsafe { pg_sys::GetXLogReplayRecPtr(std::ptr::null_mut()) })
+}
+
+/// The commit time (TimestampTz) of the last replayed transaction; 0: none.
+pub(crate) fn last_replayed_commit() -> i64 {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::GetLatestXTime() }
+}
+
+/// Whether this server replays WAL as a standby, or to reach a target, rather than after a crash.
+pub(crate) fn is_standby() -> bool {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::GetRecoveryState() == pg_sys::RecoveryState::RECOVERY_STATE_ARCHIVE }
+}
+
+/// Whether a standby accepts sessions, so that its data are consistent.
+pub(crate) fn is_consistent() -> bool {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::HotStandbyActive() }
+}
+
+/// Bytes of a WAL segment.
+pub(crate) fn segment_size() -> u64 {
+    // SAFETY: set when the server starts.
+    u64::from(unsafe { pg_sys::wal_segment_size }.unsigned_abs()).max(1)
+}
+
+/// Whether a walreceiver runs, streaming or not.
+pub(crate) fn receiver_runs() -> bool {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::WalRcvRunning() }
+}
+
+/// Whether a walreceiver streams.
+pub(crate) fn receiver_streams() -> bool {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::WalRcvStreaming() }
+}
+
+/// Ends a pause of the startup process, which waits for `wal_retrieve_retry_interval` after a stream has ended.
+pub(crate) fn wake_recovery() {
+    // SAFETY: sets a latch in shared memory that is there from the server's start; whoever waits looks around and goes on.
+    unsafe { pg_sys::WakeupRecovery() }
+}
+
+/// Whether a primary really sends: a walreceiver counts as streaming while it still tries to connect.
+pub(crate) fn receiver_hears() -> bool {
+    // SAFETY: shared memory that is there from the server's start; one word, read without its lock, which is 0 until a primary
+    // has said something.
+    let heard = unsafe {
+        pg_sys::WalRcv
+            .as_ref()
+            .is_some_and(|receiver| std::ptr::read_volatile(&raw const receiver.latestWalEnd) != 0)
+    };
+    heard && receiver_streams()
+}
+
+/// Ends the walreceiver, if one runs. The startup process starts another one unless it has read by then that there is
+/// nobody to stream from.
+pub(crate) fn end_receiver() {
+    // SAFETY: shared memory that is there from the server's start; one word, read without its lock: a receiver that has
+    // just ended gets no signal, or one that its successor can bear.
+    let pid = unsafe {
+        pg_sys::WalRcv
+            .as_ref()
+            .map_or(0, |receiver| std::ptr::read_volatile(&raw const receiver.pid))
+    };
+    if pid != 0 {
+        super::latch::terminate(pid);
+    }
+}
+
+/// Cancels what sessions read on a standby, as the server does when a read has kept replay waiting for too long.
+pub(crate) fn cancel_reads() {
+    let reason = pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT;
+    // SAFETY: signals the sessions of all databases, under a lock that nobody holds for long. Who is in no transaction
+    // ignores it.
+    let cancelled = bgworker::catch(|| unsafe { pg_sys::CancelDBBackends(pg_sys::InvalidOid, reason, true) });
+    if cancelled.is_err() {
+        let_go();
+    }
+}
+
+/// The last checkpoint, or restartpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Checkpoint {
+    pub(crate) timeline: Timeline,
+    /// Where its record is.
+    pub(crate) record: Lsn,
+    /// From where a recovery by it begins.
+    pub(crate) redo: Lsn,
+}
+
+/// What the control file says of the last checkpoint. None: it cannot be read now.
+pub(crate) fn checkpoint() -> Option<Checkpoint> {
+    control_file(|file| Checkpoint {
+        timeline: Timeline(file.checkPointCopy.ThisTimeLineID),
+        record: Lsn(file.checkPoint),
+        redo: Lsn(file.checkPointCopy.redo),
+    })
+}
+
+/// The timeline from which on a server that starts looks for later ones: that of its last checkpoint, or the one up to
+/// which it has to recover.
+pub(crate) fn own_timeline() -> Option<Timeline> {
+    control_file(|file| Timeline(file.checkPointCopy.ThisTimeLineID.max(file.minRecoveryPointTLI)))
+}
+
+/// The number that all copies of one `initdb` share, before the server has started.
+pub(crate) fn system_identifier() -> Option<u64> {
+    control_file(|file| file.system_identifier)
+}
+
+fn control_file<R>(read: impl FnOnce(&pg_sys::ControlFileData) -> R) -> Option<R> {
+    let mut intact = false;
+    // SAFETY: the directory's name is a zero-terminated text; the result is palloc'ed, and freed here.
+    unsafe {
+        let file = pg_sys::get_controlfile(pg_sys::DataDir, &mut intact);
+        let found = file.as_ref().map(read);
+        if !file.is_null() {
+            pg_sys::pfree(file.cast());
+        }
+        found.filter(|_| intact)
+    }
+}
+
+/// Asks the checkpointer for a checkpoint now, without waiting for it.
+pub(crate) fn request_checkpoint() {
+    unsafe extern "C-unwind" {
+        fn RequestCheckpoint(flags: core::ffi::c_int);
+    }
+    let flags = pg_sys::CHECKPOINT_IMMEDIATE | pg_sys::CHECKPOINT_FORCE;
+    // SAFETY: without the flag to wait it sets a flag in shared memory and signals the checkpointer.
+    let asked = bgworker::catch(|| unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| RequestCheckpoint(flags as core::ffi::c_int));
+    });
+    // There is no checkpointer while the server starts or ends; who needs a checkpoint asks again.
+    drop(asked);
+}
+
+/// The value that this process, and so the postmaster, has read for `synchronous_standby_names`.
+pub(crate) fn synchronous_names() -> String {
+    server::setting("synchronous_standby_names").unwrap_or_default()
+}
+
+/// Whether commits wait for standbys at all, as the checkpointer has told all processes.
+pub(crate) fn synchronous_names_in_force() -> bool {
+    // SAFETY: shared memory that is there from the server's start; one byte, read without a lock.
+    unsafe { compat::synchronous_standbys_defined(pg_sys::WalSndCtl) }
+}
+
+/// A process that sends WAL to somebody.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sender {
+    pub(crate) pid: i32,
+    pub(crate) streams: bool,
+    pub(crate) sent: Lsn,
+    pub(crate) flushed: Lsn,
+    /// 0: commits do not wait for it.
+    pub(crate) synchronous_priority: i32,
+}
+
+/// All walsenders that run, logical ones too.
+pub(crate) fn senders() -> Vec<Sender> {
+    let mut found = Vec::new();
+    // SAFETY: the array has max_wal_senders elements and lives as long as the server. Its words are read without their
+    // spinlock, each of them whole: what is read may be a moment old, and is read again.
+    unsafe {
+        if pg_sys::WalSndCtl.is_null() {
+            return found;
+        }
+        let senders = (&raw const (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>();
+        for index in 0..usize::try_from(pg_sys::max_wal_senders).unwrap_or_default() {
+            let sender = senders.add(index);
+            let pid = std::ptr::read_volatile(&raw const (*sender).pid);
+            if pid != 0 {
+                found.push(Sender {
+                    pid,
+                    streams: std::ptr::read_volatile(&raw const (*sender).state)
+                        == pg_sys::WalSndState::WALSNDSTATE_STREAMING,
+                    sent: Lsn(std::ptr::read_volatile(&raw const (*sender).sentPtr)),
+                    flushed: Lsn(std::ptr::read_volatile(&raw const (*sender).flush)),
+                    synchronous_priority: std::ptr::read_volatile(&raw const (*sender).sync_standby_priority),
+                });
+            }
+        }
+    }
+    found
+}
+
+/// The process that reads from a slot of this name: None: there is no such slot; 0: nobody does.
+pub(crate) fn slot_reader(name: &str) -> Option<i32> {
+    let name = CString::new(name).ok()?;
+    // SAFETY: looks the name up under the slots' lock; a slot's place is never freed, and its reader is one word.
+    unsafe {
+        let slot = pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true);
+        slot.as_ref().map(|slot| slot.active_pid)
+    }
+}
+
+/// From where on a slot keeps WAL: for a standby's, up to where it has told that it has everything.
+pub(crate) fn slot_position(name: &str) -> Lsn {
+    let Ok(name) = CString::new(name) else {
+        return Lsn(0);
+    };
+    // SAFETY: as above; the position is one word.
+    unsafe { pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true).as_ref() }
+        .map_or(Lsn(0), |slot| Lsn(slot.data.restart_lsn))
+}
+
+/// The names of all slots that this extension keeps for standbys.
+pub(crate) fn standby_slots() -> Vec<String> {
+    let mut found = Vec::new();
+    // SAFETY: the array has max_replication_slots elements and lives as long as the server. A place that is taken or
+    // given up at this moment shows one name or the other; both are looked up again before anything is done.
+    unsafe {
+        let Some(control) = pg_sys::ReplicationSlotCtl.as_ref() else {
+            return found;
+        };
+        let slots = (&raw const control.replication_slots).cast::<pg_sys::ReplicationSlot>();
+        for index in 0..usize::try_from(pg_sys::max_replication_slots).unwrap_or_default() {
+            let slot = slots.add(index);
+            if std::ptr::read_volatile(&raw const (*slot).in_use) {
+                let name = CStr::from_ptr((*slot).data.name.data.as_ptr()).to_string_lossy();
+                if name.starts_with("ha_standby_") {
+                    found.push(name.into_owned());
+                }
+            }
+        }
+    }
+    found
+}
+
+/// Makes a physical slot that keeps WAL from now on, unless it is there.
+pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
+    if slot_reader(name) == Some(0) && (slot_position(name) == Lsn(0) || logical::is_lost(name)) {
+        // It has lost its WAL to max_slot_wal_keep_size, or was ended for having been idle: nobody can stream from it any more.
+        drop_slot(name)?;
+    }
+    if slot_reader(name).is_some() {
+        return Ok(());
+    }
+    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+    // SAFETY: a worker without a slot of its own makes one and lets go of it. A physical slot needs no database.
+    let made = bgworker::catch(|| unsafe {
+        compat::create_physical_slot(c_name.as_ptr());
+        pg_sys::ReplicationSlotReserveWal();
+        pg_sys::ReplicationSlotMarkDirty();
+        pg_sys::ReplicationSlotSave();
+        pg_sys::ReplicationSlotRelease();
+    });
+    made.map_err(|caught| {
+        let_go();
+        caught.describe()
+    })
+}
+
+/// Drops a slot that nobody reads from.
+pub(crate) fn drop_slot(name: &str) -> Result<(), String> {
+    if slot_reader(name).is_none() {
+        return Ok(());
+    }
+    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+    // SAFETY: raises when somebody reads from it, rather than waiting.
+    let dropped = bgworker::catch(|| unsafe { pg_sys::ReplicationSlotDrop(c_name.as_ptr(), true) });
+    dropped.map_err(|caught| {
+        let_go();
+        caught.describe()
+    })
+}
+
+/// Moves a physical slot, which nobody reads from, forward: WAL before `lsn` is not needed for it any more.
+pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> Result<(), String> {
+    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+    // SAFETY: this process takes the slot, so that nobody else changes it, and lets go of it. The position is one word,
+    // which readers see whole; it is on disk with the next checkpoint, and an older one only keeps more WAL.
+    let moved = bgworker::catch(|| unsafe {
+        compat::slot_acquire(c_name.as_ptr());
+        let slot = pg_sys::MyReplicationSlot;
+        if (*slot).data.restart_lsn < lsn.0 {
+            (*slot).data.restart_lsn = lsn.0;
+            pg_sys::ReplicationSlotMarkDirty();
+            pg_sys::ReplicationSlotsComputeRequiredLSN();
+        }
+        pg_sys::ReplicationSlotRelease();
+    });
+    moved.map_err(|caught| {
+        let_go();
+        caught.describe()
+    })
+}
+
+/// After an error outside a transaction nobody else does it.
+pub(crate) fn let_go() {
+    // SAFETY: gives back what this process holds, if anything.
+    unsafe {
+        pg_sys::LWLockReleaseAll();
+        if !pg_sys::MyReplicationSlot.is_null() {
+            pg_sys::ReplicationSlotRelease();
+        }
+    }
+}
+
+/// Ends a walsender.
+pub(crate) fn end_sender(sender: &Sender) {
+    super::latch::terminate(sender.pid);
+}
+
+/// What the history file of a timeline says that was reserved and not used.
+const RESERVED: &str = "# reserved by pg_ha, never used\n";
+
+/// Writes history files for timelines that were reserved and not used, so that a promotion takes the number `next`:
+/// PostgreSQL takes the one after the last file that it finds, counting from its own timeline without a gap. The files
+/// name no ancestors: nobody can follow such a timeline.
+pub(crate) fn reserve_timeline(current: Timeline, next: Timeline) -> std::io::Result<()> {
+    let directory = server::data_directory().join("pg_wal");
+    for number in current.0.saturating_add(1)..next.0 {
+        let path = directory.join(format!("{number:08X}.history"));
+        if !path.exists() {
+            std::fs::write(&path, RESERVED)?;
+            std::fs::File::open(&path)?.sync_all()?;
+        }
+    }
+    std::fs::File::open(&directory)?.sync_all()
+}
+
+/// Removes the reserved timelines after which none follows that was used. Before the server starts.
+pub(crate) fn forget_reserved_timelines() -> std::io::Result<()> {
+    let Some(own) = own_timeline() else { return Ok(()) };
+    let directory = server::data_directory().join("pg_wal");
+    let mut last = last_known_timeline(own);
+    while last > own {
+        let path = directory.join(format!("{:08X}.history", last.0));
+        if std::fs::read(&path)? != RESERVED.as_bytes() {
+            break;
+        }
+        std::fs::remove_file(&path)?;
+        last = Timeline(last.0 - 1);
+    }
+    std::fs::File::open(&directory)?.sync_all()
+}
+
+/// The highest timeline for which a history file is here, from `current` on without a gap: a promotion would take the
+/// next number.
+pub(crate) fn last_known_timeline(current: Timeline) -> Timeline {
+    let directory = server::data_directory().join("pg_wal");
+    let mut last = current.0;
+    while directory
+        .join(format!("{:08X}.history", last.saturating_add(1)))
+        .exists()
+    {
+        last = last.saturating_add(1);
+    }
+    Timeline(last)
+}

@@ -1,0 +1,78 @@
+//! Waking the WAL writer once for many commits.
+//!
+//! Before PostgreSQL 17 every asynchronous commit that leaves a whole page of WAL unflushed wakes the WAL writer, which
+//! then mostly finds that it is too early to flush and sleeps again. For an applier, whose transactions are small and come
+//! one after the other, the signals cost a fifth of its time, as much as writing the rows. (17 wakes it only once there
+//! is something to do, see XLogSetAsyncXactLSN.)
+//!
+//! So an applier wakes it at most every [`PAUSE`]: in between it leaves the WAL writer's latch set, without a signal, as
+//! if somebody had woken it just now, and so the commit finds nothing to do. Whoever stops applying calls [`catch_up`].
+//! What an asynchronous commit promises is kept, also if this process dies before that: a WAL writer that was woken
+//! [`PAUSE`] ago does not sleep longer than wal_writer_delay, whatever its latch says, and no synchronous commit waits
+//! for it.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+
+use pgrx::pg_sys;
+
+use super::compat;
+
+/// Shortest time between two wake-ups, in microseconds.
+const PAUSE: i64 = 5_000;
+
+/// When a commit of this process could wake it last.
+static WOKEN: AtomicI64 = AtomicI64::new(i64::MIN);
+/// The end of the last commit that could not; 0 if there is none.
+static HELD: AtomicU64 = AtomicU64::new(0);
+
+/// Before a commit. True if it wakes nobody: then [`held`] is due after it.
+pub(crate) fn hold_back() -> bool {
+    if !compat::COMMITS_WAKE_WAL_WRITER {
+        return false;
+    }
+    let now = super::now();
+    // A clock that was set back wakes it too.
+    let since = now.wrapping_sub(WOKEN.load(Relaxed));
+    let hold = (0..PAUSE).contains(&since);
+    if hold {
+        set_latch(true);
+    } else {
+        WOKEN.store(now, Relaxed);
+        clear_latch();
+    }
+    hold
+}
+
+/// After a commit that woke nobody: its record ends here.
+pub(crate) fn held(end: u64) {
+    HELD.store(end, Relaxed);
+}
+
+/// Wakes the WAL writer if the last commit did not. Whoever has nothing more to commit for now calls it.
+pub(crate) fn catch_up() {
+    let end = HELD.load(Relaxed);
+    if end != 0 {
+        clear_latch();
+        WOKEN.store(super::now(), Relaxed);
+        // SAFETY: tells shared memory of a position that this process has written, and wakes the WAL writer.
+        unsafe { pg_sys::XLogSetAsyncXactLSN(end) };
+    }
+}
+
+/// Takes back what [`hold_back`] did, if it did: else a wake-up that is on its way would be lost.
+fn clear_latch() {
+    if HELD.load(Relaxed) != 0 {
+        HELD.store(0, Relaxed);
+        set_latch(false);
+    }
+}
+
+fn set_latch(set: bool) {
+    let latch = compat::wal_writer_latch();
+    if !latch.is_null() {
+        // SAFETY: it is a PGPROC's, which lives as long as shared memory does. The flag is one machine word that any
+        // process may set (SetLatch does, without a lock). Cleared, it is the commit that sets it again, and signals.
+        unsafe { (&raw mut (*latch).is_set).write_volatile(set.into()) };
+    }
+}

@@ -1,0 +1,116 @@
+//! The commit fence: one word that says until when this server may acknowledge commits. The controller writes it,
+//! every backend reads it at its commit ([`crate::group::fence`]).
+
+use std::sync::atomic::Ordering::{Acquire, Release};
+
+use super::layout;
+use crate::pg::boottime;
+
+/// Why commits are refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// The server is a member of a group and has not been confirmed as its primary since it started.
+    Starting,
+    /// The permission of the group's quorum was not renewed in time.
+    LeaseLapsed,
+    /// The group has another primary, or is choosing one.
+    Deposed,
+    /// A planned change of primary is under way.
+    Switchover,
+    /// The postmaster is gone: nobody supervises this process any more.
+    PostmasterGone,
+    /// What was recovered is not yet on enough standbys.
+    SynchronizationPending,
+    /// The server is a clone, or its state directory does not belong to it.
+    NotAMember,
+}
+
+impl Reason {
+    const ALL: [Reason; 7] = [
+        Reason::Starting,
+        Reason::LeaseLapsed,
+        Reason::Deposed,
+        Reason::Switchover,
+        Reason::PostmasterGone,
+        Reason::SynchronizationPending,
+        Reason::NotAMember,
+    ];
+
+    fn from_number(number: u32) -> Reason {
+        let index = usize::try_from(number).unwrap_or_default();
+        Reason::ALL.get(index).copied().unwrap_or(Reason::Starting)
+    }
+
+    fn number(self) -> u32 {
+        Reason::ALL
+            .iter()
+            .position(|reason| *reason == self)
+            .and_then(|index| u32::try_from(index).ok())
+            .unwrap_or_default()
+    }
+
+    /// A sentence for the DETAIL of refusals.
+    pub(crate) fn sentence(self) -> &'static str {
+        match self {
+            Reason::Starting => {
+                "It has not yet been confirmed as primary by a quorum of its group since it started."
+            }
+            Reason::LeaseLapsed => {
+                "Its lease has lapsed: it does not reach a quorum of its group, which may choose another primary."
+            }
+            Reason::Deposed => "Its group has chosen another primary, or is about to.",
+            Reason::Switchover => "Another member of its group is taking over as planned.",
+            Reason::PostmasterGone => "The server's main process is gone.",
+            Reason::SynchronizationPending => {
+                "What it recovered is not yet on as many standbys as the group's sync policy asks for."
+            }
+            Reason::NotAMember => {
+                "Its data belongs to a group of which this server, as it is set up, is no member."
+            }
+        }
+    }
+}
+
+/// `writable_until` of a server that needs nobody's permission.
+const OPEN: u64 = 0;
+/// `writable_until` of a closed fence. CLOCK_BOOTTIME has passed it before any server can run.
+const CLOSED: u64 = 1;
+
+/// None: commits may go on. Else why they may not.
+pub(crate) fn closed(fence: &layout::Fence) -> Option<Reason> {
+    match fence.writable_until.load(Acquire) {
+        OPEN => None,
+        CLOSED => Some(Reason::from_number(fence.reason.load(Acquire))),
+        until if boottime::now_ms() < until => None,
+        _ => Some(Reason::LeaseLapsed),
+    }
+}
+
+/// Commits need nobody's permission: a server without a group of several.
+pub(crate) fn open(fence: &layout::Fence) {
+    fence.writable_until.store(OPEN, Release);
+}
+
+/// Whether commits need nobody's permission.
+pub(crate) fn is_open(fence: &layout::Fence) -> bool {
+    fence.writable_until.load(Acquire) == OPEN
+}
+
+/// Refuses all commits from now on.
+pub(crate) fn close(fence: &layout::Fence, reason: Reason) {
+    fence.reason.store(reason.number(), Release);
+    fence.writable_until.store(CLOSED, Release);
+}
+
+/// Commits are accepted until this moment (CLOCK_BOOTTIME, milliseconds).
+pub(crate) fn open_until(fence: &layout::Fence, until_ms: u64) {
+    fence.writable_until.store(until_ms.max(CLOSED + 1), Release);
+}
+
+/// How long commits are accepted yet, in milliseconds; None: the fence is closed or needs no lease.
+pub(crate) fn lease_remaining_ms(fence: &layout::Fence) -> Option<u64> {
+    match fence.writable_until.load(Acquire) {
+        OPEN | CLOSED => None,
+        until => Some(until.saturating_sub(boottime::now_ms())),
+    }
+}

@@ -1,0 +1,405 @@
+//! What stands in shared memory. Every field's zero is valid and means "nothing yet".
+
+use std::sync::atomic::{AtomicI32, AtomicI64, AtomicPtr, AtomicU32, AtomicU64};
+
+use pg_ha_model::NodeId;
+
+use super::text::Text;
+use crate::pg::shmem::{Guarded, MailboxContent};
+
+/// Most subscriptions of one node; `ha.max_subscriptions` may lower it.
+pub(crate) const MAX_SUBSCRIPTIONS: usize = 256;
+/// Most nodes shown by `ha.status`; `ha.max_nodes` may lower it.
+pub(crate) const MAX_NODES: usize = 1023;
+/// Most (subscription, table) pairs with counters of their own; changes to further tables are still applied and are
+/// counted in the subscription's totals.
+pub(crate) const MAX_TABLES: usize = 8192;
+/// Most tables copied at once, over all subscriptions; `ha.sync_workers` limits the processes per subscription.
+pub(crate) const MAX_COPIES: usize = 1024;
+/// Most members of a group.
+pub(crate) const MAX_MEMBERS: usize = pg_ha_model::group::MEMBERS_MAX;
+/// Sessions that can wait for the controller at once.
+pub(crate) const MAILBOXES: usize = 32;
+/// Most bytes of a message to the controller, and of its answer.
+pub(crate) const MAX_MAIL_BYTES: usize = 64 * 1024;
+
+#[repr(C)]
+pub(crate) struct Area {
+    /// Process id of the supervisor, 0 while there is none.
+    pub(crate) supervisor_pid: AtomicI32,
+    /// Process id of the cleaner, 0 while there is none.
+    pub(crate) cleaner_pid: AtomicI32,
+    /// Grows with every committed change of the ha.* catalogs.
+    pub(crate) catalog_generation: AtomicU64,
+    /// The generation that the supervisor has last acted on.
+    pub(crate) seen_generation: AtomicU64,
+    pub(crate) local: Guarded<LocalNode>,
+    pub(crate) nodes: Guarded<[NodeView; MAX_NODES]>,
+    pub(crate) subscriptions: [Subscription; MAX_SUBSCRIPTIONS],
+    pub(crate) tables: [TableCounters; MAX_TABLES],
+    pub(crate) copies: [RunningCopy; MAX_COPIES],
+    /// For each node: the commit time up to which all of its changes are applied here; see [`super::watermarks`].
+    pub(crate) reached: [AtomicI64; MAX_NODES + 1],
+    /// The same as the nodes themselves told it, which no commit time can.
+    pub(crate) floors: [AtomicI64; MAX_NODES + 1],
+    /// For each subscription: the commit time of the oldest transaction in quarantine; 0 = none.
+    pub(crate) held_back: [AtomicI64; MAX_SUBSCRIPTIONS],
+    /// Whose it is; 0 = that of any node.
+    pub(crate) held_origins: [AtomicU32; MAX_SUBSCRIPTIONS],
+    /// For each node: up to when it had everything of everybody, as it told last.
+    pub(crate) told_settled: [AtomicI64; MAX_NODES + 1],
+    /// For each node: how far answers that it got were ahead of what it had applied, as it told.
+    pub(crate) told_ahead: [AtomicI64; MAX_NODES + 1],
+    /// For each node: the time of the newest transaction that it told to have set aside.
+    pub(crate) told_gap: [AtomicI64; MAX_NODES + 1],
+    /// The newest version of a row that another node was asked for.
+    pub(crate) learned: AtomicI64,
+    /// Up to when everything of everybody is applied here.
+    pub(crate) settled: AtomicI64,
+    /// Up to when everybody had everything, as far as they told.
+    pub(crate) acknowledged: AtomicI64,
+    /// Up to when deletes were forgotten too early.
+    pub(crate) forgotten: AtomicI64,
+    /// The same for those of each node; those of 0 are of nobody knows whom.
+    pub(crate) forgotten_of: [AtomicI64; MAX_NODES + 1],
+    /// The newest commit time here, local or applied, and whether it is known since the server started; see
+    /// [`crate::logical::clock`].
+    pub(crate) clock_floor: AtomicI64,
+    pub(crate) clock_built: AtomicU32,
+    /// This node's rows are nobody else's: it knows no other group.
+    pub(crate) clock_alone: AtomicU32,
+    /// What is remembered of rows, see [`super::tombstone_hints`].
+    pub(crate) memory: Memory,
+    /// What nodes had applied of others when, see [`super::seen_history`].
+    pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
+    pub(crate) fence: Fence,
+    pub(crate) group: Guarded<GroupView>,
+    pub(crate) slots: Guarded<SlotsView>,
+    pub(crate) holds: Guarded<HoldsView>,
+    pub(crate) held_senders: [HeldSender; MAX_HELD_SENDERS],
+    pub(crate) mailboxes: [Mailbox; MAILBOXES],
+    /// Process id of the controller, 0 while there is none.
+    pub(crate) controller_pid: AtomicI32,
+    /// Whether the postmaster tells a service manager how it is, see [`crate::group::restart::systemd`].
+    pub(crate) service_manager: AtomicU32,
+}
+
+/// Of how many pairs of other nodes it is kept what one had applied of the other, when it wrote.
+pub(crate) const MAX_SEEN_HISTORIES: usize = 64;
+/// How many entries there are of each.
+pub(crate) const SEEN_ENTRIES: usize = 512;
+
+/// How far one node had applied one other origin, at each of its last commits that told so.
+#[repr(C)]
+pub(crate) struct SeenHistory {
+    /// The node in the upper, the origin in the lower half; 0 = a free place.
+    pub(crate) key: AtomicU32,
+    /// How many entries were written; they go round.
+    pub(crate) written: AtomicU64,
+    pub(crate) entries: [SeenEntry; SEEN_ENTRIES],
+}
+
+/// From a node's commit at this time on it had applied the origin up to there; 0 = being written.
+#[repr(C)]
+pub(crate) struct SeenEntry {
+    pub(crate) at: AtomicI64,
+    pub(crate) reached: AtomicI64,
+}
+
+/// Most tables, or groups of tables, of which it is known apart whether anything is remembered of their rows.
+pub(crate) const MEMORY_PLACES: usize = 4096;
+
+/// What is known, without a look into the catalogs, of what is remembered of rows.
+#[repr(C)]
+pub(crate) struct Memory {
+    /// 1 once the counters below tell of everything that was remembered before the server started.
+    pub(crate) counted: AtomicU32,
+    /// Which deletes have to be remembered: 0 = nobody has said yet, all; 1 = none; 2 = those made here; 3 = all.
+    pub(crate) wanted: AtomicU32,
+    /// How many subscriptions are being made: meanwhile all have to be.
+    pub(crate) beginning: AtomicU32,
+    /// By table: how many deletes were remembered; 0 = none is.
+    pub(crate) deaths: [AtomicU64; MEMORY_PLACES],
+    /// By table: how many rows' true versions were noted; 0 = none is. Those that copies brought do not count.
+    pub(crate) versions: [AtomicU64; MEMORY_PLACES],
+    /// 0: no row of any table waits for a unique value.
+    pub(crate) any_waiting: AtomicU32,
+    /// By table: how often one of its rows had to wait for a unique value; 0 = none waits.
+    pub(crate) waiting: [AtomicU64; MEMORY_PLACES],
+    /// By table: by when rows had been deleted that were gone when another node was asked for them.
+    pub(crate) left_out: [AtomicI64; MEMORY_PLACES],
+    /// Process id of the returner, 0 while there is none.
+    pub(crate) returner_pid: AtomicI32,
+}
+
+/// Until when this server may acknowledge commits; see [`super::fence`].
+#[repr(C)]
+pub(crate) struct Fence {
+    /// 0: needs nobody's permission. 1: closed. Else CLOCK_BOOTTIME in milliseconds.
+    pub(crate) writable_until: AtomicU64,
+    /// [`super::fence::Reason`] as a number, while closed.
+    pub(crate) reason: AtomicU32,
+    /// 1 while every commit has to wait for standbys, whatever its session says.
+    pub(crate) commits_wait: AtomicU32,
+}
+
+/// What `ha.status` and refusals say of the local group; written by the controller alone.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct GroupView {
+    pub(crate) local_name: Text<64>,
+    pub(crate) group_name: Text<64>,
+    /// Name and address of the primary, for people.
+    pub(crate) primary_hint: Text<256>,
+    /// How many of `members` are set; 0: no group of several is known here.
+    pub(crate) count: u32,
+    pub(crate) epoch: u64,
+    pub(crate) generation: u32,
+    pub(crate) paused: bool,
+    pub(crate) members: [MemberView; MAX_MEMBERS],
+}
+
+/// One member of the group as it was last heard of.
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct MemberView {
+    pub(crate) node_id: u32,
+    pub(crate) node_name: Text<64>,
+    pub(crate) region: Text<64>,
+    /// primary, standby, witness
+    pub(crate) role: Text<16>,
+    pub(crate) state: Text<32>,
+    pub(crate) sync_state: Text<16>,
+    pub(crate) is_local: bool,
+    pub(crate) timeline: u32,
+    pub(crate) lsn: u64,
+    pub(crate) replay_lsn: u64,
+    /// Age of the last replayed commit in microseconds while something waits; -1: not known.
+    pub(crate) replay_lag: i64,
+    pub(crate) last_seen: i64,
+    /// Whether `clock_skew` says how far its clock is ahead, in microseconds.
+    pub(crate) clock_measured: bool,
+    pub(crate) clock_skew: i64,
+    pub(crate) server_version_num: u32,
+    pub(crate) extension_version: Text<32>,
+    /// Why it cannot be asked, or does not take what it is asked.
+    pub(crate) trouble: Text<512>,
+}
+
+/// Most logical slots that are copied to standbys: they have to fit into one packet of the controller.
+pub(crate) const MAX_SLOTS: usize = 100;
+
+/// Who has copies of this primary's logical slots; written by the controller alone.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct SlotsView {
+    pub(crate) count: u32,
+    pub(crate) slots: [SlotView; MAX_SLOTS],
+}
+
+/// One slot, and the node ids of those that have a copy; 0 = none.
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct SlotView {
+    pub(crate) name: Text<64>,
+    pub(crate) copies: [u32; MAX_MEMBERS],
+}
+
+impl SlotsView {
+    pub(crate) fn show(&mut self, slots: &[(&str, Vec<NodeId>)]) {
+        self.count = slots.len().min(MAX_SLOTS) as u32;
+        for (place, (name, nodes)) in self.slots.iter_mut().zip(slots) {
+            *place = SlotView::default();
+            place.name.set(name);
+            for (copy, node) in place.copies.iter_mut().zip(nodes) {
+                *copy = node.get().into();
+            }
+        }
+    }
+}
+
+/// Most rules that subscribers wait for at once: one, and more while it changes.
+pub(crate) const MAX_HOLDS: usize = 8;
+
+/// What logical subscribers wait for, see [`super::holdback`].
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct HoldsView {
+    /// 1 once the controller has said it.
+    pub(crate) known: u32,
+    pub(crate) count: u32,
+    pub(crate) holds: [HoldView; MAX_HOLDS],
+}
+
+/// So many of these standbys, by their node ids; 0 = none.
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct HoldView {
+    pub(crate) required: u32,
+    pub(crate) standbys: [u32; MAX_MEMBERS],
+}
+
+/// Most walsenders of which it is shown that they wait.
+pub(crate) const MAX_HELD_SENDERS: usize = 64;
+
+/// A walsender that waits until standbys have everything before a position.
+#[repr(C)]
+pub(crate) struct HeldSender {
+    pub(crate) pid: AtomicI32,
+    pub(crate) position: AtomicU64,
+}
+
+/// A message for the controller from a session (a request of its own, or one that a peer's controller sent), and then
+/// the answer to it; see [`super::mailbox`].
+#[repr(C)]
+pub(crate) struct Mailbox {
+    /// [`super::mailbox`] tells the states.
+    pub(crate) state: AtomicU32,
+    /// The session that waits.
+    pub(crate) pid: AtomicI32,
+    pub(crate) length: AtomicU32,
+    pub(crate) content: MailboxContent,
+}
+
+/// Who this server is, once its identity has been found in the catalog of its database.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct LocalNode {
+    pub(crate) node_id: u32,
+    pub(crate) database_oid: u32,
+    pub(crate) node_uid: Text<40>,
+    pub(crate) node_name: Text<64>,
+    pub(crate) group_name: Text<64>,
+    /// The node that founded the group: whose changes others take this server's for, whichever member is primary.
+    pub(crate) origin_id: u32,
+    pub(crate) origin_uid: Text<40>,
+}
+
+/// One known node, for `ha.status`.
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+pub(crate) struct NodeView {
+    pub(crate) node_id: u32,
+    pub(crate) node_name: Text<64>,
+    pub(crate) group_name: Text<64>,
+    pub(crate) region: Text<64>,
+    pub(crate) kind: Text<16>,
+    /// Learned in the handshake of a subscription, 0 and empty before.
+    pub(crate) server_version_num: u32,
+    pub(crate) extension_version: Text<32>,
+    /// Newest WAL position heard of, and when (TimestampTz, microseconds since 2000; 0 = never).
+    pub(crate) lsn: u64,
+    pub(crate) last_seen: i64,
+}
+
+/// One subscription: numbers are atomics that one worker at a time writes or only raises, so that the hot path takes no lock.
+#[repr(C)]
+pub(crate) struct Subscription {
+    /// Its id in the catalog; 0 = a free place.
+    pub(crate) id: AtomicI32,
+    /// The node that its changes come from: the primary of the provider's group.
+    pub(crate) provider_node: AtomicU32,
+    /// [`super::Status`] as a number.
+    pub(crate) status: AtomicU32,
+    /// 1 while the supervisor wants the workers to run.
+    pub(crate) wanted: AtomicU32,
+    /// 1 after a change that could not be applied, until something was.
+    pub(crate) failed_in_applier: AtomicU32,
+    pub(crate) receiver_pid: AtomicI32,
+    pub(crate) applier_pid: AtomicI32,
+    /// The catalog generation (`Area::catalog_generation`) as of which the running applier knows which tables are
+    /// being copied; 0 before it has looked.
+    pub(crate) gates_generation: AtomicU64,
+    /// 1 while the provider's commits wait for this subscription.
+    pub(crate) synchronous: AtomicU32,
+    /// 1 when a copier waits for the applier to say how far it is.
+    pub(crate) handover: AtomicU32,
+    /// Grows when something of what is in quarantine was retried or discarded.
+    pub(crate) exceptions_generation: AtomicU64,
+    /// Where the transaction ends that could not be applied and came in many frames: it is gathered when it comes again.
+    pub(crate) to_gather: AtomicU64,
+    /// Newest position of the provider heard of.
+    pub(crate) provider_lsn: AtomicU64,
+    /// Everything before it has arrived here.
+    pub(crate) received_lsn: AtomicU64,
+    /// Everything before it has been applied and committed here.
+    pub(crate) applied_lsn: AtomicU64,
+    /// Everything before it is durable here.
+    pub(crate) flushed_lsn: AtomicU64,
+    /// How far the provider's clock is ahead of this server's, in microseconds, and 1 once that was measured.
+    pub(crate) clock_skew: AtomicI64,
+    pub(crate) clock_measured: AtomicU32,
+    /// TimestampTz of the last message from the provider, and of the commit last applied; 0 = none.
+    pub(crate) last_message: AtomicI64,
+    pub(crate) applied_commit: AtomicI64,
+    pub(crate) transactions: AtomicU64,
+    pub(crate) inserted: AtomicU64,
+    pub(crate) updated: AtomicU64,
+    pub(crate) deleted: AtomicU64,
+    pub(crate) conflicts: AtomicU64,
+    pub(crate) skipped: AtomicU64,
+    pub(crate) retries: AtomicU64,
+    /// What the applier keeps of transactions in progress: bytes in memory, bytes on disk, and how many they are.
+    pub(crate) spool_memory: AtomicU64,
+    pub(crate) spool_disk: AtomicU64,
+    pub(crate) spool_transactions: AtomicU64,
+    pub(crate) text: Guarded<SubscriptionText>,
+}
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct SubscriptionText {
+    pub(crate) name: Text<64>,
+    pub(crate) slot_name: Text<64>,
+    pub(crate) provider: Text<64>,
+    pub(crate) action: Text<128>,
+    pub(crate) last_error: Text<1024>,
+}
+
+/// What one subscription did to one table; found by open addressing on (subscription, relation).
+#[repr(C)]
+pub(crate) struct TableCounters {
+    /// subscription id in the upper, relation oid in the lower half; 0 = a free place.
+    pub(crate) key: AtomicU64,
+    pub(crate) inserted: AtomicU64,
+    pub(crate) updated: AtomicU64,
+    pub(crate) deleted: AtomicU64,
+    pub(crate) conflicts: AtomicU64,
+}
+
+/// One running copy of a table: the supervisor takes the place, the copier gives it back when it ends. One process may
+/// bring several small tables together; they then have a place each.
+#[repr(C)]
+pub(crate) struct RunningCopy {
+    /// Subscription id in the upper, table id (`ha.subscription_tables`) in the lower half; 0 = a free place.
+    pub(crate) key: AtomicU64,
+    pub(crate) pid: AtomicI32,
+    /// 0 where the process was started for this table; else the place, counted from 1, of the table that it was started
+    /// for and with which it brings this one.
+    pub(crate) leader: AtomicU32,
+    /// [`super::tablesync::Phase`] as a number.
+    pub(crate) phase: AtomicU32,
+    /// In the phase catchup: the position of the applier, which waits there; the copier has to reach it.
+    pub(crate) target: AtomicU64,
+    pub(crate) rows: AtomicU64,
+    pub(crate) bytes: AtomicU64,
+    /// TimestampTz at which the place was taken.
+    pub(crate) started_at: AtomicI64,
+}
+
+impl Area {
+    /// Lightweight locks that the area needs.
+    pub(crate) const LOCKS: usize = 6;
+
+    /// Gives every guarded value its lock: one for all subscriptions' text, since it is touched a few times a minute.
+    pub(crate) fn attach_locks(&self, mut attach: impl FnMut(usize, &AtomicPtr<pgrx::pg_sys::LWLock>)) {
+        attach(0, self.local.lock_slot());
+        attach(1, self.nodes.lock_slot());
+        attach(3, self.group.lock_slot());
+        attach(4, self.slots.lock_slot());
+        attach(5, self.holds.lock_slot());
+        for subscription in &self.subscriptions {
+            attach(2, subscription.text.lock_slot());
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! What a node had applied of another one when it wrote: whether the writer of a row that stands here had seen a change
+//! that arrives only now. [`pg_ha_replication::conflict::SeenHistory`], for all appliers of this server.
+//!
+//! One applier writes what its provider's stream tells, all read. An entry that has fallen out counts as not seen: then a
+//! change made in turn may be reported as a conflict, and no conflict is ever left out.
+
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+
+use pg_ha_model::{NodeId, PgTimestamp};
+
+use super::layout::{SEEN_ENTRIES, SeenHistory};
+
+fn key(node: NodeId, origin: NodeId) -> u32 {
+    u32::from(node.get()) << 16 | u32::from(origin.get())
+}
+
+fn find(node: NodeId, origin: NodeId, take: bool) -> Option<&'static SeenHistory> {
+    let places = &super::area()?.seen_histories;
+    let key = key(node, origin);
+    for place in places {
+        match place.key.load(Acquire) {
+            found if found == key => return Some(place),
+            0 if !take => return None,
+            0 => match place.key.compare_exchange(0, key, AcqRel, Acquire) {
+                Ok(_) => return Some(place),
+                Err(found) if found == key => return Some(place),
+                Err(_) => {}
+            },
+            _ => {}
+        }
+    }
+    None
+}
+
+/// The node's transaction that committed at `at` was the first to tell that it had applied the origin up to `reached`.
+pub(crate) fn told(node: NodeId, origin: NodeId, at: PgTimestamp, reached: PgTimestamp) {
+    let Some(history) = find(node, origin, true) else {
+        return;
+    };
+    let written = history.written.load(Acquire);
+    let place = |number: u64| &history.entries[number as usize % SEEN_ENTRIES];
+    if written > 0 && place(written - 1).reached.load(Acquire) >= reached.0 {
+        return;
+    }
+    let entry = place(written);
+    entry.reached.store(0, Release);
+    entry.at.store(at.0, Release);
+    entry.reached.store(reached.0, Release);
+    history.written.store(written + 1, Release);
+}
+
+/// Whether the node, when it committed at `at`, had seen what the origin committed at `change`.
+pub(crate) fn saw(node: NodeId, at: PgTimestamp, origin: NodeId, change: PgTimestamp) -> bool {
+    let Some(history) = find(node, origin, false) else {
+        return false;
+    };
+    let written = history.written.load(Acquire);
+    for number in (written.saturating_sub(SEEN_ENTRIES as u64)..written).rev() {
+        let entry = &history.entries[number as usize % SEEN_ENTRIES];
+        let reached = entry.reached.load(Acquire);
+        let told_at = entry.at.load(Acquire);
+        // It went round meanwhile.
+        if reached == 0 || entry.reached.load(Acquire) != reached {
+            return false;
+        }
+        if told_at <= at.0 {
+            return change.0 <= reached;
+        }
+        if reached < change.0 {
+            return false;
+        }
+    }
+    false
+}
+
+/// How far a node had applied others, as it told last: an applier that starts again goes on from there.
+pub(crate) fn last(node: NodeId) -> Vec<(NodeId, PgTimestamp)> {
+    let Some(area) = super::area() else {
+        return Vec::new();
+    };
+    let of_node = |history: &&SeenHistory| history.key.load(Acquire) >> 16 == u32::from(node.get());
+    area.seen_histories
+        .iter()
+        .filter(of_node)
+        .filter_map(|history| {
+            let origin = NodeId::new(history.key.load(Acquire) & 0xFFFF).ok()?;
+            let newest = history.written.load(Acquire).checked_sub(1)?;
+            let reached = history.entries[newest as usize % SEEN_ENTRIES]
+                .reached
+                .load(Acquire);
+            (reached != 0).then_some((origin, PgTimestamp(reached)))
+        })
+        .collect()
+}
