@@ -41,6 +41,18 @@ fn on_all_processors<T: Send>(seeds: Range<u64>, act: impl Fn(u64) -> T + Sync) 
     found
 }
 
+/// No history may lose an acknowledged commit, and every group must recover. Random histories exercise these
+/// rules, each of which is easy to get wrong:
+///
+/// - A sync rule is settled only when its standbys have the commits that were acknowledged before. It is not
+///   enough that `synchronous_standby_names` is in force.
+/// - `SettleSync` names its plan. A late one would otherwise remove a rule that was published meanwhile.
+/// - The WAL that a promoted server recovered must be on its sync set before `Confirm`, and the old rules hold
+///   until then. A second failover would otherwise lose commits of the first epoch.
+/// - A diverged standby rejoins before `Confirm` if the chosen node needs it. Under `sync_strict` each would
+///   otherwise wait for the other forever.
+/// - A candidate on an older timeline may be past the fork. It can never fetch the rest, and must not be chosen.
+/// - A change to `async` records a floor, so that commits acknowledged before it stay protected.
 #[test]
 fn groups_keep_their_promises_and_come_back() {
     let seeds = match number("PG_HA_SEED") {
