@@ -14,7 +14,7 @@
 //! - [`diverged_wal`]: what it had written that is no part of that.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
-//! `docs/failover.md` has the story, and what is assumed.
+//! `docs/internals/failover.md` describes the design and its assumptions.
 #![forbid(unsafe_code)]
 
 pub mod candidate;

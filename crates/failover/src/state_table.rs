@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn the_document_shows_the_table() {
-        let document = include_str!("../../../docs/failover.md");
+        let document = include_str!("../../../docs/internals/state-table.md");
         let mut rows = vec![
             "| server \\ log | ".to_owned() + &Word::ALL.map(|word| format!("{word:?}")).join(" | ") + " |",
         ];
@@ -230,7 +230,7 @@ mod tests {
         let table = rows.join("\n");
         assert!(
             rows.iter().all(|row| document.contains(row)),
-            "docs/failover.md does not show the table as it is:\n{table}\n"
+            "docs/internals/state-table.md does not show the table as it is:\n{table}\n"
         );
     }
 }

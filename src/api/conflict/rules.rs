@@ -399,7 +399,7 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
         }
         Some(false) => may
             .detail("It converges only where each row is written by one node alone, so that there are no conflicts.")
-            .hint("See docs/convergence.md, Resolvers; last_update_wins converges always.")
+            .hint("See docs/internals/conflicts.md, Resolvers; last_update_wins converges always.")
             .warn(),
         None => match function {
             Some(function) => may
@@ -408,11 +408,11 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
                 } else {
                     "It converges if the function's answer is the same whichever of two rows is the local one."
                 })
-                .hint("See docs/convergence.md, Resolvers.")
+                .hint("See docs/internals/conflicts.md, Resolvers.")
                 .warn(),
             None => may
                 .detail("It converges in tables whose rows are inserted and never changed.")
-                .hint("See docs/convergence.md, Resolvers.")
+                .hint("See docs/internals/conflicts.md, Resolvers.")
                 .notice(),
         },
     }

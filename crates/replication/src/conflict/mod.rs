@@ -1,7 +1,7 @@
 //! How one remote change meets one key of a local table, so that all nodes end alike whatever the order of arrival.
 //!
 //! [`resolve`] is total and looks at nothing but its arguments: the change, what is known of its key here, the table's
-//! rules, and who had seen what. What it may assume, and what it promises, is in `docs/convergence.md`; in short:
+//! rules, and who had seen what. Its assumptions and guarantees are in `docs/internals/conflicts.md`; in short:
 //!
 //! - changes of one origin come in its order, each once (a repeated one is stopped by its commit position);
 //! - a writer's version is greater than every version that its node had applied (the clock floor);

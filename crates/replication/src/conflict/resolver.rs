@@ -52,7 +52,7 @@ impl Resolver {
     }
 
     /// Whether all nodes end alike with this resolver for this type. None: it depends on how the table is used, which
-    /// `docs/convergence.md` tells.
+    /// `docs/internals/conflicts.md` tells.
     pub fn converges(self, conflict: ConflictType) -> Option<bool> {
         match (self, conflict) {
             (Resolver::LastUpdateWins, _) => Some(true),

@@ -1,6 +1,7 @@
 //! Rows that wait: `ha.waiting_row_entries`, written and looked up past the executor, as what is remembered of rows.
 //!
-//! A row waits while a newer one has a value of its in another unique or exclusion constraint (see docs/convergence.md).
+//! A row waits while a newer one has a value of its in another unique or exclusion constraint
+//! (see docs/internals/parked-rows.md).
 //! Its values are kept as text with the names of their columns, so that a table may be altered meanwhile.
 //!
 //! A row is in its table, or waits, or neither. What moves it holds [`lock`] exclusively until its transaction ends; who

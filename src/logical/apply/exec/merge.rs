@@ -1,7 +1,7 @@
 //! Merging columns: what a plan says of each becomes a value, by the column's type.
 //!
 //! Whole numbers are added up without an intermediate overflow; only a sum that the type cannot hold is refused. Other
-//! types are added by their own operators. See docs/convergence.md for what NULL means.
+//! types are added by their own operators. See docs/internals/merge-columns.md for what NULL means.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::{MergeRule, Plan, Take, Whose, Write, shown_sum};
