@@ -35,7 +35,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a commit waits for a subscriber, which asks for a row that it changed: each waits for the \
          other, or the row ends as it was",
         unfinished,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_deleted_on_its_way",
         "a row is given another key while a delete of that key comes by another stream, and stands on \

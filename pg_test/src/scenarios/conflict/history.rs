@@ -36,12 +36,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "conflict_history_burst",
         "many conflicts at once make the stream fall behind, or the history grow without end",
         burst,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "conflict_history_sustained",
         "conflicts that keep coming are lost while the oldest are taken out, or outrun that",
         sustained,
-    ),
+    )
+    .full_only(),
 ];
 
 fn shows(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {

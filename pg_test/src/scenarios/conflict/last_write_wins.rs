@@ -16,7 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "conflict_lww",
         "concurrent inserts and updates of one row leave the nodes different, or the older change wins",
         concurrent,
-    ),
+    )
+    .smoke(),
     Scenario::new(
         "conflict_lww_in_turn",
         "nodes that change a row in turn, each having seen the other's change, are told of conflicts \

@@ -26,7 +26,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          are none",
         in_turn,
     )
-    .weight(3),
+    .weight(3)
+    .full_only(),
 ];
 
 fn bank(stage: &Stage, schema: Schema) -> Result<Arc<Cluster>> {

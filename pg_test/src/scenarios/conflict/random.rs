@@ -44,17 +44,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_line",
         "both end differently on two nodes that hear of each other only through a third one",
         |stage| run(stage, Setup { ways: LINE, ..PLAIN }),
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_ring",
         "both end differently where each node hears only of the one before it",
         |stage| run(stage, Setup { ways: RING, ..PLAIN }),
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_all_ways",
         "both end differently where each change comes from its writer and from the third node",
@@ -67,7 +70,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_partitioned",
         "both end differently where rows move between partitions, and single ones are emptied",
@@ -80,7 +84,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_partitioned_line",
         "the same, where changes are forwarded",
@@ -94,7 +99,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_unfinished",
         "both end differently where transactions come in progress or prepared, with parts that are \
@@ -109,7 +115,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_unfinished_line",
         "the same, where changes are forwarded",
@@ -124,7 +131,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_whole_rows",
         "both end differently where old rows are sent whole",
@@ -138,7 +146,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_copied",
         "both end differently where a node copies a table anew while all go on writing",
@@ -151,7 +160,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_copied_line",
         "the same, from a node that forwards",
@@ -165,7 +175,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_copied_partitions",
         "the same, of partitioned tables",
@@ -179,7 +190,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_refused",
         "both end differently where a node sets changes aside and retries them later",
@@ -192,7 +204,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_refused_line",
         "the same, with a node that forwards",
@@ -206,7 +219,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_refused_all_ways",
         "the same, where each change comes on two ways",
@@ -221,14 +235,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_joining",
         "both end differently where the third node joins while two write",
         |stage| {
             (0..stage.repetitions(1, 20)).try_for_each(|_| play(stage, Setup { joins: true, ..PLAIN }, 1))
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_regions",
         "both end differently where one of the three is a group that changes its primary",
@@ -241,7 +257,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 },
             )
         },
-    ),
+    )
+    .full_only(),
     random(
         "converges_random_mixed",
         "each of these ends alike, and some of them together do not",

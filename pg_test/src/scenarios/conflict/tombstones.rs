@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a counter that all nodes change, or a key that is deleted again and again, costs more with \
          each change",
         busy_rows,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_absent_node",
         "a node is away for so long that deletes are forgotten, and the others refuse one another's \

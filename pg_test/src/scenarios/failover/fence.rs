@@ -25,7 +25,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          tells of itself",
         reads,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "group_fence_cancel",
         "a cancel request, or synchronous_commit of the session, makes a success of a commit that no \

@@ -30,12 +30,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          starts again",
         without_room,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
     Scenario::new(
         "group_copy_stopped",
         "a server that is being copied anew, which takes hours, cannot be stopped",
         copy_stopped,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_old_timeline",
         "a member that streams the end of an earlier timeline, and will be rewound, is taken for one \

@@ -28,13 +28,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_interrupted_rejoin",
         "a deposed primary is killed while it is rewound or copied anew, and cannot start any more",
         rejoin,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_switchover",
         "a planned change of primary loses rows, takes long or leaves the old primary to be repaired; \
          or one of the two dies in the middle of it, and nobody is primary",
         switchover,
-    ),
+    )
+    .smoke(),
 ];
 
 /// Repetitions that did not meet the moment are tried again, so often at most.

@@ -32,7 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_forced_primary",
         "a primary that has lost its only standby for good accepts no writes until a new one is there",
         forced_primary,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_state_lost",
         "a member without its state directory votes a second time, goes on as a primary of its own, or \
@@ -56,7 +57,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the last member is restarted before its forced promotion is through, and never gets past its \
          start again",
         forced_restart,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Waits until a member has heard of something.

@@ -28,40 +28,46 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "somebody sets the clock of a member, and leases, time-outs or another primary come of it",
         clock,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler])
+    .full_only(),
     Scenario::new(
         "group_calm_idle_clock",
         "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old \
          time, and the group takes the disk for dead",
         idle_clock,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler])
+    .full_only(),
     Scenario::new(
         "group_calm_load",
         "the primary's machine is busy with everything it has, and the group takes that for death",
         load,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "group_disk_full",
         "the primary's disk is full: nobody takes over, or it stays out when there is room again",
         disk_full,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
     Scenario::new(
         "group_disk_hangs",
         "the primary's disk hangs, or all of its processes but the controller, which goes on renewing \
          the lease: nobody can write, and nobody takes over",
         disk_hangs,
     )
-    .needs(&[Need::LoopDevice]),
+    .needs(&[Need::LoopDevice])
+    .full_only(),
     Scenario::new(
         "group_isolated",
         "a standby that is cut off from everybody says that it streams, and whoever looks there \
          believes it",
         isolated,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
 ];
 
 fn standbys(stage: &Stage) -> Result<()> {

@@ -42,7 +42,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a server that is asked to stop when all sessions have ended waits for those of the other \
          members for ever",
         smart_stop,
-    ),
+    )
+    .full_only(),
 ];
 
 fn snapshot(stage: &Stage) -> Result<()> {

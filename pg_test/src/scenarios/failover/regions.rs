@@ -36,7 +36,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          password any more",
         new_string,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "regions_fenced",
         "the region that subscribes may not commit for a while, and what arrives meanwhile is set aside \

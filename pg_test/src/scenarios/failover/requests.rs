@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_requests_ended",
         "sessions that are ended while they wait for the group keep everybody after them from asking",
         ended,
-    ),
+    )
+    .full_only(),
 ];
 
 fn prompt(stage: &Stage) -> Result<()> {

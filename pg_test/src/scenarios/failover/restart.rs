@@ -31,33 +31,39 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "Debian's pg_ctlcluster loses sight of the server it started when that becomes a standby",
         by_pg_ctlcluster,
     )
-    .needs(&[Need::Debian]),
+    .needs(&[Need::Debian])
+    .full_only(),
     Scenario::new(
         "group_restart_supervisor",
         "a supervisor that restarts what ends starts a second server, or none",
         by_supervisor,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_restart_container",
         "the server is the first process of its container, which ends with it",
         by_container,
     )
-    .needs(&[Need::Root]),
+    .needs(&[Need::Root])
+    .full_only(),
     Scenario::new(
         "group_restart_logger",
         "each change of primary leaves a process behind that collects the log of a server that is no more",
         with_logger,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_restart_systemd",
         "systemd is told that the server stops, and kills the new one an hour later",
         by_service_manager,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_restart_hung",
         "an archive_command hangs, and a server that should become a standby stops for ever",
         with_hung_archive,
-    ),
+    )
+    .full_only(),
 ];
 
 /// A server that belongs to nobody, until this is dropped.

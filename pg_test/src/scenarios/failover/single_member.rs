@@ -30,7 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_one_grows",
         "a server in use gets its first standbys, and refuses commits for a moment",
         grows,
-    ),
+    )
+    .full_only(),
 ];
 
 fn grows(stage: &Stage) -> Result<()> {

@@ -32,24 +32,28 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_slots_stopped",
         "a primary without standbys cannot be stopped, since a subscriber waits for them",
         stopped,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_leftovers",
         "standbys keep slots that were dropped on the primary, and with them WAL for ever",
         leftovers,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_older",
         "a new slot needs older catalog rows than the copies that a standby has, and is never copied to \
          it",
         older,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_young_standby",
         "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has \
          moved on",
         young_standby,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_slots_beyond_fork",
         "a copy moves to where the dead primary's slot was, behind the fork, and passes over what the \
@@ -61,7 +65,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies stand still on a standby that lost its state or was dropped, and a lost standby holds \
          catalog rows for ever",
         members,
-    ),
+    )
+    .full_only(),
 ];
 
 /// The native subscription of a server outside the group.

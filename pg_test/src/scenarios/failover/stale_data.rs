@@ -35,19 +35,22 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_wal_gone",
         "a standby was away until its WAL was gone, and never comes back",
         |stage| wal_gone(stage, 3),
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_wal_gone_rewound",
         "a primary was away until the WAL from the fork on was gone, is rewound, and waits for that for \
          ever",
         |stage| wal_gone(stage, 1),
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_copied_elsewhere",
         "a member with tablespaces cannot be copied anew and restarts for ever, or its WAL leaves the \
          disk that it has of its own",
         elsewhere,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_recovery_target",
         "a cluster was once recovered to a point in time, and its standbys stop there again and lose \
@@ -59,7 +62,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a server that cannot be the member that was registered is taken for it, or refused without a \
          word",
         wrong_server,
-    ),
+    )
+    .full_only(),
 ];
 
 fn restored(stage: &Stage) -> Result<()> {

@@ -38,7 +38,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_cascade",
         "what passes through a third node loses its time, its origin or its large values",
         cascade,
-    ),
+    )
+    .smoke(),
     scenario(
         "forwarding_unknown",
         "a node gets changes of one that it has never heard of, or that was made anew, and loses them \

@@ -33,7 +33,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "one of two ways gets its turn just as it stops waiting for it, keeps it for ever, and the \
          other one stands still",
         turn_comes_late,
-    ),
+    )
+    .full_only(),
     scenario(
         "forwarding_set_aside",
         "what follows a row that the forwarder sets aside is not forwarded, or a count that it retries \

@@ -21,7 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_sync_event",
         "who waits for a change that a third node forwards waits for ever, or not long enough",
         sync_event,
-    ),
+    )
+    .full_only(),
 ];
 
 fn wait_rows(cluster: &Cluster, node: &Node, sql: &str, wanted: &str) -> Result<()> {

@@ -42,7 +42,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_forgets",
         "what is remembered of changes that came on two ways grows faster than it is forgotten",
         forgets,
-    ),
+    )
+    .full_only(),
 ];
 
 /// n3 counts what is applied there: triggers that fire always.

@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_transaction",
         "a transaction that cannot be applied stops the stream, or is gone, or is applied in part",
         transaction,
-    ),
+    )
+    .smoke(),
     Scenario::new(
         "quarantine_row",
         "one bad row takes the healthy ones of its transaction with it, though it must not",
@@ -36,7 +37,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a column was added on the provider first, and rows stay set aside for weeks since nobody knew \
          of ha.exception_retry",
         mended,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_order",
         "a later change of a row overtakes the one in quarantine, or waits for ever",

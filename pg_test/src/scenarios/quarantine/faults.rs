@@ -43,7 +43,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_many",
         "while many exceptions are retried the stream stands still",
         many,
-    ),
+    )
+    .full_only(),
 ];
 
 fn large(stage: &Stage) -> Result<()> {

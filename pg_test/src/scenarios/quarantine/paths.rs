@@ -53,7 +53,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a subscription with changes in quarantine cannot be dropped, although no other one brings \
          anything that it does",
         apart,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_ways_not_merged",
         "a forwarder without the rule for a counter comes first, and its useless change stands for the \

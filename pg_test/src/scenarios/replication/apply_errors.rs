@@ -29,7 +29,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_stops_lock",
         "an applier that waits for a lock is taken for a dead subscriber",
         lock,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_stops_deadlock",
         "an applier that loses a deadlock against a local user drops its transaction",

@@ -30,12 +30,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_held_delay",
         "a delayed subscriber applies too early, times out, or cannot be stopped",
         delay,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_held_blocked",
         "a subscription stands still and nobody can see at what",
         blocked,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_held_large",
         "a large or a prepared transaction is applied although it was to be skipped, or before its time",

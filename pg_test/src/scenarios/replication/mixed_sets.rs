@@ -21,7 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "mixed_sets_mesh_at_once",
         "nodes that subscribe to one another at the same moment wait for each other for ever",
         mesh_at_once,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "mixed_sets_drops",
         "a node or subscription is dropped half: others still need it, or its slot keeps WAL for ever",

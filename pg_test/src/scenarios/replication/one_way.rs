@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "one_way_types",
         "a value of some type changes on its way, or depends on a session's settings",
         types,
-    ),
+    )
+    .smoke(),
     Scenario::new(
         "one_way_toast",
         "an update that leaves a large value alone replaces it by something else",

@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "random changes on three nodes at once leave some row different on one of them, or run in circles",
         three_nodes,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 /// Small enough that ordinary transactions pass through every way of decoding.

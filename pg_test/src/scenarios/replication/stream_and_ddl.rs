@@ -35,12 +35,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "somebody locks pg_ha's catalogs for a while: the supervisor stops, subscriptions are lost, or \
          rows do not arrive",
         catalogs,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "stream_and_ddl_statistics",
         "applied rows do not count in the statistics, so that autovacuum never looks at the tables",
         statistics,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "stream_and_ddl_restored",
         "a provider restored to an earlier state goes on under old positions, and its new changes are \

@@ -49,7 +49,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "what this server cannot prepare, or not any more of, stops the stream before the end of what \
          is prepared",
         cannot,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_alike",
         "of several equal rows a prepared transaction holds one, and the next change of another waits \
@@ -68,7 +69,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
          prepared or committed",
         ways,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "two_phase_copy",
         "a transaction is prepared while its table is copied, and comes twice, or not at all",

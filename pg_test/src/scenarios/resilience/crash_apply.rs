@@ -26,7 +26,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a worker ended by pg_terminate_backend does not come back, or takes the whole instance with it",
         terminate_workers,
     )
-    .weight(2),
+    .weight(2)
+    .smoke(),
     Scenario::new(
         "crash_apply_server",
         "kill -9 of whole servers under load loses acknowledged commits, repeats changes, or nodes end \

@@ -27,7 +27,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "provider_gone_frozen",
         "a provider that is frozen, connections open, is taken for a quiet one",
         frozen,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "provider_gone_slot",
         "a slot dropped by hand is silently made again (rows are lost), or retried for ever",
@@ -37,7 +38,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "provider_gone_at_start",
         "a server that starts while its providers are away does not serve its own users",
         at_start,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "provider_gone_back_in_time",
         "a provider that was restored to an earlier state sends new changes, and its subscriber takes \
@@ -49,7 +51,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a subscription gets another provider, and its slot on the one that was away fills that one's \
          disk for ever",
         replaced,
-    ),
+    )
+    .full_only(),
 ];
 
 fn prepare(stage: &Stage) -> Result<Arc<Cluster>> {

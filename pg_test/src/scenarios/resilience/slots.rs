@@ -39,7 +39,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "slots_retained",
         "the slot of a dead subscriber fills the provider's disk, or is ended without a word",
         retained,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "slots_synchronous",
         "a commit is acknowledged as replicated and is lost with the subscriber, or waits for a clock",

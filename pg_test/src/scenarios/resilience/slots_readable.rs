@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the controller has the WAL flushed up to the middle of a record, just behind a page's header, \
          and the walsender never gets past",
         page_header,
-    ),
+    )
+    .full_only(),
 ];
 
 const EMPTIED: [&str; 3] = ["emptied_1", "emptied_2", "emptied_3"];

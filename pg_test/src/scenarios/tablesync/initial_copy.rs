@@ -27,7 +27,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_added",
         "a table that joins a set with its rows lacks some on the subscriber, or has them twice",
         added,
-    ),
+    )
+    .smoke(),
     scenario(
         "copies_crash",
         "a copier, the process that feeds it or a whole server dies during a copy, and rows are lost or \

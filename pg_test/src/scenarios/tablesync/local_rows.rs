@@ -42,7 +42,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_both_ways",
         "two nodes copy from each other, and each waits for ever until the other's copy is through",
         both_ways,
-    ),
+    )
+    .full_only(),
 ];
 
 fn wait_for_table(cluster: &Cluster, node: &Node, table: &str, status: &str) -> Result<()> {

@@ -28,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_progress",
         "the status views show nothing of a copy that runs, or that it is done when it is not",
         progress,
-    ),
+    )
+    .full_only(),
     scenario(
         "copies_many_tables",
         "small tables that are brought together wait for a bad one among them, or come half",
@@ -44,7 +45,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_given_up",
         "the provider drops a table whose copy is due, and the subscription is failed for ever",
         given_up,
-    ),
+    )
+    .full_only(),
 ];
 
 fn wait_for_sync(cluster: &Cluster) -> Result<()> {
