@@ -2,6 +2,7 @@
 //!
 //! It knows the extension only from outside: SQL, ports and processes.
 
+mod arguments;
 mod faults;
 mod harness;
 mod runner;
@@ -12,50 +13,20 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use clap::Parser;
 
+use crate::arguments::{Command, RunArguments};
 use crate::harness::install::Install;
 use crate::harness::{cleanup, wait};
-use crate::runner::scenario::{Need, Scenario, Tier};
-
-const USAGE: &str = "\
-usage: pg_ha_test list
-       pg_ha_test run [--only NAME]... [--quick | --full] [--brief] [--seed N] [--long] [--jobs N] [--keep]
-
---only   a scenario's name, or the beginning of several names; may be given more than once
---quick  only the smoke tests
---full   every scenario, also those that a run without flags leaves out
---brief  the first scenario of each family
---seed   replays the random choices of an earlier run
---long   the full counts of repetitions; implies --full
---jobs   scenarios at once (default: two for each core, since they wait a good part of the time)
---keep   leaves the servers' directories behind
-
-PG_HA_INSTALL   prefix of a server's files with pg_ha installed (lib/postgresql/<major>/bin or bin below it);
-                without it the host's newest server is used
-PG_HA_INSTALL_OTHER   the same with another major version, for scenarios with servers of both
-TMPDIR          where servers have their data; without it in /dev/shm, if that has 12 GB of room
-PG_HA_CHROOT    directory to chroot into for running the server's programs; PG_HA_INSTALL is a path inside it";
-
-struct Arguments {
-    only: Vec<String>,
-    tier: Tier,
-    brief: bool,
-    seed: Option<u64>,
-    long: bool,
-    jobs: Option<usize>,
-    keep: bool,
-}
+use crate::runner::scenario::{Need, Scenario};
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let outcome = match words.as_slice() {
-        ["list"] => {
+    let outcome = match Command::parse() {
+        Command::List => {
             list();
             Ok(true)
         }
-        ["run", options @ ..] => parse(options).and_then(|arguments| run(&arguments)),
-        _ => Err(anyhow::anyhow!("{USAGE}")),
+        Command::Run(arguments) => run(&arguments),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -65,43 +36,6 @@ fn main() -> ExitCode {
             ExitCode::from(2)
         }
     }
-}
-
-fn parse(words: &[&str]) -> Result<Arguments> {
-    let mut arguments = Arguments {
-        only: Vec::new(),
-        tier: Tier::Default,
-        brief: false,
-        seed: None,
-        long: false,
-        jobs: None,
-        keep: false,
-    };
-    let mut rest = words.iter();
-    while let Some(word) = rest.next() {
-        let mut value = || {
-            rest.next()
-                .with_context(|| format!("{word} needs a value\n{USAGE}"))
-        };
-        match *word {
-            "--only" => arguments.only.push((*value()?).to_owned()),
-            "--seed" => arguments.seed = Some(value()?.parse().context("--seed takes a number")?),
-            "--jobs" => arguments.jobs = Some(value()?.parse().context("--jobs takes a number")?),
-            "--brief" => arguments.brief = true,
-            "--quick" => arguments.tier = Tier::Smoke,
-            "--full" => arguments.tier = Tier::Full,
-            "--long" => (arguments.long, arguments.tier) = (true, Tier::Full),
-            "--keep" => arguments.keep = true,
-            other => bail!("unknown option {other}\n{USAGE}"),
-        }
-    }
-    if arguments.brief && !arguments.only.is_empty() {
-        bail!("--brief chooses by itself: leave --only out");
-    }
-    if arguments.jobs == Some(0) {
-        bail!("--jobs must be at least 1");
-    }
-    Ok(arguments)
 }
 
 fn select(only: &[String]) -> Result<Vec<Scenario>> {
@@ -131,14 +65,14 @@ fn select(only: &[String]) -> Result<Vec<Scenario>> {
     Ok(all.iter().copied().filter(chosen).collect())
 }
 
-fn run(arguments: &Arguments) -> Result<bool> {
+fn run(arguments: &RunArguments) -> Result<bool> {
     let mut chosen = if arguments.brief {
         scenarios::first_of_each()
     } else {
         select(&arguments.only)?
     };
     if arguments.only.is_empty() && !arguments.brief {
-        chosen.retain(|scenario| scenario.tier <= arguments.tier);
+        chosen.retain(|scenario| scenario.tier <= arguments.tier());
     }
     clean_up_on_signal(arguments.keep)?;
     let install = Arc::new(Install::find(arguments.keep)?);
@@ -151,11 +85,12 @@ fn run(arguments: &Arguments) -> Result<bool> {
         long: arguments.long,
         jobs: arguments
             .jobs
+            .map(usize::from)
             .unwrap_or_else(|| std::thread::available_parallelism().map_or(2, |cores| 2 * cores.get())),
     };
     announce(&install, chosen.len(), options);
     let totals = runner::run(&install, chosen, options);
-    conclude(totals);
+    conclude(&totals);
     Ok(totals.failed == 0 && !cleanup::interrupted())
 }
 
@@ -200,7 +135,10 @@ fn announce(install: &Install, scenarios: usize, options: runner::Options) {
 }
 
 #[expect(clippy::print_stdout, reason = "the run's report is this program's output")]
-fn conclude(totals: runner::Totals) {
+fn conclude(totals: &runner::Totals) {
+    for (tier, time) in &totals.slot_time {
+        println!("tier {tier}: {:.0} s of job slots", time.as_secs_f64());
+    }
     let skipped = if totals.skipped > 0 {
         format!(", {} skipped", totals.skipped)
     } else {
@@ -222,7 +160,10 @@ fn list() {
         } else {
             format!(" [needs {}]", needs.join(", "))
         };
-        println!("{}{needs}\n    {}", scenario.name, scenario.story);
+        println!(
+            "{} ({}){needs}\n    {}",
+            scenario.name, scenario.tier, scenario.story
+        );
     }
 }
 

@@ -1,91 +1,221 @@
-//! What may follow a command. One set for all commands: each reads what concerns it.
+//! The command line. Each command accepts only the options that it uses.
 
-use anyhow::{Context, Result, bail};
+use clap::{Args, Parser, ValueEnum};
 
+use crate::extension::Profile;
 use crate::server::Major;
 
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Arguments {
-    /// `demo down` and the like.
-    pub(crate) words: Vec<String>,
-    pub(crate) pg: Option<Major>,
-    pub(crate) release: bool,
-    /// Of `demo` and `bench-peers`, which build a release otherwise.
-    pub(crate) debug: bool,
-    pub(crate) long: bool,
-    pub(crate) only: Option<String>,
-    pub(crate) seed: Option<u64>,
-    pub(crate) parts: Option<Vec<String>>,
-    pub(crate) jobs: Option<usize>,
-    pub(crate) keep: bool,
-    pub(crate) accept: bool,
-    pub(crate) write: bool,
-    pub(crate) seconds: Option<u64>,
-    pub(crate) rounds: Option<usize>,
-    pub(crate) transactions: Option<usize>,
+/// Builds, tests and demonstrates pg_ha. `cargo demo`, `cargo verify`, `cargo pure` and `cargo bench-peers` are
+/// aliases of the commands below.
+#[derive(Debug, Parser)]
+#[command(name = "xtask", bin_name = "cargo xtask", args_override_self = true)]
+pub(crate) enum Command {
+    /// Show multi-master replication and a failover on loopback servers
+    Demo(DemoArguments),
+    /// Run the project's checks and tests
+    Verify(VerifyArguments),
+    /// Run the tests of the crates that need no server
+    Pure,
+    /// Compare pg_ha with other replication and failover systems
+    BenchPeers(BenchArguments),
+    /// Build, install into a private copy of the server, and print its prefix
+    Stage(BuildArguments),
+    /// Build and install into the system's PostgreSQL
+    Install(BuildArguments),
+    /// Run the SQL regression files
+    Regress(RegressArguments),
+    /// Check the source rules and the dependency policy
+    Rules,
+    /// Install the missing system packages
+    Prerequisites {
+        /// PostgreSQL major version [default: the host's newest]
+        #[arg(long, value_name = "N")]
+        pg: Option<Major>,
+    },
 }
 
-impl Arguments {
-    pub(crate) fn parse(words: impl Iterator<Item = String>) -> Result<Self> {
-        let mut parsed = Self::default();
-        let mut words = words.flat_map(|word| match word.split_once('=') {
-            Some((name, value)) if name.starts_with("--") => vec![name.to_owned(), value.to_owned()],
-            _ => vec![word],
-        });
-        while let Some(word) = words.next() {
-            let mut value = || words.next().with_context(|| format!("{word} needs a value"));
-            match word.as_str() {
-                "--pg" => parsed.pg = Some(value()?.parse()?),
-                "--release" => parsed.release = true,
-                "--debug" => parsed.debug = true,
-                "--long" => parsed.long = true,
-                "--only" => parsed.only = Some(value()?),
-                "--seed" => parsed.seed = Some(number(&word, &value()?)?),
-                "--parts" => parsed.parts = Some(value()?.split(',').map(str::to_owned).collect()),
-                "--jobs" => parsed.jobs = Some(number(&word, &value()?)?),
-                "--keep" => parsed.keep = true,
-                "--accept" => parsed.accept = true,
-                "--write" => parsed.write = true,
-                "--seconds" => parsed.seconds = Some(number(&word, &value()?)?),
-                "--rounds" => parsed.rounds = Some(number(&word, &value()?)?),
-                "--transactions" => parsed.transactions = Some(number(&word, &value()?)?),
-                unknown if unknown.starts_with('-') => bail!("unknown option {unknown}"),
-                _ => parsed.words.push(word),
-            }
+#[derive(Debug, Default, Clone, Copy, Args)]
+pub(crate) struct BuildArguments {
+    /// PostgreSQL major version, 15 to 18
+    #[arg(long, value_name = "N")]
+    pub(crate) pg: Option<Major>,
+    /// Build the extension fully optimised
+    #[arg(long)]
+    release: bool,
+}
+
+impl BuildArguments {
+    pub(crate) fn profile(self) -> Profile {
+        if self.release {
+            Profile::Release
+        } else {
+            Profile::Debug
         }
-        Ok(parsed)
     }
 }
 
-fn number<T: std::str::FromStr>(option: &str, value: &str) -> Result<T> {
-    value
-        .parse()
-        .ok()
-        .with_context(|| format!("{option} wants a number, not {value:?}"))
+#[derive(Debug, Default, Clone, Args)]
+pub(crate) struct VerifyArguments {
+    #[command(flatten)]
+    pub(crate) build: BuildArguments,
+    /// Format, rules, lints, pure crates, SQL regression and the smoke tests
+    #[arg(long, conflicts_with_all = ["full", "long"])]
+    pub(crate) quick: bool,
+    /// Every scenario, and all four PostgreSQL versions
+    #[arg(long)]
+    pub(crate) full: bool,
+    /// Many more repetitions; implies --full and takes hours
+    #[arg(long)]
+    pub(crate) long: bool,
+    /// One regression file, one scenario, or the scenarios with this prefix
+    #[arg(long, value_name = "NAME")]
+    pub(crate) only: Option<String>,
+    /// Replay the random choices of an earlier run
+    #[arg(long, value_name = "N")]
+    pub(crate) seed: Option<u64>,
+    /// Only these parts, named as in the final table
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(crate) parts: Option<Vec<String>>,
+    /// Scenarios at once
+    #[arg(long, value_name = "N")]
+    pub(crate) jobs: Option<usize>,
+    /// Take the output of the regression files as expected
+    #[arg(long)]
+    pub(crate) accept: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RegressArguments {
+    #[command(flatten)]
+    pub(crate) build: BuildArguments,
+    /// One file, without its extension
+    #[arg(long, value_name = "NAME")]
+    pub(crate) only: Option<String>,
+    /// Take the output as expected
+    #[arg(long)]
+    pub(crate) accept: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum DemoAction {
+    /// Remove the servers that --keep left running
+    Down,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DemoArguments {
+    pub(crate) action: Option<DemoAction>,
+    #[command(flatten)]
+    pub(crate) build: BuildArguments,
+    /// Use the unoptimised build, which `cargo verify` shares
+    #[arg(long)]
+    debug: bool,
+    /// Leave the servers running
+    #[arg(long)]
+    pub(crate) keep: bool,
+    /// How long the writers run
+    #[arg(long, value_name = "S", default_value_t = 15)]
+    pub(crate) seconds: u64,
+}
+
+impl DemoArguments {
+    pub(crate) fn profile(&self) -> Profile {
+        match (self.debug, self.build.release) {
+            (true, _) => Profile::Debug,
+            (false, true) => Profile::Release,
+            (false, false) => Profile::Demo,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BenchArguments {
+    #[command(flatten)]
+    pub(crate) build: BuildArguments,
+    /// Use the unoptimised build, to test a benchmark itself
+    #[arg(long)]
+    debug: bool,
+    /// Rounds of each workload
+    #[arg(long, value_name = "N")]
+    pub(crate) rounds: Option<usize>,
+    /// Size of the TPC-B backlog
+    #[arg(long, value_name = "N")]
+    pub(crate) transactions: Option<usize>,
+    /// Only these workloads; failover, overhead and idle run only when named
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(crate) parts: Option<Vec<String>>,
+    /// Only these systems, for example native,pg_ha
+    #[arg(long, value_name = "LIST")]
+    pub(crate) only: Option<String>,
+    /// Failover groups of the other systems at once
+    #[arg(long, value_name = "N")]
+    pub(crate) jobs: Option<usize>,
+    /// Write the tables to docs/benchmarks.md
+    #[arg(long)]
+    pub(crate) write: bool,
+}
+
+impl BenchArguments {
+    pub(crate) fn profile(&self) -> Profile {
+        if self.debug {
+            Profile::Debug
+        } else {
+            Profile::Release
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Arguments> {
-        Arguments::parse(line.split_whitespace().map(str::to_owned))
+    fn parse(line: &str) -> Result<Command, clap::Error> {
+        Command::try_parse_from(std::iter::once("xtask").chain(line.split_whitespace()))
     }
 
     #[test]
     fn takes_both_forms_of_a_value() {
-        let parsed = parse("--pg=17 --only walkthrough --seed 42 down").unwrap();
-        assert_eq!(parsed.pg.unwrap().number(), 17);
+        let Command::Verify(parsed) =
+            parse("verify --pg=17 --only walkthrough --seed 42 --parts a,b").unwrap()
+        else {
+            panic!("not verify");
+        };
+        assert_eq!(parsed.build.pg.unwrap().number(), 17);
         assert_eq!(parsed.only.as_deref(), Some("walkthrough"));
         assert_eq!(parsed.seed, Some(42));
-        assert_eq!(parsed.words, ["down"]);
+        assert_eq!(parsed.parts.unwrap(), ["a", "b"]);
     }
 
     #[test]
-    fn refuses_what_it_does_not_know() {
-        assert!(parse("--fast").is_err());
-        assert!(parse("--pg 14").is_err());
-        assert!(parse("--seed many").is_err());
-        assert!(parse("--only").is_err());
+    fn accepts_the_command_lines_of_release_0_1_0() {
+        for line in [
+            "demo --pg 15 --keep --seconds 5 --debug",
+            "demo down",
+            "verify --pg 15 --long --only x --seed 1 --parts format --jobs 2 --release --accept",
+            "pure",
+            "bench-peers --pg 15 --rounds 1 --transactions 100 --parts drain --only native,pg_ha --jobs 2 --write --debug",
+            "stage --pg 15 --release",
+            "install --pg 15 --release",
+            "regress --pg 15 --only x --accept --release",
+            "rules",
+            "prerequisites --pg 17",
+        ] {
+            parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+
+    #[test]
+    fn rejects_unknown_options_and_those_of_other_commands() {
+        for line in [
+            "verify --fast",
+            "verify --pg 14",
+            "verify --seed many",
+            "verify --only",
+            "verify --quick --full",
+            "stage --keep",
+            "demo up",
+        ] {
+            assert!(parse(line).is_err(), "{line}");
+        }
     }
 }

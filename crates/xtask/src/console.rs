@@ -15,6 +15,11 @@ fn progress_is_drawn() -> bool {
     is_terminal() && std::io::stderr().is_terminal()
 }
 
+/// There is one progress line, and it belongs to the main thread.
+fn in_background() -> bool {
+    std::thread::current().name() != Some("main")
+}
+
 fn coloured(code: &str, text: &str) -> String {
     if is_terminal() && std::env::var_os("NO_COLOR").is_none() {
         format!("\x1b[{code}m{text}\x1b[0m")
@@ -62,6 +67,9 @@ impl Step {
     }
 
     pub(crate) fn progress(&mut self, detail: &str) {
+        if in_background() {
+            return;
+        }
         let every = if progress_is_drawn() {
             Duration::from_millis(100)
         } else {
@@ -87,7 +95,7 @@ impl Step {
 
     /// Ends without a word: the caller has its own.
     pub(crate) fn erase(self) {
-        if progress_is_drawn() {
+        if progress_is_drawn() && !in_background() {
             eprint!("\r\x1b[K");
         }
     }
@@ -108,6 +116,14 @@ impl Step {
             say!("{start}{mark} {} {}\n    {detail}", self.title, dim(&took));
         }
     }
+}
+
+/// Prints a permanent line while a step is drawing its progress.
+pub(crate) fn say_above_progress(line: &str) {
+    if progress_is_drawn() {
+        eprint!("\r\x1b[K");
+    }
+    say!("{line}");
 }
 
 /// Lines that are drawn again in their place; nothing is drawn where there is no terminal.

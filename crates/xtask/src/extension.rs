@@ -12,28 +12,62 @@ use crate::console::Step;
 use crate::server::{self, Major, Prefix, Server};
 use crate::{layout, process};
 
-/// The environment and the options that select a version of the server, for any cargo command on the root
-/// package.
+/// A cargo profile of the root manifest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Profile {
+    Debug,
+    Demo,
+    Release,
+}
+
+impl Profile {
+    /// Its directory below `target`.
+    fn directory(self) -> &'static str {
+        match self {
+            Profile::Debug => "debug",
+            Profile::Demo => "demo",
+            Profile::Release => "release",
+        }
+    }
+
+    fn cargo_name(self) -> &'static str {
+        match self {
+            Profile::Debug => "dev",
+            other => other.directory(),
+        }
+    }
+}
+
+/// A cargo command on the root package, for one version of the server.
+///
+/// All versions share one target directory. Cargo keeps pgrx's output apart by its features, so only pgrx and the
+/// extension are built per version.
 pub(crate) fn cargo(server: &Server, words: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut command = plain_cargo(words);
     command
-        .args(words)
         .arg("--locked")
-        .args([
+        .env("PGRX_PG_CONFIG_PATH", &server.pg_config);
+    // Naming the default feature would make a different build than plain `cargo build`, and each would undo the other.
+    if server.major != Major::FULL {
+        command.args([
             "--no-default-features",
             "--features",
             &format!("pg{}", server.major),
-        ])
-        .arg("--target-dir")
-        .arg(target(server.major))
-        .current_dir(layout::repository())
-        .env("PGRX_PG_CONFIG_PATH", &server.pg_config);
+        ]);
+    }
+    command
+}
+
+/// A cargo command in the checkout.
+pub(crate) fn plain_cargo(words: &[&str]) -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(words).current_dir(layout::repository());
     without_our_own(&mut command);
     command
 }
 
 /// `cargo run` describes the package it runs in the environment; a nested cargo must not see that.
-pub(crate) fn without_our_own(command: &mut Command) {
+fn without_our_own(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name
             .to_str()
@@ -42,10 +76,6 @@ pub(crate) fn without_our_own(command: &mut Command) {
             command.env_remove(name);
         }
     }
-}
-
-fn target(major: Major) -> PathBuf {
-    layout::target((major != Major::FULL).then(|| format!("pg{major}")).as_deref())
 }
 
 /// Where the output of a part is kept.
@@ -57,17 +87,14 @@ pub(crate) fn log(part: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Builds the library and returns its path.
-pub(crate) fn build(server: &Server, release: bool) -> Result<PathBuf> {
-    let profile = if release { "release" } else { "debug" };
+/// Builds the library and returns its path, which the next build for another version overwrites.
+pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
+    let words = ["build", "--package", "pg_ha", "--profile", profile.cargo_name()];
+    let profile = profile.directory();
     let mut step = Step::begin(&format!(
         "building pg_ha for PostgreSQL {} ({profile}, {})",
         server.version, server.origin
     ));
-    let mut words = vec!["build", "--package", "pg_ha"];
-    if release {
-        words.push("--release");
-    }
     let log = log(&format!("build-pg{}-{profile}", server.major))?;
     let mut crates = 0;
     let succeeded = process::logged(
@@ -92,17 +119,21 @@ pub(crate) fn build(server: &Server, release: bool) -> Result<PathBuf> {
         );
     }
     step.done("");
-    Ok(target(server.major).join(profile).join("libpg_ha.so"))
+    Ok(layout::target(Some(profile)).join("libpg_ha.so"))
 }
 
 /// Builds, and installs into a copy of the server that this checkout keeps in the cache.
-pub(crate) fn stage(server: &Server, release: bool) -> Result<Prefix> {
-    let library = build(server, release)?;
-    let profile = if release { "-release" } else { "" };
+pub(crate) fn stage(server: &Server, profile: Profile) -> Result<Prefix> {
+    let library = build(server, profile)?;
+    let suffix = if profile == Profile::Release {
+        "-release"
+    } else {
+        ""
+    };
     let root = layout::cache()?
         .join("stage")
         .join(layout::checkout_name())
-        .join(format!("pg{}{profile}", server.major));
+        .join(format!("pg{}{suffix}", server.major));
     private_copy(server, &library, &root)
 }
 
@@ -118,17 +149,37 @@ pub(crate) fn private_copy(server: &Server, library: &Path, root: &Path) -> Resu
     Ok(prefix)
 }
 
-pub(crate) fn install_into_system(server: &Server, release: bool) -> Result<()> {
+pub(crate) fn install_into_system(server: &Server, profile: Profile) -> Result<()> {
     if server::on_host(server.major).is_none() {
         bail!("the system has no PostgreSQL {} to install into", server.major);
     }
-    let library = build(server, release)?;
+    let library = build(server, profile)?;
     install(&server.pg_config, &library)?;
+    let settings = required_settings(&server.pg_config.with_file_name("postgres"))?;
     say!(
-        "installed. Add to postgresql.conf:\n\n  shared_preload_libraries = 'pg_ha'\n  wal_level = logical\n  \
-         track_commit_timestamp = on\n\nrestart the server, and in your database: CREATE EXTENSION pg_ha;"
+        "Installed. Add to postgresql.conf, keeping any libraries that are already listed:\n\n  {}\n\n\
+         Then restart the server and run in your database: CREATE EXTENSION pg_ha;",
+        settings.join("\n  ")
     );
     Ok(())
+}
+
+/// The lines of postgresql.conf that a node needs on the server with this `postgres` program.
+fn required_settings(postgres: &Path) -> Result<Vec<&'static str>> {
+    let mut settings = vec![
+        "shared_preload_libraries = 'pg_ha'",
+        "wal_level = logical",
+        "track_commit_timestamp = on",
+    ];
+    // Recent minor releases load only the listed output plugins; older ones do not start with this setting.
+    let known = process::answer(Command::new(postgres).arg("--describe-config"))?;
+    if known
+        .lines()
+        .any(|line| line.starts_with("output_plugin_libraries\t"))
+    {
+        settings.push("output_plugin_libraries = 'pgoutput, test_decoding, pg_ha'");
+    }
+    Ok(settings)
 }
 
 /// Each file is written beside its place and renamed: a running server goes on with the old one.

@@ -21,8 +21,7 @@ pub(crate) fn repository() -> PathBuf {
         .map_or_else(|| manifest.clone(), Path::to_path_buf)
 }
 
-/// Build output. Each PostgreSQL version has its own, so that changing version does not rebuild the world; the
-/// first one shares cargo's default directory with whatever else is built there.
+/// Cargo's target directory, or a directory in it.
 pub(crate) fn target(subdirectory: Option<&str>) -> PathBuf {
     let root =
         std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository().join("target"), PathBuf::from);

@@ -30,20 +30,10 @@ mod writer;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
-use arguments::Arguments;
-
-const USAGE: &str = "\
-usage: cargo demo         [--pg N] [--keep] [--seconds S]   servers on loopback that all take writes, and a group whose primary dies
-       cargo demo down                                      remove the servers that --keep left running
-       cargo verify       [--pg N] [--long] [--only NAME [--seed N]] [--parts LIST]
-       cargo pure                                           the tests of the pure crates alone
-       cargo bench-peers  [--pg N] [--rounds N] [--transactions N] [--parts LIST] [--only LIST] [--jobs N] [--write]
-       cargo xtask stage  [--pg N] [--release]              build, and install into a private copy of the server; prints its prefix
-       cargo xtask install --pg N [--release]               build, and install into the system's PostgreSQL
-       cargo xtask regress [--pg N] [--only NAME] [--accept]  the SQL regression files; --accept takes the output as expected
-       cargo xtask rules                                    the house rules alone
-       cargo xtask prerequisites                            install what is missing";
+use anyhow::Result;
+use arguments::Command;
+use clap::Parser;
+use clap::error::ErrorKind;
 
 fn main() -> ExitCode {
     let result = run();
@@ -63,33 +53,35 @@ fn main() -> ExitCode {
 
 /// True when the command did what it was asked and nothing it checked had failed.
 fn run() -> Result<bool> {
-    let mut words = std::env::args().skip(1);
-    let command = words.next().unwrap_or_default();
-    let arguments = Arguments::parse(words)?;
+    let command = match Command::try_parse() {
+        Ok(command) => command,
+        Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            say!("{error}");
+            return Ok(true);
+        }
+        Err(error) => {
+            error.print()?;
+            return Ok(!error.use_stderr());
+        }
+    };
     cleanup::on_interrupt()?;
-    match command.as_str() {
-        "verify" => verify::run(&arguments),
-        "pure" => verify::pure_alone(),
-        "rules" => verify::rules_alone(),
-        "regress" => verify::regress_alone(&arguments),
-        "demo" => demo::run(&arguments).map(|()| true),
-        "bench-peers" => bench::run(&arguments).map(|()| true),
-        "stage" => {
-            let server = server::prepare(server::chosen(&arguments)?)?;
-            let prefix = extension::stage(&server, arguments.release)?;
+    match command {
+        Command::Verify(arguments) => return Ok(verify::run(&arguments)),
+        Command::Pure => return Ok(verify::pure_alone()),
+        Command::Rules => return Ok(verify::rules_alone()),
+        Command::Regress(arguments) => return Ok(verify::regress_alone(arguments)),
+        Command::Demo(arguments) => demo::run(&arguments)?,
+        Command::BenchPeers(arguments) => bench::run(&arguments)?,
+        Command::Stage(build) => {
+            let server = server::prepare(server::chosen(build.pg))?;
+            let prefix = extension::stage(&server, build.profile())?;
             say!("{}", prefix.root.display());
-            Ok(true)
         }
-        "install" => {
-            let server = server::prepare(server::chosen(&arguments)?)?;
-            extension::install_into_system(&server, arguments.release)?;
-            Ok(true)
+        Command::Install(build) => {
+            let server = server::prepare(server::chosen(build.pg))?;
+            extension::install_into_system(&server, build.profile())?;
         }
-        "prerequisites" => prerequisites::ensure(server::chosen(&arguments)?).map(|()| true),
-        "" | "help" | "--help" | "-h" => {
-            say!("{USAGE}");
-            Ok(true)
-        }
-        other => bail!("there is no command {other:?}\n{USAGE}"),
+        Command::Prerequisites { pg } => prerequisites::ensure(server::chosen(pg))?,
     }
+    Ok(true)
 }

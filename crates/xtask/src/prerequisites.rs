@@ -2,6 +2,7 @@
 //! may; else the one line to run is printed.
 
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -21,6 +22,19 @@ pub(crate) const OTHER_RELEASE: &[&str] = &["patchelf"];
 
 /// For building and running one version of the server, from the host's packages where it has them.
 pub(crate) fn ensure(major: Major) -> Result<()> {
+    install(&packages_for(major))
+}
+
+/// For all of a verification, in one run of apt.
+pub(crate) fn ensure_for_verify(majors: &[Major]) -> Result<()> {
+    let mut wanted: Vec<String> = majors.iter().flat_map(|major| packages_for(*major)).collect();
+    wanted.extend(SCENARIOS.iter().map(|name| (*name).to_owned()));
+    wanted.sort();
+    wanted.dedup();
+    install(&wanted)
+}
+
+fn packages_for(major: Major) -> Vec<String> {
     let mut wanted: Vec<String> = BUILD.iter().map(|name| (*name).to_owned()).collect();
     if server::on_host(major).is_none() && offered_by_host(major) {
         wanted.extend([
@@ -36,7 +50,7 @@ pub(crate) fn ensure(major: Major) -> Result<()> {
             wanted.push(format!("postgresql-{host}"));
         }
     }
-    install(&wanted)
+    wanted
 }
 
 pub(crate) fn ensure_for_scenarios() -> Result<()> {
@@ -56,6 +70,9 @@ pub(crate) fn offered_by_host(major: Major) -> bool {
 }
 
 pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
+    // Servers are fetched on several threads, and `apt-get update` does not wait for its lock.
+    static APT: Mutex<()> = Mutex::new(());
+    let _one_at_a_time = APT.lock().unwrap_or_else(PoisonError::into_inner);
     if !process::succeeds(Command::new("dpkg-query").arg("--version")) {
         // Not Debian: what is missing will be named by whoever misses it.
         return Ok(());

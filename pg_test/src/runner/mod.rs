@@ -3,7 +3,7 @@
 pub(crate) mod report;
 pub(crate) mod scenario;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::harness::cleanup;
 use crate::harness::install::Install;
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Scenario, Stage, Tier};
 
 /// A scenario that takes longer hangs in a call to a server: its servers are killed, so that the call returns.
 const TIME_LIMIT: Duration = Duration::from_secs(15 * 60);
@@ -24,11 +24,13 @@ pub(crate) struct Options {
     pub(crate) jobs: usize,
 }
 
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Totals {
     pub(crate) passed: usize,
     pub(crate) failed: usize,
     pub(crate) skipped: usize,
+    /// Duration times weight, summed per tier. Divided by the number of jobs, it is the tier's share of the run.
+    pub(crate) slot_time: BTreeMap<Tier, Duration>,
 }
 
 enum Outcome {
@@ -75,7 +77,7 @@ pub(crate) fn run(install: &Arc<Install>, mut scenarios: Vec<Scenario>, options:
         }
         scope.spawn(|| watch(&shared, if options.long { TIME_LIMIT_LONG } else { TIME_LIMIT }));
     });
-    shared.queue().totals
+    shared.queue().totals.clone()
 }
 
 fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
@@ -88,6 +90,7 @@ fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
             Outcome::Skipped(_) => queue.totals.skipped += 1,
             Outcome::Failed(_) => queue.totals.failed += 1,
         }
+        *queue.totals.slot_time.entry(scenario.tier).or_default() += started.elapsed() * weight as u32;
         queue.free_jobs += weight;
         queue.running.retain(|(name, _)| *name != scenario.name);
         // Still holding the lock: lines of different scenarios never mix.
@@ -164,7 +167,10 @@ fn tell(scenario: &Scenario, outcome: &Outcome, time: Duration, options: Options
     let (name, seconds) = (scenario.name, time.as_secs_f64());
     match outcome {
         Outcome::Passed(measured) => {
-            println!("ok {name} {seconds:.1}s");
+            println!(
+                "ok {name} {seconds:.1}s ({}, weight {})",
+                scenario.tier, scenario.weight
+            );
             for line in measured {
                 println!("    {line}");
             }

@@ -65,6 +65,16 @@ pub(crate) enum Tier {
     Full,
 }
 
+impl std::fmt::Display for Tier {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Tier::Smoke => "smoke",
+            Tier::Default => "default",
+            Tier::Full => "full",
+        })
+    }
+}
+
 /// A test with real servers, for example `Scenario::new(name, story, run).needs(&[Need::Root]).full_only()`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Scenario {

@@ -46,3 +46,23 @@ pub(crate) fn first_of_each() -> Vec<Scenario> {
         .copied()
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_family_is_scheduled_and_names_are_unique() {
+        let declared: usize = SUBJECTS
+            .iter()
+            .copied()
+            .flatten()
+            .map(|family| family.len())
+            .sum();
+        let names: BTreeSet<&str> = all().iter().map(|scenario| scenario.name).collect();
+        assert_eq!(all().len(), declared);
+        assert_eq!(names.len(), declared);
+    }
+}

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use crate::arguments::Arguments;
+use crate::arguments::BenchArguments;
 use crate::console::{self, bold};
 use crate::layout::RunDirectory;
 use crate::process::ServerUser;
@@ -146,7 +146,7 @@ struct Results {
     of: Vec<(Kind, Vec<Measure>)>,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Result<()> {
+pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
     let rounds = arguments.rounds.unwrap_or(ROUNDS);
     let transactions = arguments.transactions.unwrap_or(TRANSACTIONS);
     if rounds == 0 || transactions < 100 {
@@ -160,13 +160,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         }
     }
     let workloads = chosen(parts.as_deref(), transactions)?;
-    let server = server::prepare(server::chosen(arguments)?)?;
+    let server = server::prepare(server::chosen(arguments.build.pg))?;
     let kinds = kind::chosen(arguments.only.as_deref(), server.major.number())?;
     if kinds.contains(&Kind::Pglogical) {
         prerequisites::install(&[format!("postgresql-{}-pglogical", server.major)])?;
     }
     let user = ServerUser::find()?;
-    let library = extension::build(&server, !arguments.debug)?;
+    let library = extension::build(&server, arguments.profile())?;
     let directory = RunDirectory::create("bench", &user)?;
     let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;
 
@@ -231,10 +231,10 @@ impl Apart {
     ];
 }
 
-fn measure_apart(arguments: &Arguments, parts: &[Apart]) -> Result<()> {
-    let server = server::prepare(server::chosen(arguments)?)?;
+fn measure_apart(arguments: &BenchArguments, parts: &[Apart]) -> Result<()> {
+    let server = server::prepare(server::chosen(arguments.build.pg))?;
     let user = ServerUser::find()?;
-    let library = extension::build(&server, !arguments.debug)?;
+    let library = extension::build(&server, arguments.profile())?;
     let directory = RunDirectory::create("bench", &user)?;
     let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;
     let machine = report::machine(&server.version)?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
 
-use crate::arguments::Arguments;
+use crate::arguments::{DemoAction, DemoArguments};
 use crate::console::{self, bold, dim, green};
 use crate::instance::Instance;
 use crate::layout::{self, RunDirectory};
@@ -19,13 +19,9 @@ use crate::server::Prefix;
 use crate::{extension, server};
 use cluster::{Cluster, DATABASE};
 
-const SECONDS: u64 = 15;
-
-pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    match arguments.words.first().map(String::as_str) {
-        Some("down") => return state::down(),
-        Some(other) => bail!("`cargo demo` knows `down`, not {other:?}"),
-        None => {}
+pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
+    if arguments.action == Some(DemoAction::Down) {
+        return state::down();
     }
     if let Some(running) = state::running()? {
         bail!(
@@ -37,9 +33,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         "{}",
         bold("pg_ha: PostgreSQL servers that all take writes, and servers that stand in for one another")
     );
-    let server = server::prepare(server::chosen(arguments)?)?;
+    let server = server::prepare(server::chosen(arguments.build.pg))?;
     let user = ServerUser::find()?;
-    let library = extension::build(&server, !arguments.debug)?;
+    let library = extension::build(&server, arguments.profile())?;
     let directory = RunDirectory::create("demo", &user)?;
     let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;
 
@@ -48,7 +44,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         bold("First act: three servers, all taking writes, one content")
     );
     let cluster = Cluster::start(&prefix, &user, &directory.path)?;
-    let length = Duration::from_secs(arguments.seconds.unwrap_or(SECONDS));
+    let length = Duration::from_secs(arguments.seconds);
     tour(&cluster, length).map_err(|error| with_logs(error, cluster.nodes()))?;
     let kept = arguments.keep.then_some(cluster);
     // Unless it is kept it has stopped by now: the second act needs the processor.

@@ -12,7 +12,6 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, bail};
 
-use crate::arguments::Arguments;
 use crate::{layout, prerequisites, process};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +20,7 @@ pub(crate) struct Major(u16);
 impl Major {
     /// The one that everything is tested on, and the one to install where there is none.
     pub(crate) const FULL: Self = Self(15);
-    /// Also tested in full, with packages of a stable Debian release.
+    /// The newer version that every default run tests too, with packages of a stable Debian release.
     pub(crate) const SECOND: Self = Self(17);
 
     pub(crate) fn all() -> impl DoubleEndedIterator<Item = Self> {
@@ -80,8 +79,8 @@ impl Server {
 }
 
 /// The version asked for, else the newest on the host that can be built against, else the one to install.
-pub(crate) fn chosen(arguments: &Arguments) -> Result<Major> {
-    Ok(arguments.pg.or_else(newest_on_host).unwrap_or(Major::FULL))
+pub(crate) fn chosen(requested: Option<Major>) -> Major {
+    requested.or_else(newest_on_host).unwrap_or(Major::FULL)
 }
 
 pub(crate) fn newest_on_host() -> Option<Major> {

@@ -5,16 +5,18 @@ mod dependencies;
 mod house_rules;
 mod packages;
 mod parts;
+mod program;
 mod regress;
 mod report;
+mod scenarios;
+mod simulation;
 mod source_text;
 mod upgrades;
 
-use anyhow::Result;
-
-use crate::arguments::Arguments;
+use crate::arguments::{RegressArguments, VerifyArguments};
 use crate::server::{self, Major};
 use parts::Run;
+use scenarios::Selection;
 
 /// What a part has to tell: tests counted one by one, and a sentence for the table.
 #[derive(Debug, Default, Clone)]
@@ -39,64 +41,198 @@ pub(crate) enum Verdict {
     Skipped(String),
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Result<bool> {
-    let mut run = Run::new(arguments)?;
+/// How much a run checks. Each tier contains the tiers before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tier {
+    Quick,
+    Default,
+    Full,
+}
+
+impl Tier {
+    fn of(arguments: &VerifyArguments) -> Self {
+        if arguments.full || arguments.long {
+            Tier::Full
+        } else if arguments.quick {
+            Tier::Quick
+        } else {
+            Tier::Default
+        }
+    }
+}
+
+/// What a run checks on one version of the server, besides building for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct VersionPlan {
+    major: Major,
+    lints: bool,
+    regression: bool,
+    scenarios: Selection<'static>,
+}
+
+/// The versions of a run, the main one first.
+fn plan(arguments: &VerifyArguments) -> Vec<VersionPlan> {
+    let tier = Tier::of(arguments);
+    let main = VersionPlan {
+        major: arguments.build.pg.unwrap_or(Major::FULL),
+        lints: true,
+        regression: true,
+        scenarios: match tier {
+            Tier::Quick => Selection::Smoke,
+            Tier::Default => Selection::Default,
+            Tier::Full => Selection::All,
+        },
+    };
+    let mut versions = vec![main];
+    if arguments.build.pg.is_some() || tier == Tier::Quick {
+        return versions;
+    }
+    versions.push(VersionPlan {
+        major: Major::SECOND,
+        lints: tier == Tier::Full,
+        regression: true,
+        scenarios: match tier {
+            Tier::Full if arguments.long => Selection::All,
+            Tier::Full => Selection::FirstOfEachFamily,
+            _ => Selection::Smoke,
+        },
+    });
+    if tier == Tier::Full {
+        versions.extend(
+            Major::all()
+                .filter(|major| major.optional())
+                .map(|major| VersionPlan {
+                    major,
+                    lints: false,
+                    regression: false,
+                    scenarios: Selection::Named("walkthrough"),
+                }),
+        );
+    }
+    versions
+}
+
+pub(crate) fn run(arguments: &VerifyArguments) -> bool {
+    let mut run = Run::new(arguments.clone());
     if let Some(name) = &arguments.only {
         // A replay: one scenario or one regression file, on one version.
-        let major = arguments.pg.unwrap_or(Major::FULL);
+        let major = arguments.build.pg.unwrap_or(Major::FULL);
         if regress::exists(name) {
-            run.server_part("regression", major, |run, major| run.regression(major));
+            run.server_part("regression", major, Run::regression);
         } else {
-            run.server_part("scenarios", major, |run, major| run.scenarios(major, Some(name)));
+            run.server_part("scenarios", major, |run, major| {
+                run.scenarios(major, Selection::Named(name))
+            });
         }
-        return Ok(run.finish());
+        return run.finish();
     }
+    let tier = Tier::of(arguments);
+    let versions = plan(arguments);
     run.part("format", Run::format);
     run.part("rules", Run::rules);
     run.part("dependencies", Run::dependencies);
-    run.part("pure", Run::pure_but_simulation);
-    run.part("simulation", Run::simulation);
-    let majors: Vec<Major> = match arguments.pg {
-        Some(major) => vec![major],
-        None => vec![Major::FULL, Major::SECOND],
-    };
-    for major in &majors {
-        run.server_part("lints", *major, Run::lints);
-        run.server_part("build", *major, |run, major| run.build(major));
-        run.server_part("regression", *major, |run, major| run.regression(major));
-        run.server_part("scenarios", *major, |run, major| run.scenarios(major, None));
+
+    // Most of a first build of pgrx uses one core. Downloads and the simulation, which has its own build directory,
+    // use the other one meanwhile.
+    if arguments.parts.is_none() {
+        run.fetch_in_background(&versions.iter().map(|version| version.major).collect::<Vec<_>>());
     }
-    if arguments.pg.is_none() {
-        for major in Major::all().filter(|major| major.optional()) {
-            run.server_part("build", major, |run, major| run.build(major));
-            run.server_part("walkthrough", major, |run, major| {
-                run.scenarios(major, Some("walkthrough"))
-            });
+    let simulation = (tier > Tier::Quick && run.includes("simulation")).then(|| simulation::start(arguments));
+
+    // The fast checks of all versions come before any scenario, so that a failure shows early.
+    for (index, version) in versions.iter().enumerate() {
+        run.server_part("build", version.major, Run::build);
+        if version.lints {
+            run.server_part("lints", version.major, Run::lints);
+        }
+        if version.regression {
+            run.server_part("regression", version.major, Run::regression);
+        }
+        if index == 0 {
+            run.part("pure", Run::pure_but_simulation);
         }
     }
-    Ok(run.finish())
+    if tier > Tier::Quick {
+        run.part("harness", Run::harness);
+    }
+    if let Some(simulation) = simulation {
+        run.part("simulation", |_| simulation.finish());
+    }
+    for version in &versions {
+        let name = match version.scenarios {
+            Selection::Named(name) => name,
+            _ => "scenarios",
+        };
+        run.server_part(name, version.major, |run, major| {
+            run.scenarios(major, version.scenarios)
+        });
+    }
+    run.finish()
 }
 
 /// `cargo pure`.
-pub(crate) fn pure_alone() -> Result<bool> {
-    let mut run = Run::new(&Arguments::default())?;
+pub(crate) fn pure_alone() -> bool {
+    let mut run = Run::new(VerifyArguments::default());
     run.part("pure", Run::pure);
-    Ok(run.finish())
+    run.finish()
 }
 
 /// `cargo xtask rules`.
-pub(crate) fn rules_alone() -> Result<bool> {
-    let mut run = Run::new(&Arguments::default())?;
+pub(crate) fn rules_alone() -> bool {
+    let mut run = Run::new(VerifyArguments::default());
     run.part("rules", Run::rules);
     run.part("dependencies", Run::dependencies);
-    Ok(run.finish())
+    run.finish()
 }
 
 /// `cargo xtask regress`.
-pub(crate) fn regress_alone(arguments: &Arguments) -> Result<bool> {
-    let mut run = Run::new(arguments)?;
-    run.server_part("regression", server::chosen(arguments)?, |run, major| {
-        run.regression(major)
+pub(crate) fn regress_alone(arguments: RegressArguments) -> bool {
+    let RegressArguments { build, only, accept } = arguments;
+    let mut run = Run::new(VerifyArguments {
+        build,
+        only,
+        accept,
+        ..VerifyArguments::default()
     });
-    Ok(run.finish())
+    run.server_part("regression", server::chosen(build.pg), Run::regression);
+    run.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn planned(change: impl FnOnce(&mut VerifyArguments)) -> Vec<(u16, Selection<'static>)> {
+        let mut arguments = VerifyArguments::default();
+        change(&mut arguments);
+        plan(&arguments)
+            .iter()
+            .map(|version| (version.major.number(), version.scenarios))
+            .collect()
+    }
+
+    #[test]
+    fn tiers_choose_versions_and_scenarios() {
+        use Selection::{All, Default, FirstOfEachFamily, Named, Smoke};
+        let walkthrough = Named("walkthrough");
+        assert_eq!(planned(|a| a.quick = true), [(15, Smoke)]);
+        assert_eq!(planned(|_| {}), [(15, Default), (17, Smoke)]);
+        assert_eq!(
+            planned(|a| a.full = true),
+            [
+                (15, All),
+                (17, FirstOfEachFamily),
+                (16, walkthrough),
+                (18, walkthrough)
+            ]
+        );
+        assert_eq!(
+            planned(|a| a.long = true),
+            [(15, All), (17, All), (16, walkthrough), (18, walkthrough)]
+        );
+        assert_eq!(
+            planned(|a| (a.full, a.build.pg) = (true, Some(Major::SECOND))),
+            [(17, All)]
+        );
+    }
 }

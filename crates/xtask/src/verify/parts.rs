@@ -3,51 +3,60 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use super::counting::{Counter, Counting};
+use super::counting::Counting;
 use super::report::{self, Line};
-use super::{Tally, Verdict, dependencies, house_rules, packages, regress, upgrades};
-use crate::arguments::Arguments;
-use crate::console::{self, Step};
+use super::{Tally, Verdict, dependencies, house_rules, packages, program, regress, upgrades};
+use crate::arguments::VerifyArguments;
+use crate::console;
+use crate::extension::{self, plain_cargo};
 use crate::layout::{self, RunDirectory};
-use crate::process::{self, ServerUser};
+use crate::prerequisites;
+use crate::process::ServerUser;
 use crate::server::{self, Major, Prefix, Server};
-use crate::{extension, prerequisites};
-
-/// Longer than any part takes; a part that hangs must not hang the run.
-const LIMIT: Duration = Duration::from_secs(3600);
-/// The same with `--long`, whose scenarios take hours on a small machine.
-const LONG_LIMIT: Duration = Duration::from_secs(12 * 3600);
-
-/// A few seconds' worth.
-const HISTORIES: u64 = 10_000;
-/// A few minutes' worth.
-const LONG_HISTORIES: u64 = 1_000_000;
-/// Groups under faults: about a minute's worth, each has half a minute of its own time.
-const FAILOVERS: u64 = 1_500;
-/// Half an hour's worth.
-const LONG_FAILOVERS: u64 = 100_000;
 
 pub(crate) struct Run {
-    arguments: Arguments,
+    pub(super) arguments: VerifyArguments,
     lines: Vec<Line>,
     servers: BTreeMap<Major, std::result::Result<Server, String>>,
+    fetching: BTreeMap<Major, JoinHandle<Result<Server>>>,
     installed: BTreeMap<Major, std::result::Result<Prefix, String>>,
     directory: Option<RunDirectory>,
 }
 
 impl Run {
-    pub(crate) fn new(arguments: &Arguments) -> Result<Self> {
-        Ok(Self {
-            arguments: arguments.clone(),
+    pub(crate) fn new(arguments: VerifyArguments) -> Self {
+        Self {
+            arguments,
             lines: Vec::new(),
             servers: BTreeMap::new(),
+            fetching: BTreeMap::new(),
             installed: BTreeMap::new(),
             directory: None,
-        })
+        }
+    }
+
+    /// Whether `--parts` selects this part.
+    pub(super) fn includes(&self, name: &str) -> bool {
+        self.arguments
+            .parts
+            .as_ref()
+            .is_none_or(|parts| parts.iter().any(|part| part == name))
+    }
+
+    /// Installs the system packages for these versions, then fetches all but the first version in the background.
+    pub(super) fn fetch_in_background(&mut self, majors: &[Major]) {
+        // After a failure, each part tries again and reports what it lacks.
+        if prerequisites::ensure_for_verify(majors).is_ok() {
+            for &major in majors.iter().skip(1) {
+                self.fetching
+                    .insert(major, thread::spawn(move || server::prepare(major)));
+            }
+        }
     }
 
     pub(crate) fn part(&mut self, name: &str, check: impl FnOnce(&mut Self) -> Result<Verdict>) {
@@ -63,18 +72,13 @@ impl Run {
     ) {
         self.timed(name, Some(major), |run| match run.server(major) {
             Ok(_) => check(run, major),
-            Err(why) if major.optional() && run.arguments.pg.is_none() => Ok(Verdict::Skipped(why)),
+            Err(why) if major.optional() && run.arguments.build.pg.is_none() => Ok(Verdict::Skipped(why)),
             Err(why) => Ok(Verdict::Impossible(why)),
         });
     }
 
     fn timed(&mut self, name: &str, major: Option<Major>, check: impl FnOnce(&mut Self) -> Result<Verdict>) {
-        if self
-            .arguments
-            .parts
-            .as_ref()
-            .is_some_and(|parts| !parts.iter().any(|part| part == name))
-        {
+        if !self.includes(name) {
             return;
         }
         let started = Instant::now();
@@ -122,15 +126,19 @@ impl Run {
         report::print(&self.lines)
     }
 
-    fn server(&mut self, major: Major) -> std::result::Result<Server, String> {
+    pub(super) fn server(&mut self, major: Major) -> std::result::Result<Server, String> {
+        let mut prepare = || match self.fetching.remove(&major).map(JoinHandle::join) {
+            Some(Ok(fetched)) => fetched,
+            Some(Err(_)) | None => server::prepare(major),
+        };
         self.servers
             .entry(major)
-            .or_insert_with(|| server::prepare(major).map_err(|error| format!("{error:#}")))
+            .or_insert_with(|| prepare().map_err(|error| format!("{error:#}")))
             .clone()
     }
 
     /// The run directory, made when first needed: user `postgres` may only exist by then.
-    fn directory(&mut self) -> Result<PathBuf> {
+    pub(super) fn directory(&mut self) -> Result<PathBuf> {
         if self.directory.is_none() {
             self.directory = Some(RunDirectory::create("verify", &ServerUser::find()?)?);
         }
@@ -141,11 +149,11 @@ impl Run {
     }
 
     /// A private copy of the server with the extension installed, built once per run.
-    fn installed(&mut self, major: Major) -> Result<Prefix> {
+    pub(super) fn installed(&mut self, major: Major) -> Result<Prefix> {
         let server = self.server(major).map_err(anyhow::Error::msg)?;
         if !self.installed.contains_key(&major) {
             let root = self.directory()?.join(format!("pg{major}"));
-            let prefix = extension::build(&server, self.arguments.release)
+            let prefix = extension::build(&server, self.arguments.build.profile())
                 .and_then(|library| extension::private_copy(&server, &library, &root));
             self.installed
                 .insert(major, prefix.map_err(|error| format!("{error:#}")));
@@ -157,32 +165,8 @@ impl Run {
     }
 
     /// Runs a program as one part, its output in a log.
-    fn logged(&self, part: &str, command: Command, counted: Counting) -> Result<Verdict> {
-        let log = extension::log(part)?;
-        let mut step = Step::begin(part);
-        let mut counter = Counter::new(counted);
-        let limit = if self.arguments.long { LONG_LIMIT } else { LIMIT };
-        let succeeded = process::logged(command, &log, limit, &mut |line| {
-            if let Some(line) = line {
-                counter.count(line);
-            }
-            step.progress(line.unwrap_or_default());
-        })?;
-        step.erase();
-        let (tally, stories) = counter.finish();
-        if succeeded && tally.failed == 0 {
-            return Ok(Verdict::Passed(tally));
-        }
-        // What failed may stand far above the log's end.
-        let output = if stories.is_empty() {
-            process::tail(&log, 200)
-        } else {
-            stories.join("\n")
-        };
-        Ok(Verdict::Failed(
-            tally,
-            format!("{output}\n(all of it in {})", log.display()),
-        ))
+    pub(super) fn logged(&self, part: &str, command: Command, counting: Counting) -> Result<Verdict> {
+        program::run(part, command, counting, self.arguments.long)
     }
 
     pub(crate) fn format(&mut self) -> Result<Verdict> {
@@ -229,48 +213,33 @@ impl Run {
         self.logged("pure", plain_cargo(&words), Counting::Libtest)
     }
 
-    /// Whole histories from seeds, of tables and of groups; `--long` makes many more of them, `--seed` replays one of each.
-    pub(crate) fn simulation(&mut self) -> Result<Verdict> {
-        let mut command = plain_cargo(&[
-            "test",
-            "--locked",
-            "--profile",
-            "simulation",
-            "--package",
-            "pg_ha_simulation",
-            "--",
-            "--nocapture",
-        ]);
-        let (histories, failovers) = if self.arguments.long {
-            (LONG_HISTORIES, LONG_FAILOVERS)
-        } else {
-            (HISTORIES, FAILOVERS)
-        };
-        command
-            .env("PG_HA_HISTORIES", histories.to_string())
-            .env("PG_HA_FAILOVERS", failovers.to_string());
-        let mut note = format!("{histories} histories, {failovers} groups under faults");
-        if let Some(seed) = self.arguments.seed {
-            command.env("PG_HA_SEED", seed.to_string());
-            note = format!("seed {seed}");
-        }
-        Ok(match self.logged("simulation", command, Counting::Libtest)? {
-            Verdict::Passed(tally) => Verdict::Passed(Tally { note, ..tally }),
-            other => other,
-        })
+    /// Unit tests of the scenario harness. Built alone, so that it shares its dependencies with the scenario runs.
+    pub(crate) fn harness(&mut self) -> Result<Verdict> {
+        let command = plain_cargo(&["test", "--locked", "--package", "pg_ha_test"]);
+        self.logged("harness", command, Counting::Libtest)
     }
 
     pub(crate) fn lints(&mut self, major: Major) -> Result<Verdict> {
+        const DENY: [&str; 3] = ["--", "-D", "warnings"];
         let server = self.server(major).map_err(anyhow::Error::msg)?;
+        // The extension alone: with the workspace's features unified, bindgen would be built and run again.
+        let mut command = extension::cargo(&server, &["clippy", "--all-targets", "--package", "pg_ha"]);
+        command.args(DENY);
+        let verdict = self.logged(&format!("lints-pg{major}"), command, Counting::Nothing)?;
         // Only the extension differs from version to version.
-        let packages: &[&str] = match major {
-            Major::FULL => &["--workspace"],
-            _ => &["--package", "pg_ha"],
-        };
-        let mut command = extension::cargo(&server, &["clippy", "--all-targets"]);
-        command.args(packages);
-        command.args(["--", "-D", "warnings"]);
-        self.logged(&format!("lints-pg{major}"), command, Counting::Nothing)
+        if !matches!(verdict, Verdict::Passed(_)) || major != self.arguments.build.pg.unwrap_or(Major::FULL) {
+            return Ok(verdict);
+        }
+        let mut command = plain_cargo(&[
+            "clippy",
+            "--locked",
+            "--all-targets",
+            "--workspace",
+            "--exclude",
+            "pg_ha",
+        ]);
+        command.args(DENY);
+        self.logged("lints-workspace", command, Counting::Nothing)
     }
 
     pub(crate) fn build(&mut self, major: Major) -> Result<Verdict> {
@@ -294,91 +263,12 @@ impl Run {
             self.arguments.accept,
         )
     }
-
-    pub(crate) fn scenarios(&mut self, major: Major, only: Option<&str>) -> Result<Verdict> {
-        prerequisites::ensure_for_scenarios()?;
-        let prefix = self.installed(major)?;
-        let mut command = plain_cargo(&[
-            "run",
-            "--quiet",
-            "--locked",
-            "--package",
-            "pg_ha_test",
-            "--",
-            "run",
-        ]);
-        if let Some(name) = only {
-            command.args(["--only", name]);
-        }
-        if let Some(seed) = self.arguments.seed {
-            command.arg("--seed").arg(seed.to_string());
-        }
-        if let Some(jobs) = self.arguments.jobs {
-            command.arg("--jobs").arg(jobs.to_string());
-        }
-        if self.arguments.long {
-            command.arg("--long");
-        } else if major == Major::SECOND && only.is_none() && self.arguments.pg.is_none() {
-            // All of them have run on the other version: again here with `--long`, or with `--pg`.
-            command.arg("--brief");
-        }
-        command
-            .env("PG_HA_INSTALL", &prefix.root)
-            .env("PG_HA_PG_MAJOR", major.to_string());
-        if let Some(other) = partner(major, only) {
-            command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
-        }
-        let verdict = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
-        Ok(match verdict {
-            Verdict::Passed(tally) if tally.passed == 0 => {
-                let skipped = tally.skipped.join("\n");
-                Verdict::Failed(tally, format!("no scenario ran\n{skipped}"))
-            }
-            // What could not run is not verified.
-            Verdict::Passed(tally) if !tally.skipped.is_empty() && !major.optional() => {
-                let skipped = tally.skipped.join("\n");
-                Verdict::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
-            }
-            other => other,
-        })
-    }
 }
 
-/// The version that a run's scenarios meet beside their own. A replay of one scenario does not build it in vain.
-fn partner(major: Major, only: Option<&str>) -> Option<Major> {
-    if only.is_some_and(|name| !name.starts_with("mixed_versions")) {
-        return None;
-    }
-    match major {
-        Major::FULL => Some(Major::SECOND),
-        Major::SECOND => Some(Major::FULL),
-        _ => None,
-    }
-}
-
-fn plain_cargo(words: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(words).current_dir(layout::repository());
-    extension::without_our_own(&mut command);
-    command
-}
-
-fn verdict_of(found: &[String]) -> Verdict {
+pub(super) fn verdict_of(found: &[String]) -> Verdict {
     if found.is_empty() {
         Verdict::Passed(Tally::default())
     } else {
         Verdict::Failed(Tally::default(), found.join("\n"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn two_versions_meet_where_everything_runs_and_where_it_is_asked_for() {
-        assert_eq!(partner(Major::FULL, None), Some(Major::SECOND));
-        assert_eq!(partner(Major::SECOND, Some("mixed_versions")), Some(Major::FULL));
-        assert_eq!(partner(Major::FULL, Some("walkthrough")), None);
     }
 }

@@ -1,0 +1,124 @@
+//! The scenario part: runs `pg_ha_test` against a private copy of the server.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use super::Verdict;
+use super::counting::Counting;
+use super::parts::Run;
+use crate::extension::plain_cargo;
+use crate::server::Major;
+use crate::{prerequisites, process};
+
+/// Which scenarios to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection<'a> {
+    Smoke,
+    Default,
+    FirstOfEachFamily,
+    All,
+    /// One scenario, or all with this prefix.
+    Named(&'a str),
+}
+
+impl Run {
+    pub(super) fn scenarios(&mut self, major: Major, selection: Selection<'_>) -> Result<Verdict> {
+        prerequisites::ensure_for_scenarios()?;
+        let prefix = self.installed(major)?;
+        let mut command = pg_ha_test("run");
+        match selection {
+            Selection::Smoke => command.arg("--quick"),
+            Selection::Default => &mut command,
+            Selection::FirstOfEachFamily => command.arg("--brief"),
+            Selection::All => command.arg("--full"),
+            Selection::Named(name) => command.args(["--only", name]),
+        };
+        if let Some(seed) = self.arguments.seed {
+            command.arg("--seed").arg(seed.to_string());
+        }
+        if let Some(jobs) = self.arguments.jobs {
+            command.arg("--jobs").arg(jobs.to_string());
+        }
+        if self.arguments.long {
+            command.arg("--long");
+        }
+        command
+            .env("PG_HA_INSTALL", &prefix.root)
+            .env("PG_HA_PG_MAJOR", major.to_string());
+        if let Some(other) = partner(major)
+            && mixes_versions(selection)?
+        {
+            command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
+        }
+        let verdict = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
+        Ok(match verdict {
+            Verdict::Passed(tally) if tally.passed == 0 => {
+                let skipped = tally.skipped.join("\n");
+                Verdict::Failed(tally, format!("no scenario ran\n{skipped}"))
+            }
+            // What could not run is not verified.
+            Verdict::Passed(tally) if !tally.skipped.is_empty() && !major.optional() => {
+                let skipped = tally.skipped.join("\n");
+                Verdict::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
+            }
+            other => other,
+        })
+    }
+}
+
+fn pg_ha_test(command: &str) -> Command {
+    plain_cargo(&[
+        "run",
+        "--quiet",
+        "--locked",
+        "--package",
+        "pg_ha_test",
+        "--",
+        command,
+    ])
+}
+
+/// The second version in scenarios that mix versions.
+fn partner(major: Major) -> Option<Major> {
+    match major {
+        Major::FULL => Some(Major::SECOND),
+        Major::SECOND => Some(Major::FULL),
+        _ => None,
+    }
+}
+
+/// Whether a selected scenario needs the second version, which is not built otherwise.
+fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
+    Ok(match selection {
+        Selection::Smoke => false,
+        Selection::Named(name) => needs_other_version(&process::answer(&mut pg_ha_test("list"))?, name),
+        _ => true,
+    })
+}
+
+/// `list` is the output of `pg_ha_test list`. A full name selects only that scenario.
+fn needs_other_version(list: &str, name: &str) -> bool {
+    let exact = format!("{name} ");
+    let start = if list.lines().any(|line| line.starts_with(&exact)) {
+        &exact
+    } else {
+        name
+    };
+    list.lines()
+        .any(|line| line.starts_with(start) && line.contains("otherversion"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_second_version_is_built_only_for_scenarios_that_need_it() {
+        let list =
+            "types_every (default)\n    story\ntypes_every_version (default) [needs otherversion]\n    story";
+        assert!(needs_other_version(list, "types"));
+        assert!(needs_other_version(list, "types_every_version"));
+        assert!(!needs_other_version(list, "types_every"));
+    }
+}

@@ -1,0 +1,66 @@
+//! The command line of pg_ha_test.
+
+use std::num::NonZeroUsize;
+
+use clap::{Args, Parser};
+
+use crate::runner::scenario::Tier;
+
+const ENVIRONMENT: &str = "\
+Environment:
+  PG_HA_INSTALL        prefix of a server with pg_ha installed (contains lib/postgresql/<major>/bin or bin);
+                       default: the host's newest server
+  PG_HA_INSTALL_OTHER  the same for a second major version, for scenarios that mix versions
+  PG_HA_CHROOT         directory to chroot into for the server's programs; PG_HA_INSTALL is a path inside it
+  TMPDIR               where servers keep their data; default: /dev/shm if it has 12 GB free";
+
+/// Starts real servers, injects faults, and checks what pg_ha promises.
+#[derive(Debug, Parser)]
+#[command(name = "pg_ha_test", args_override_self = true, after_help = ENVIRONMENT)]
+pub(crate) enum Command {
+    /// List the scenarios with their tiers and needs
+    List,
+    /// Run the scenarios of the default tier, or those that the options select
+    #[command(after_help = ENVIRONMENT)]
+    Run(RunArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RunArguments {
+    /// A scenario's name or a prefix of several, in any tier; may be repeated
+    #[arg(long, value_name = "NAME")]
+    pub(crate) only: Vec<String>,
+    /// Only the smoke tests
+    #[arg(long, conflicts_with_all = ["full", "long", "brief"])]
+    quick: bool,
+    /// Every scenario
+    #[arg(long)]
+    full: bool,
+    /// The first scenario of each family
+    #[arg(long, conflicts_with = "only")]
+    pub(crate) brief: bool,
+    /// More repetitions; implies --full
+    #[arg(long)]
+    pub(crate) long: bool,
+    /// Replay the random choices of an earlier run
+    #[arg(long, value_name = "N")]
+    pub(crate) seed: Option<u64>,
+    /// Scenarios at once [default: two per core, since they often wait]
+    #[arg(long, value_name = "N")]
+    pub(crate) jobs: Option<NonZeroUsize>,
+    /// Keep the servers' directories
+    #[arg(long)]
+    pub(crate) keep: bool,
+}
+
+impl RunArguments {
+    pub(crate) fn tier(&self) -> Tier {
+        if self.full || self.long {
+            Tier::Full
+        } else if self.quick {
+            Tier::Smoke
+        } else {
+            Tier::Default
+        }
+    }
+}
