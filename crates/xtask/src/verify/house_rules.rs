@@ -1,11 +1,12 @@
-//! The rules of the house that neither rustc nor clippy can check: where `unsafe` and version differences live,
-//! what pure crates may see, who may call whom, and how long a file may be.
+//! The project rules that neither rustc nor clippy can check: where `unsafe` and version differences may be, what pure
+//! crates may use, the import rule, and the length of files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
+use super::imports;
 use super::source_text::{has_word, mask};
 
 /// A newcomer should not have to scroll for minutes.
@@ -25,18 +26,10 @@ const IMPURE: &[&str] = &[
     "RandomState",
 ];
 
-/// Layers of the extension. A module never names one of the modules beside it here.
-const NEVER_CALLS: &[(&str, &[&str])] = &[
-    ("shared_state", &["workers", "decoding", "sql_api"]),
-    ("catalog", &["workers", "decoding", "sql_api"]),
-    ("durable", &["workers", "decoding", "sql_api"]),
-    ("network", &["workers", "decoding", "sql_api"]),
-    ("workers", &["sql_api"]),
-    ("decoding", &["workers", "sql_api"]),
-    ("sql_api", &["workers", "decoding"]),
-];
+/// The files of `src/` that opt in to `unsafe`, so that one more is a change that a reviewer sees.
+const UNSAFE_FILES: &str = include_str!("unsafe_files.txt");
 
-/// Every breach, as `path:line: sentence`.
+/// Every violation, as `path:line: sentence`.
 pub(crate) fn scan(repository: &Path) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for directory in ["src", "crates", "pg_test"] {
@@ -76,21 +69,11 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut report = |line: usize, sentence: &str| found.push(format!("{name}:{}: {sentence}", line + 1));
 
-    let may_be_unsafe = name.starts_with("src/postgres/");
-    let version_file = Path::new(name)
-        .file_name()
-        .is_some_and(|file| file.to_string_lossy().starts_with("version"))
-        && may_be_unsafe
-        || name.starts_with("src/postgres/version/");
-    let layer = name
+    let listed = name
         .strip_prefix("src/")
-        .and_then(|rest| rest.split(['/', '.']).next())
-        .unwrap_or_default();
-    let forbidden_calls = NEVER_CALLS
-        .iter()
-        .find(|(module, _)| *module == layer)
-        .map(|(_, never)| *never)
-        .unwrap_or_default();
+        .is_some_and(|path| UNSAFE_FILES.lines().any(|line| line == path));
+    let may_be_unsafe = listed || name.starts_with("src/pg/") || name.starts_with("src/hooks/");
+    let version_file = name == "src/pg/compat.rs" || name.starts_with("src/pg/compat/");
     let pure = is_pure(name);
     let mut in_tests = name.contains("/tests/") || name.contains("/benches/");
 
@@ -102,33 +85,31 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
         }
         if has_word(code, "unsafe") {
             if !may_be_unsafe {
-                report(number, "`unsafe` outside src/postgres/");
+                report(
+                    number,
+                    "`unsafe` outside src/pg/, src/hooks/ and the files of unsafe_files.txt",
+                );
             } else if needs_safety_comment(code) && !has_safety_comment(&original, number) {
                 report(number, "an unsafe block without a SAFETY comment");
             }
         }
-        if code.contains("allow(unsafe_code)") && name != "src/lib.rs" {
-            report(number, "only src/lib.rs allows unsafe code, for `mod postgres`");
-        }
-        if !version_file && mentions_version(with_strings) {
+        if code.contains("allow(unsafe_code)") && name != "src/lib.rs" && !listed {
             report(
                 number,
-                "a PostgreSQL version's cfg outside src/postgres/version*.rs",
+                "a file that allows unsafe code must be listed in unsafe_files.txt",
             );
         }
-        for module in forbidden_calls {
-            if has_word(code, &format!("crate::{module}")) {
-                report(
-                    number,
-                    &format!("{layer} never calls {module}: they speak through shared state"),
-                );
-            }
+        if !version_file && mentions_version(with_strings) {
+            report(number, "a PostgreSQL version's cfg outside src/pg/compat");
         }
         if pure && !in_tests {
             for impurity in IMPURE.iter().filter(|impurity| has_word(code, impurity)) {
                 report(number, &format!("a pure crate uses {impurity}"));
             }
         }
+    }
+    for (number, message) in imports::check(name, text) {
+        report(number, &message);
     }
     if pure && name.ends_with("/src/lib.rs") && !text.contains("#![forbid(unsafe_code)]") {
         report(0, "a pure crate starts with #![forbid(unsafe_code)]");
@@ -195,19 +176,22 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_has_one_home() {
+    fn unsafe_is_allowed_file_by_file() {
+        let block = "// SAFETY: sound.\nunsafe { g() };";
+        assert!(sentences("src/group/fence.rs", block).is_empty());
+        assert_eq!(sentences("src/group/fence/unlisted.rs", block).len(), 1);
         assert_eq!(
-            sentences("src/workers/applier.rs", "fn f() { unsafe { g() } }").len(),
+            sentences("src/api/status.rs", "fn f() { unsafe { g() } }").len(),
             1
         );
-        assert!(sentences("src/workers/applier.rs", "// unsafe\nlet x = \"unsafe\";").is_empty());
-        assert!(sentences("src/lib.rs", "#[allow(unsafe_code)]\nmod postgres;").is_empty());
-        assert_eq!(sentences("src/workers/mod.rs", "#![allow(unsafe_code)]").len(), 1);
+        assert!(sentences("src/api/status.rs", "// unsafe\nlet x = \"unsafe\";").is_empty());
+        assert!(sentences("src/lib.rs", "#[allow(unsafe_code)]\nmod pg;").is_empty());
+        assert_eq!(sentences("src/api/mod.rs", "#![allow(unsafe_code)]").len(), 1);
     }
 
     #[test]
     fn unsafe_blocks_say_why() {
-        let name = "src/postgres/latch.rs";
+        let name = "src/pg/latch.rs";
         assert_eq!(
             sentences(name, "fn f() {\n    let x = unsafe { g() };\n}").len(),
             1
@@ -232,16 +216,16 @@ mod tests {
     fn versions_differ_in_one_place() {
         // Put together here, so that this file does not break the rule it tests.
         let cfg = format!("#[cfg({} = \"pg{}\")]", "feature", 16);
-        assert_eq!(sentences("src/postgres/walreceiver.rs", &cfg).len(), 1);
-        assert_eq!(sentences("src/workers/version.rs", &cfg).len(), 1);
-        assert!(sentences("src/postgres/version_walreceiver.rs", &cfg).is_empty());
-        assert!(sentences("src/postgres/version/walreceiver.rs", &cfg).is_empty());
+        assert_eq!(sentences("src/pg/walreceiver.rs", &cfg).len(), 1);
+        assert_eq!(sentences("src/group/compat.rs", &cfg).len(), 1);
+        assert!(sentences("src/pg/compat.rs", &cfg).is_empty());
+        assert!(sentences("src/pg/compat/walreceiver.rs", &cfg).is_empty());
         assert!(sentences("src/lib.rs", &format!("// {cfg}")).is_empty());
     }
 
     #[test]
     fn pure_crates_stay_pure() {
-        let name = "crates/replication/src/codec.rs";
+        let name = "crates/replication/src/pattern.rs";
         assert_eq!(sentences(name, "let now = std::time::Instant::now();").len(), 2);
         assert!(sentences(name, "fn f() {}\n#[cfg(test)]\nmod tests { use std::fs; }").is_empty());
         assert_eq!(sentences("crates/model/src/lib.rs", "//! Words.").len(), 1);
@@ -249,17 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_hold() {
-        assert_eq!(
-            sentences("src/sql_api/nodes.rs", "use crate::workers::supervisor;").len(),
-            1
-        );
-        assert!(sentences("src/sql_api/nodes.rs", "use crate::catalog::nodes;").is_empty());
-        assert_eq!(sentences("src/catalog/nodes.rs", "crate::sql_api::f();").len(), 1);
-    }
-
-    #[test]
-    fn files_end_before_readers_tire() {
+    fn long_files_are_rejected() {
         assert_eq!(
             sentences("src/long.rs", &"fn f() {}\n".repeat(LONGEST_FILE + 1)).len(),
             1

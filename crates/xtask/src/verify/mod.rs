@@ -3,6 +3,7 @@
 mod counting;
 mod dependencies;
 mod house_rules;
+mod imports;
 mod packages;
 mod parts;
 mod program;

@@ -1,0 +1,229 @@
+//! The import rule of `src/`: each subject names the subjects that it may use, and everything else is an error.
+
+use super::source_text::mask;
+
+/// What every feature may use.
+const BASE: &[&str] = &["pg", "guc", "shmem", "node"];
+const CATALOG: &str = "logical::catalog";
+const CLOCK: &str = "logical::clock";
+const APPLY: &str = "logical::apply";
+const FEATURES: &[&str] = &["group", "logical"];
+/// The executor and the conflict metadata use each other, and nothing else of the applier.
+const EXECUTOR: &[&str] = &[
+    "logical::apply::exec",
+    "logical::apply::conflict",
+    CATALOG,
+    CLOCK,
+    "group::fence",
+];
+
+/// A subject, and the modules that it may import besides itself. The longest subject that contains a file applies to it.
+const ALLOWED: &[(&str, &[&[&str]])] = &[
+    ("pg", &[]),
+    ("guc", &[&["pg"]]),
+    ("shmem", &[&["pg", "guc"]]),
+    ("node", &[&["pg", "guc", "shmem"]]),
+    ("group", &[BASE]),
+    (CATALOG, &[BASE]),
+    (CLOCK, &[BASE]),
+    ("logical::output", &[BASE, &[CATALOG]]),
+    ("logical::receiver", &[BASE, &[CATALOG]]),
+    (
+        APPLY,
+        &[BASE, &[CATALOG, CLOCK, "logical::receiver", "group::fence"]],
+    ),
+    ("logical::apply::exec", &[BASE, EXECUTOR]),
+    ("logical::apply::conflict", &[BASE, EXECUTOR]),
+    ("logical::capture", &[BASE, &[CATALOG, APPLY]]),
+    ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
+    ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
+    ("api", &[BASE, FEATURES]),
+    ("hooks", &[BASE, FEATURES, &["api"]]),
+    ("workers", &[BASE, FEATURES, &["api"]]),
+    ("init", &[BASE, FEATURES, &["api", "hooks", "workers"]]),
+];
+
+/// The violations in one file, as (line index, message). `name` is its path from the repository's root.
+pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
+    let Some(module) = module_of(name) else {
+        return Vec::new();
+    };
+    let paths = paths(&module, text);
+    let own = module.join("::");
+    let rule = ALLOWED
+        .iter()
+        .filter(|(subject, _)| contains(subject, &own))
+        .max_by_key(|(subject, _)| subject.len());
+    let Some((subject, allowed)) = rule else {
+        // A module that only lists its children needs no rule.
+        let message = |(line, _)| (line, format!("module {own} has no row in the import rule"));
+        return paths.into_iter().take(1).map(message).collect();
+    };
+    paths
+        .into_iter()
+        .filter(|(_, path)| {
+            !contains(subject, path)
+                && !allowed
+                    .iter()
+                    .copied()
+                    .flatten()
+                    .any(|other| contains(other, path))
+        })
+        .map(|(line, path)| (line, format!("{subject} may not import {path}")))
+        .collect()
+}
+
+fn contains(module: &str, path: &str) -> bool {
+    path.strip_prefix(module)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+}
+
+fn module_of(name: &str) -> Option<Vec<String>> {
+    let path = name.strip_prefix("src/")?.strip_suffix(".rs")?;
+    let segments = path
+        .split('/')
+        .filter(|segment| !["mod", "lib"].contains(segment));
+    Some(segments.map(str::to_owned).collect())
+}
+
+/// Words and single punctuation characters, with their line indexes.
+fn tokens(lines: &[String]) -> Vec<(usize, &str)> {
+    let is_word = |character: char| character.is_alphanumeric() || character == '_';
+    let mut tokens = Vec::new();
+    for (number, line) in lines.iter().enumerate() {
+        let mut rest = line.trim_start();
+        while let Some(first) = rest.chars().next() {
+            let word = rest.find(|character| !is_word(character)).unwrap_or(rest.len());
+            let (token, after) = rest.split_at(word.max(first.len_utf8()));
+            tokens.push((number, token));
+            rest = after.trim_start();
+        }
+    }
+    tokens
+}
+
+/// Every path that starts with `crate` or `super`, made absolute: in `use` trees, in expressions and in macro calls.
+fn paths(module: &[String], text: &str) -> Vec<(usize, String)> {
+    let masked = mask(text);
+    let tokens = tokens(&masked.code);
+    let mut module = module.to_vec();
+    let mut found = Vec::new();
+    let mut rest = tokens.as_slice();
+    loop {
+        rest = match rest {
+            [] => return found,
+            // By convention the only inline module is the tests', at the end of the file.
+            [(_, "mod"), (_, name), (_, "{"), after @ ..] => {
+                module.push((*name).to_owned());
+                after
+            }
+            [(_, "crate" | "super"), (_, ":"), (_, ":"), ..] => tree(module.clone(), rest, &mut found),
+            [_, after @ ..] => after,
+        };
+    }
+}
+
+/// Reads one path or `use` tree below `path`, and returns the tokens after it.
+fn tree<'a, 'b>(
+    mut path: Vec<String>,
+    mut rest: &'a [(usize, &'b str)],
+    found: &mut Vec<(usize, String)>,
+) -> &'a [(usize, &'b str)] {
+    while let [(line, token), after @ ..] = rest {
+        rest = after;
+        match *token {
+            "{" => loop {
+                rest = match rest {
+                    [] => return rest,
+                    [(_, "}"), after @ ..] => return after,
+                    [(_, ","), after @ ..] | [(_, "as"), _, after @ ..] => after,
+                    _ => tree(path.clone(), rest, found),
+                };
+            },
+            "crate" => path.clear(),
+            "super" => drop(path.pop()),
+            "self" | "*" | "<" => {}
+            name => path.push(name.to_owned()),
+        }
+        if let [(_, ":"), (_, ":"), after @ ..] = rest {
+            rest = after;
+        } else {
+            found.push((*line, path.join("::")));
+            break;
+        }
+    }
+    rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn messages(name: &str, text: &str) -> Vec<String> {
+        check(name, text)
+            .into_iter()
+            .map(|(_, message)| message)
+            .collect()
+    }
+
+    #[test]
+    fn every_spelling_of_an_import_is_resolved() {
+        for text in [
+            "use crate::api::status;",
+            "use crate::{api::status};",
+            "use crate::{\n    guc as settings,\n    api::{status::{self}},\n};",
+            "use super::super::api::status::*;",
+            "fn f() { log!(\"{}\", crate::api::status); }",
+        ] {
+            assert_eq!(
+                messages("src/group/fence.rs", text),
+                ["group may not import api::status"],
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn allowed_imports_comments_and_tests_pass() {
+        let text = "use crate::pg::{self, latch};\nuse super::restart;\n// crate::api\npub(crate) fn f() {}\n\
+                    mod tests { use super::*; }";
+        assert!(messages("src/group/fence.rs", text).is_empty());
+        assert!(messages("src/guc.rs", "mod tests { use super::*; }").is_empty());
+        assert!(messages("crates/xtask/src/main.rs", "use crate::api;").is_empty());
+    }
+
+    #[test]
+    fn the_longest_subject_applies() {
+        let text = "use crate::logical::apply::retry;";
+        assert!(messages("src/logical/apply/worker.rs", text).is_empty());
+        assert_eq!(messages("src/logical/apply/exec/table.rs", text).len(), 1);
+    }
+
+    #[test]
+    fn a_new_subject_needs_a_row() {
+        assert_eq!(
+            messages("src/backup/mod.rs", "use crate::pg;"),
+            ["module backup has no row in the import rule"]
+        );
+        assert!(messages("src/logical/mod.rs", "pub(crate) mod apply;").is_empty());
+    }
+
+    /// Parts of one subject (`apply::exec` and `apply::conflict`) count as that subject.
+    #[test]
+    fn the_rule_allows_no_cycle() {
+        let subjects = || {
+            ALLOWED
+                .iter()
+                .filter(|(subject, _)| !subject.starts_with("logical::apply::"))
+        };
+        for (index, (subject, allowed)) in subjects().enumerate() {
+            for (later, _) in subjects().skip(index + 1) {
+                let reaches = |other: &&str| contains(other, later) || contains(later, other);
+                assert!(
+                    !allowed.iter().copied().flatten().any(reaches),
+                    "{subject} may import {later}"
+                );
+            }
+        }
+    }
+}
