@@ -6,11 +6,11 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use crate::group::fence::{self, reads};
 use crate::group::{rejoin, restart};
 use crate::guc;
-use crate::hooks::{object_access, redact_log, utility};
+use crate::hooks::{object_access, redact_log, shmem, utility, xact};
 use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::pg::error::{self, Report};
-use crate::pg::{bgworker, server, shmem, xact};
+use crate::pg::{bgworker, server};
 
 /// Called by the server once per process that loads the library (under fork, once in the postmaster).
 #[pg_guard]
@@ -45,7 +45,7 @@ extern "C-unwind" fn _PG_init() {
     fence::register();
     holdback::register();
     reads::register();
-    shmem::install();
+    shmem::register();
     if server::is_ordinary() {
         bgworker::register_supervisor();
         bgworker::register_controller();

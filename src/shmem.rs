@@ -20,12 +20,16 @@ pub(crate) use subscription::Status;
 
 use pg_ha_model::{NodeId, NodeIdError};
 
-use crate::pg::{latch, shmem};
+use crate::pg::latch;
+use crate::pg::shmem::AreaPointer;
 use layout::{Area, LocalNode, NodeView};
+
+/// Set by the shared memory startup hook.
+pub(crate) static AREA: AreaPointer<Area> = AreaPointer::null();
 
 /// The area, in every process of a server that preloads the library.
 pub(crate) fn area() -> Option<&'static Area> {
-    shmem::area()
+    AREA.get()
 }
 
 /// Who this server is, or None before `ha.node_create`.

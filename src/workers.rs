@@ -1,14 +1,87 @@
-//! The background workers. Each wires what it observes to a pure step and performs what comes out.
+//! The entry points of the background workers. The postmaster finds them by name.
+#![allow(unsafe_code)]
 
-use std::fmt::Display;
+use pgrx::{pg_guard, pg_sys};
 
-use crate::pg::bgworker::{self, Caught};
+use crate::group::controller;
+use crate::logical::apply::quarantine::retry_worker;
+use crate::logical::apply::{unpark_worker, worker as apply_worker};
+use crate::logical::clock;
+use crate::logical::receiver;
+use crate::logical::supervisor::{self, cleanup_worker};
+use crate::logical::tablesync::worker as tablesync_worker;
+use crate::pg::{compat, latch};
 
-/// Reads the catalogs in a transaction of its own.
-pub(crate) fn read<R, E: Display>(work: impl FnOnce() -> Result<R, E>) -> Result<R, String> {
-    match bgworker::in_transaction(work) {
-        Ok(Ok(result)) => Ok(result),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(caught) => Err(Caught::describe(&caught)),
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_supervisor_main(_argument: pg_sys::Datum) {
+    initialize();
+    supervisor::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_controller_main(_argument: pg_sys::Datum) {
+    // The server makes workers without a database ignore the signal by which others wake them.
+    // SAFETY: at the start of a worker, with signals still blocked.
+    unsafe { compat::install_signal_handler(libc::SIGUSR1, latch::on_wake) };
+    // SAFETY: at its start; it never connects.
+    unsafe { compat::activity::show_this_process() };
+    initialize();
+    controller::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_receiver_main(argument: pg_sys::Datum) {
+    initialize();
+    receiver::run(argument.value() & 0xFFFF);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_applier_main(argument: pg_sys::Datum) {
+    initialize();
+    apply_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_copier_main(argument: pg_sys::Datum) {
+    initialize();
+    tablesync_worker::run(argument.value() & 0xFFFF);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
+    initialize();
+    cleanup_worker::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_returner_main(_argument: pg_sys::Datum) {
+    initialize();
+    unpark_worker::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_retrier_main(argument: pg_sys::Datum) {
+    let database = pgrx::bgworkers::BackgroundWorker::get_extra()
+        .parse()
+        .unwrap_or(0);
+    initialize();
+    retry_worker::run(database, argument.value() as i64);
+}
+
+fn initialize() {
+    clock::never_wait();
+    // SAFETY: at the start of a worker, with signals still blocked; `die` and the reload handler only set flags and
+    // the latch.
+    unsafe {
+        compat::install_worker_signals();
+        pg_sys::BackgroundWorkerUnblockSignals();
     }
 }

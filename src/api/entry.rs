@@ -248,7 +248,7 @@ fn check_merge_rules(relation: Option<Oid>) {
 
 #[pg_extern(sql = false)]
 fn attaches_partition() -> bool {
-    crate::hooks::utility::attaches_partition()
+    crate::pg::utility::attaches_partition()
 }
 
 #[pg_extern(sql = false)]

@@ -17,15 +17,16 @@
 pub(crate) mod reads;
 
 use std::ffi::{c_char, c_int, c_void};
-use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI32};
 
+use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
-use pgrx::{pg_guard, pg_sys};
 
+use crate::pg::compat;
 use crate::pg::error::Report;
-use crate::pg::{compat, shmem};
+use crate::pg::utility::{AfterStep, Statement};
+use crate::shmem;
 use crate::shmem::fence::{self, Reason};
 
 /// This process commits whatever the fence says.
@@ -40,17 +41,11 @@ static HANDLER_INSTALLED: AtomicBool = AtomicBool::new(false);
 /// `synchronous_commit` as the session set it, while a commit has it raised; -1: it has not.
 static ASKED_SYNCHRONOUS_COMMIT: AtomicI32 = AtomicI32::new(-1);
 
-static PREVIOUS_UTILITY: OnceLock<pg_sys::ProcessUtility_hook_type> = OnceLock::new();
-
-/// Sets callbacks and hooks. Called once, in `_PG_init`.
+/// Sets the show hooks. Called once, in `_PG_init`.
 pub(crate) fn register() {
     // SAFETY: in _PG_init, in a process with one thread; all of them are functions of a library that is never
     // unloaded.
     unsafe {
-        pg_sys::RegisterXactCallback(Some(on_transaction_event), std::ptr::null_mut());
-        if PREVIOUS_UTILITY.set(pg_sys::ProcessUtility_hook).is_ok() {
-            pg_sys::ProcessUtility_hook = Some(on_utility);
-        }
         compat::set_bool_show_hook(c"transaction_read_only", show_transaction_read_only);
         compat::set_bool_show_hook(
             c"default_transaction_read_only",
@@ -136,18 +131,14 @@ pub(crate) fn require_open() {
     }
 }
 
-/// Without a guard, since nothing here can panic: where no fence has to be asked, nothing is done at the end of a
-/// transaction.
-unsafe extern "C-unwind" fn on_transaction_event(event: pg_sys::XactEvent::Type, arg: *mut c_void) {
+/// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
+pub(crate) fn is_active() -> bool {
     let fenced = shmem::area().is_some_and(|area| area.fence.writable_until.load(Acquire) != 0);
-    if fenced || COMMITTING.load(Relaxed) || ASKED_SYNCHRONOUS_COMMIT.load(Relaxed) >= 0 {
-        // SAFETY: the server's arguments.
-        unsafe { at_transaction_event(event, arg) };
-    }
+    fenced || COMMITTING.load(Relaxed) || ASKED_SYNCHRONOUS_COMMIT.load(Relaxed) >= 0
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn at_transaction_event(event: pg_sys::XactEvent::Type, _arg: *mut c_void) {
+/// Checks the fence before and after a commit.
+pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,
@@ -253,100 +244,21 @@ unsafe extern "C-unwind" fn on_cancel(signal: c_int) {
     }
 }
 
-/// The first look, as C may call it.
-#[pg_guard]
-extern "C-unwind" fn begin_ending_prepared() {
-    begin_commit();
-}
-
-/// Not guarded, unlike other callbacks: an ERROR of the statement jumps over this frame, in which nothing has to be
-/// dropped. A guard would raise it anew, and users would miss its CONTEXT.
-#[allow(clippy::too_many_arguments, reason = "the hook has them")]
-unsafe extern "C-unwind" fn on_utility(
-    statement: *mut pg_sys::PlannedStmt,
-    query: *const c_char,
-    read_only_tree: bool,
-    context: pg_sys::ProcessUtilityContext::Type,
-    parameters: pg_sys::ParamListInfo,
-    environment: *mut pg_sys::QueryEnvironment,
-    receiver: *mut pg_sys::DestReceiver,
-    completion: *mut pg_sys::QueryCompletion,
-) {
-    unsafe extern "C-unwind" {
-        // pgrx's own declaration is guarded.
-        fn standard_ProcessUtility(
-            statement: *mut pg_sys::PlannedStmt,
-            query: *const c_char,
-            read_only_tree: bool,
-            context: pg_sys::ProcessUtilityContext::Type,
-            parameters: pg_sys::ParamListInfo,
-            environment: *mut pg_sys::QueryEnvironment,
-            receiver: *mut pg_sys::DestReceiver,
-            completion: *mut pg_sys::QueryCompletion,
-        );
-    }
-    // SAFETY: the statement is alive during the call.
-    let ends_prepared = unsafe { ends_prepared_transaction(statement) };
-    if ends_prepared {
-        begin_ending_prepared();
-    }
-    // SAFETY: as above.
-    if unsafe { copies_out(statement) } {
+/// The fence's part of the utility hook: COMMIT PREPARED and ROLLBACK PREPARED call no transaction callback, and
+/// `COPY table TO` reads without the executor.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    use pg_sys::TransactionStmtKind::{TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_ROLLBACK_PREPARED};
+    if statement
+        .node::<pg_sys::CopyStmt>()
+        .is_some_and(|copy| !copy.is_from && !copy.relation.is_null())
+    {
         reads::refuse_reads();
     }
-    let next = match PREVIOUS_UTILITY.get() {
-        Some(Some(previous)) => *previous,
-        _ => standard_ProcessUtility,
-    };
-    // SAFETY: the hook that was there before us, or the server's own function, with the arguments meant for it.
-    unsafe {
-        next(
-            statement,
-            query,
-            read_only_tree,
-            context,
-            parameters,
-            environment,
-            receiver,
-            completion,
-        );
-    }
-    if ends_prepared {
-        end_commit(true);
-    }
-}
-
-/// # Safety
-/// `statement` is null or a planned statement.
-unsafe fn ends_prepared_transaction(statement: *const pg_sys::PlannedStmt) -> bool {
-    // SAFETY: the caller's promise; the node's tag says what it is.
-    unsafe {
-        let node = statement.as_ref().map_or(std::ptr::null_mut(), |s| s.utilityStmt);
-        if node.is_null() || (*node).type_ != pg_sys::NodeTag::T_TransactionStmt {
-            return false;
-        }
-        matches!(
-            (*node.cast::<pg_sys::TransactionStmt>()).kind,
-            pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED
-                | pg_sys::TransactionStmtKind::TRANS_STMT_ROLLBACK_PREPARED
-        )
-    }
-}
-
-/// Whether it is `COPY table TO`, which reads without the executor.
-///
-/// # Safety
-/// `statement` is null or a planned statement.
-unsafe fn copies_out(statement: *const pg_sys::PlannedStmt) -> bool {
-    // SAFETY: the caller's promise; the node's tag says what it is.
-    unsafe {
-        let node = statement.as_ref().map_or(std::ptr::null_mut(), |s| s.utilityStmt);
-        if node.is_null() || (*node).type_ != pg_sys::NodeTag::T_CopyStmt {
-            return false;
-        }
-        let copy = node.cast::<pg_sys::CopyStmt>();
-        !(*copy).is_from && !(*copy).relation.is_null()
-    }
+    let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
+    matches!(kind, TRANS_STMT_COMMIT_PREPARED | TRANS_STMT_ROLLBACK_PREPARED).then(|| {
+        begin_commit();
+        AfterStep::new(|| end_commit(true))
+    })
 }
 
 /// Whether sessions are to take this server for one that accepts no writes.

@@ -2,4 +2,6 @@
 
 pub(crate) mod object_access;
 pub(crate) mod redact_log;
+pub(crate) mod shmem;
 pub(crate) mod utility;
+pub(crate) mod xact;

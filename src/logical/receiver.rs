@@ -193,11 +193,11 @@ fn serve(index: usize, place: &'static layout::Subscription) -> (String, Ended) 
 
 /// Reads the subscription and sees that its origin exists.
 fn prepare(id: i32) -> Result<(PlannedSubscription, Origin), String> {
-    let subscription = crate::workers::read(|| worker_config::subscriptions(Some(id)))?
+    let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
         .ok_or_else(|| "it is not in the catalog any more".to_owned())?;
     let node = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
-    let origin = crate::workers::read(|| origins::ensure(node, &subscription.provider_uid))?
+    let origin = bgworker::read(|| origins::ensure(node, &subscription.provider_uid))?
         .ok_or_else(|| "its replication origin could not be made".to_owned())?;
     Ok((subscription, origin))
 }
@@ -268,7 +268,7 @@ fn why_refused(
         "SELECT wal_status FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
         literal(slot)
     );
-    let found = crate::workers::read(|| connection.query(&query, 1)).ok();
+    let found = bgworker::read(|| connection.query(&query, 1)).ok();
     match found
         .as_ref()
         .map(|rows| rows.first().and_then(|row| row.first()))

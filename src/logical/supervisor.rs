@@ -197,7 +197,7 @@ pub(crate) fn run() {
         }
         if purge_next <= Instant::now() {
             let purged =
-                crate::workers::read(|| row_versions::purge(watermarks::settled())).unwrap_or_else(|error| {
+                bgworker::read(|| row_versions::purge(watermarks::settled())).unwrap_or_else(|error| {
                     log!("pg_ha cannot purge ha.row_versions: {error}");
                     0
                 });
@@ -251,7 +251,7 @@ fn wait_for_identity(area: &layout::Area) -> Identity {
 fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut String) {
     for relation in published {
         let told = bgworker::with_setting(c"lock_timeout", c"100ms", || {
-            crate::workers::read(|| sequences::tell(*relation, false))
+            bgworker::read(|| sequences::tell(*relation, false))
         });
         if let Err(error) = told
             && *complained != error
@@ -296,7 +296,7 @@ fn look(identity: &Identity) -> Result<Option<Seen>, String> {
             sequences: sequences::published()?,
         }))
     };
-    crate::workers::read(read)
+    bgworker::read(read)
 }
 
 fn publish(identity: &Identity, nodes: &[KnownNode]) {

@@ -2,19 +2,14 @@
 
 use std::cell::RefCell;
 use std::ffi::CStr;
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use pgrx::bgworkers::{BackgroundWorkerBuilder, BgWorkerStartTime, DynamicBackgroundWorker};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
-use super::compat;
-use crate::group::controller;
-use crate::logical::apply::quarantine::retry_worker;
-use crate::logical::apply::{unpark_worker, worker as apply_worker};
-use crate::logical::receiver;
-use crate::logical::supervisor::{self, cleanup_worker};
-use crate::logical::tablesync::worker as tablesync_worker;
+use super::{compat, xact};
 
 /// An ERROR that was caught, after the transaction it happened in was given up.
 #[derive(Debug, Clone)]
@@ -150,80 +145,6 @@ fn prepared(kind: &str, function: &str, argument: pg_sys::Datum) -> BackgroundWo
         .set_notify_pid(process_id())
 }
 
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_supervisor_main(_argument: pg_sys::Datum) {
-    initialise();
-    supervisor::run();
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_controller_main(_argument: pg_sys::Datum) {
-    // The server makes workers without a database ignore the signal by which others wake them.
-    // SAFETY: at the start of a worker, with signals still blocked.
-    unsafe { compat::install_signal_handler(libc::SIGUSR1, super::latch::on_wake) };
-    // SAFETY: at its start; it never connects.
-    unsafe { super::compat::activity::show_this_process() };
-    initialise();
-    controller::run();
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_receiver_main(argument: pg_sys::Datum) {
-    initialise();
-    receiver::run(argument.value() & 0xFFFF);
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_applier_main(argument: pg_sys::Datum) {
-    initialise();
-    apply_worker::run(argument.value() & 0xFFFF, (argument.value() as u64 >> 16) as u32);
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_copier_main(argument: pg_sys::Datum) {
-    initialise();
-    tablesync_worker::run(argument.value() & 0xFFFF);
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
-    initialise();
-    cleanup_worker::run();
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_returner_main(_argument: pg_sys::Datum) {
-    initialise();
-    unpark_worker::run();
-}
-
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_ha_retrier_main(argument: pg_sys::Datum) {
-    let database = pgrx::bgworkers::BackgroundWorker::get_extra()
-        .parse()
-        .unwrap_or(0);
-    initialise();
-    retry_worker::run(database, argument.value() as i64);
-}
-
-fn initialise() {
-    crate::logical::clock::never_wait();
-    // SAFETY: at the start of a worker, with signals still blocked; `die` and the reload handler only set flags and
-    // the latch.
-    unsafe {
-        super::compat::install_worker_signals();
-        pg_sys::BackgroundWorkerUnblockSignals();
-    }
-}
-
 /// Connects to the database as the bootstrap superuser.
 pub(crate) fn connect(database: u32) {
     // SAFETY: once per worker, after its signals are set up.
@@ -292,7 +213,7 @@ unsafe extern "C-unwind" fn run_at_exit(_code: i32, _argument: pg_sys::Datum) {
 pub(crate) fn catch<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     let outcome = catch_within(work);
     if outcome.is_err() {
-        crate::logical::apply::exec::abort();
+        xact::abort();
     }
     outcome
 }
@@ -338,6 +259,15 @@ pub(crate) fn in_transaction<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
         }
         result
     })
+}
+
+/// Reads the catalogs in a transaction of its own.
+pub(crate) fn read<R, E: Display>(work: impl FnOnce() -> Result<R, E>) -> Result<R, String> {
+    match in_transaction(work) {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(caught) => Err(Caught::describe(&caught)),
+    }
 }
 
 /// Whether a transaction is open in this process.

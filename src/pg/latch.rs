@@ -10,7 +10,7 @@ pub(crate) fn wake(pid: i32) {
 }
 
 /// What [`wake`] does in a worker that the server itself sends no such signals.
-pub(super) unsafe extern "C-unwind" fn on_wake(_signal: libc::c_int) {
+pub(crate) unsafe extern "C-unwind" fn on_wake(_signal: libc::c_int) {
     unsafe extern "C-unwind" {
         // pgrx wraps it in a function that guards against errors, which cannot be called here.
         fn SetLatch(latch: *mut pg_sys::Latch);

@@ -1,4 +1,4 @@
-//! The only home of `unsafe`, and of every C entry point and callback.
+//! Wrappers of PostgreSQL's C interface. Nothing here knows a feature of pg_ha.
 
 ::pgrx::pg_module_magic!(name, version);
 
@@ -23,8 +23,10 @@ pub(crate) mod slot;
 pub(crate) mod spi;
 pub(crate) mod subprocess;
 pub(crate) mod subxact;
+pub(crate) mod systable;
 pub(crate) mod thread;
 pub(crate) mod unguarded;
+pub(crate) mod utility;
 pub(crate) mod wait_event_set;
 pub(crate) mod wal;
 pub(crate) mod walreceiver;

@@ -94,7 +94,7 @@ impl Origin {
     /// From here to the end of the transaction all that it writes bears the origin: a server that decodes it for others
     /// sees at once that it is not this node's own. If only the commit bore it, a large transaction would travel back
     /// to where it came from before that came out. The position comes with the commit alone, see [`crate::logical::apply::exec::commit`]
-    /// and [`crate::logical::apply::exec::abort`].
+    /// and [`super::xact::abort`].
     ///
     /// The session must have set up this origin.
     pub(crate) fn mark_changes(self) {

@@ -21,7 +21,6 @@ use pg_ha_replication::subscription_options::RunAs;
 use pgrx::pg_sys;
 
 use super::{compat, datum, unguarded};
-use crate::logical::apply::exec::ApplyError;
 
 // Assignments that cannot fail: declared here to be called without the guard that pgrx puts around each call, which
 // costs more than they do, once for each row.
@@ -37,6 +36,49 @@ thread_local! {
     static RUN_AS: Cell<RunAs> = const { Cell::new(RunAs::TableOwner) };
     /// For whom the open transaction may have queued deferred triggers.
     static DEFERRED: Cell<Deferred> = const { Cell::new(Deferred::Nothing) };
+}
+
+/// Why a table cannot be changed as its owner.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("table {0} does not exist on this node")]
+    MissingTable(String),
+    #[error(
+        "row security of table {table} applies to \"{user}\", as whom its changes are applied, and policies cannot be \
+         applied to replicated changes: let its owner bypass them (ALTER TABLE ... NO FORCE ROW LEVEL SECURITY), or set \
+         the subscription's option run_as to subscription_owner"
+    )]
+    RowSecurity { table: String, user: String },
+    #[error(
+        "\"{user}\", as whom changes of table {table} are applied, has no right to {what} there: GRANT it, or set the \
+         subscription's option run_as to subscription_owner"
+    )]
+    NotAllowed {
+        table: String,
+        user: String,
+        what: &'static str,
+    },
+    #[error(
+        "table {table} has deferred triggers or constraints and belongs to \"{user}\", and the same transaction changes \
+         such a table of \"{other}\": this server cannot check both as their owners; set the subscription's option \
+         run_as to subscription_owner"
+    )]
+    DeferredOwners {
+        table: String,
+        user: String,
+        other: String,
+    },
+}
+
+impl Error {
+    /// The SQLSTATE that PostgreSQL gives to the same condition.
+    pub(crate) fn sqlstate(&self) -> &'static str {
+        match self {
+            Error::MissingTable(_) => "42P01",
+            Error::RowSecurity { .. } | Error::NotAllowed { .. } => "42501",
+            Error::DeferredOwners { .. } => "0A000",
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -185,13 +227,13 @@ impl Actor {
     ///
     /// # Errors
     /// The server could not tell afterwards for whom they are to be fired.
-    pub(crate) fn may_defer(self, table: &str) -> Result<(), ApplyError> {
+    pub(crate) fn may_defer(self, table: &str) -> Result<(), Error> {
         let now = match DEFERRED.get() {
             Deferred::Nothing => Deferred::Of(self),
             Deferred::Of(other) if other == self => return Ok(()),
             Deferred::Of(other) | Deferred::Mixed(other) if other.restricted || self.restricted => {
                 if !compat::NOTES_WHO_DEFERS {
-                    return Err(ApplyError::DeferredOwners {
+                    return Err(Error::DeferredOwners {
                         table: table.to_owned(),
                         user: self.name(),
                         other: other.name(),
@@ -228,7 +270,7 @@ impl Acting {
 
 impl Rights {
     /// Whether the actor may do this to the table, without policies in the way.
-    pub(crate) fn check(self, actor: Actor, table: &str, operation: Operation) -> Result<(), ApplyError> {
+    pub(crate) fn check(self, actor: Actor, table: &str, operation: Operation) -> Result<(), Error> {
         let (wanted, what) = match operation {
             Operation::Read => (pg_sys::ACL_SELECT, "SELECT"),
             Operation::Insert => (pg_sys::ACL_INSERT | pg_sys::ACL_SELECT, "INSERT and SELECT"),
@@ -238,14 +280,14 @@ impl Rights {
         };
         let wanted = pg_sys::AclMode::from(wanted);
         if self.held & wanted != wanted {
-            return Err(ApplyError::NotAllowed {
+            return Err(Error::NotAllowed {
                 table: table.to_owned(),
                 user: actor.name(),
                 what,
             });
         }
         if self.row_security {
-            return Err(ApplyError::RowSecurity {
+            return Err(Error::RowSecurity {
                 table: table.to_owned(),
                 user: actor.name(),
             });
@@ -261,9 +303,9 @@ pub(crate) fn as_owner_of<T>(
     table: &str,
     operation: Operation,
     work: impl FnOnce() -> T,
-) -> Result<T, ApplyError> {
+) -> Result<T, Error> {
     // SAFETY: a catalog look-up.
-    let owner = unsafe { owner_of(relation) }.ok_or_else(|| ApplyError::MissingTable(table.to_owned()))?;
+    let owner = unsafe { owner_of(relation) }.ok_or_else(|| Error::MissingTable(table.to_owned()))?;
     let actor = Actor::for_owner(owner);
     actor.rights(relation).check(actor, table, operation)?;
     let acting = actor.begin();

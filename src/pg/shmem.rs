@@ -1,22 +1,29 @@
-//! Shared memory: one named area, laid out by [`crate::shmem`], reserved in the request hook and found again
-//! in the startup hook of every process (fork or EXEC_BACKEND).
+//! Building blocks for data in shared memory: a pointer to an area, a value behind a lightweight lock, a byte buffer.
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
 use pgrx::pg_sys;
-use pgrx::prelude::*;
 
-use crate::group::membership;
-use crate::shmem::layout::{Area, MAX_MAIL_BYTES};
+/// This process's pointer to an area of shared memory.
+pub(crate) struct AreaPointer<T>(AtomicPtr<T>);
 
-const AREA_NAME: &core::ffi::CStr = c"pg_ha shared state";
-const TRANCHE: &core::ffi::CStr = c"pg_ha";
+impl<T: Sync> AreaPointer<T> {
+    pub(crate) const fn null() -> Self {
+        Self(AtomicPtr::new(core::ptr::null_mut()))
+    }
 
-static AREA: AtomicPtr<Area> = AtomicPtr::new(core::ptr::null_mut());
+    /// # Safety
+    /// `area` points to an initialized `T` that stays mapped for as long as this process uses it.
+    pub(crate) unsafe fn set(&self, area: *mut T) {
+        self.0.store(area, Ordering::Release);
+    }
 
-static mut PREVIOUS_REQUEST: pg_sys::shmem_request_hook_type = None;
-static mut PREVIOUS_STARTUP: pg_sys::shmem_startup_hook_type = None;
+    pub(crate) fn get(&self) -> Option<&T> {
+        // SAFETY: null, or valid by the contract of `set`.
+        unsafe { self.0.load(Ordering::Acquire).as_ref() }
+    }
+}
 
 /// A value in shared memory guarded by a lightweight lock of our tranche.
 ///
@@ -68,85 +75,25 @@ impl Drop for Held {
     }
 }
 
-/// Installs the two hooks. Called once, from `_PG_init` in the postmaster.
-pub(crate) fn install() {
-    // SAFETY: _PG_init of a preloaded library runs in the postmaster, single-threaded, before any child exists.
-    unsafe {
-        PREVIOUS_REQUEST = pg_sys::shmem_request_hook;
-        pg_sys::shmem_request_hook = Some(request);
-        PREVIOUS_STARTUP = pg_sys::shmem_startup_hook;
-        pg_sys::shmem_startup_hook = Some(startup);
-    }
-}
-
-/// The shared area, or None in a process that never attached (a library loaded without preloading).
-pub(crate) fn area() -> Option<&'static Area> {
-    let area = AREA.load(Ordering::Acquire);
-    // SAFETY: set once in the startup hook to memory that lives as long as the server.
-    (!area.is_null()).then(|| unsafe { &*area })
-}
-
-#[pg_guard]
-unsafe extern "C-unwind" fn request() {
-    // SAFETY: called by the postmaster in the only phase where reserving is allowed; the previous hook is C code.
-    unsafe {
-        if let Some(previous) = PREVIOUS_REQUEST {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| previous());
-        }
-        pg_sys::RequestAddinShmemSpace(core::mem::size_of::<Area>());
-        pg_sys::RequestNamedLWLockTranche(TRANCHE.as_ptr(), Area::LOCKS as i32);
-    }
-}
-
-#[pg_guard]
-unsafe extern "C-unwind" fn startup() {
-    // SAFETY: ShmemInitStruct under AddinShmemInitLock is the documented way to create or find an area; a new one is
-    // zeroed before anyone else can see it, and zero is a valid value of every field of `Area`.
-    unsafe {
-        if let Some(previous) = PREVIOUS_STARTUP {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| previous());
-        }
-        let addin_lock = &raw mut (*pg_sys::MainLWLockArray.add(ADDIN_SHMEM_INIT_LOCK)).lock;
-        pg_sys::LWLockAcquire(addin_lock, pg_sys::LWLockMode::LW_EXCLUSIVE);
-        let mut found = false;
-        let area: *mut Area =
-            pg_sys::ShmemInitStruct(AREA_NAME.as_ptr(), core::mem::size_of::<Area>(), &mut found).cast();
-        if !found {
-            core::ptr::write_bytes(area, 0, 1);
-            let locks = pg_sys::GetNamedLWLockTranche(TRANCHE.as_ptr());
-            (*area).attach_locks(|index, slot: &AtomicPtr<pg_sys::LWLock>| {
-                slot.store(&raw mut (*locks.add(index)).lock, Ordering::Relaxed);
-            });
-            // Before any session can commit.
-            membership::fence_at_start(&(*area).fence);
-        }
-        pg_sys::LWLockRelease(addin_lock);
-        AREA.store(area, Ordering::Release);
-    }
-}
-
-/// Index of AddinShmemInitLock in the main array (lwlocknames.h; the same in 15 to 18).
-const ADDIN_SHMEM_INIT_LOCK: usize = 21;
-
 impl<T> Guarded<T> {
-    /// For [`Area::attach_locks`]: where the lock's address is kept.
+    /// For `Area::attach_locks`: where the lock's address is kept.
     pub(crate) fn lock_slot(&self) -> &AtomicPtr<pg_sys::LWLock> {
         &self.lock
     }
 }
 
-/// The bytes of a mailbox: whoever holds its state (see [`crate::shmem::mailbox`]) has them for himself.
+/// The bytes of a mailbox: whoever holds its state (see `shmem::mailbox`) has them for himself.
 #[repr(C)]
-pub(crate) struct MailboxContent(UnsafeCell<[u8; MAX_MAIL_BYTES]>);
+pub(crate) struct MailboxContent<const N: usize>(UnsafeCell<[u8; N]>);
 
 // SAFETY: the mailbox's state passes the bytes from one process to the other with release and acquire; only who the
 // state says touches them.
-unsafe impl Sync for MailboxContent {}
+unsafe impl<const N: usize> Sync for MailboxContent<N> {}
 
-impl MailboxContent {
+impl<const N: usize> MailboxContent<N> {
     /// Copies `bytes` in; false if there is no room. Only for who holds the mailbox.
     pub(crate) fn put(&self, bytes: &[u8]) -> bool {
-        if bytes.len() > MAX_MAIL_BYTES {
+        if bytes.len() > N {
             return false;
         }
         // SAFETY: checked to fit; nobody else touches the bytes (the caller's duty), which cannot be `bytes`, since
@@ -157,7 +104,7 @@ impl MailboxContent {
 
     /// A copy of the first `length` bytes. Only for who holds the mailbox.
     pub(crate) fn get(&self, length: usize) -> Vec<u8> {
-        let length = length.min(MAX_MAIL_BYTES);
+        let length = length.min(N);
         let mut bytes = vec![0; length];
         // SAFETY: as above; `bytes` has room.
         unsafe { core::ptr::copy_nonoverlapping(self.0.get().cast(), bytes.as_mut_ptr(), length) };

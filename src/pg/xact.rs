@@ -10,15 +10,15 @@
 //! refused, since what follows could not run in another session.
 
 use std::cell::RefCell;
-use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
-use pgrx::{PgTryBuilder, pg_guard, pg_sys};
+use pgrx::{PgTryBuilder, pg_sys};
 
 use super::error::{Answer, Report};
+use super::origin::Origin;
 
 type Closure = Box<dyn FnOnce()>;
 type Check = Box<dyn FnOnce() -> Answer<()>>;
@@ -78,12 +78,17 @@ fn take(wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
     })
 }
 
-/// Hooks the registry into the server. Called once, in `_PG_init`.
-pub(crate) fn register() {
-    // SAFETY: both callbacks are `pg_guard`ed functions of a library that is never unloaded.
+/// Gives up whatever transaction is open, after an error.
+pub(crate) fn abort() {
+    // From 16 on an abort advances the session's origin to the position that is set: a transaction that failed in its
+    // own commit would count as applied, and be lost.
+    Origin::stamp_nothing();
+    // SAFETY: safe in any transaction state; it is what PostgreSQL's own main loops do after an error.
     unsafe {
-        pg_sys::RegisterXactCallback(Some(on_transaction_event), std::ptr::null_mut());
-        pg_sys::RegisterSubXactCallback(Some(on_subtransaction_event), std::ptr::null_mut());
+        pg_sys::AbortOutOfAnyTransaction();
+        // Outside a transaction the server leaves that to its main loops: an origin that could not be set up, say, would stay
+        // locked, and with it every other one.
+        pg_sys::LWLockReleaseAll();
     }
 }
 
@@ -107,61 +112,13 @@ pub(crate) fn ended_at() -> i64 {
     unsafe { GetCurrentTransactionStopTimestamp() }
 }
 
-/// Without a guard, since nothing here can panic: at the end of most transactions there is nothing to do, and an applier
-/// has many of them.
-unsafe extern "C-unwind" fn on_transaction_event(event: pg_sys::XactEvent::Type, arg: *mut c_void) {
-    let idle = !ENTERED.load(Relaxed)
-        && match event {
-            pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT => {
-                // (Both: the first one notes something.)
-                crate::logical::clock::need_not_wait()
-                    && !crate::logical::capture::insert_recheck::is_pending()
-            }
-            pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE => {
-                !crate::logical::capture::insert_recheck::is_pending()
-            }
-            pg_sys::XactEvent::XACT_EVENT_ABORT => {
-                crate::logical::capture::insert_recheck::forget();
-                true
-            }
-            pg_sys::XactEvent::XACT_EVENT_COMMIT => {
-                !crate::logical::clock::awaits_commit()
-                    && !crate::logical::apply::conflict::parked_rows::awaits_commit()
-            }
-            _ => true,
-        };
-    if !idle {
-        // SAFETY: the server's arguments.
-        unsafe { at_transaction_event(event, arg) };
-    }
+/// Whether any closure is registered. Cannot raise or panic.
+pub(crate) fn has_closures() -> bool {
+    ENTERED.load(Relaxed)
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn at_transaction_event(event: pg_sys::XactEvent::Type, _arg: *mut c_void) {
-    // The clock is looked at last before the commit, and first after it. (Whatever else is to be done at every commit has to
-    // be asked for above, or it is passed over.)
-    if event == pg_sys::XactEvent::XACT_EVENT_COMMIT {
-        if crate::logical::clock::awaits_commit() {
-            crate::logical::clock::after_commit();
-        }
-        crate::logical::apply::conflict::parked_rows::committed();
-    }
-    match event {
-        pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT | pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE => {
-            crate::logical::capture::insert_recheck::check();
-        }
-        pg_sys::XactEvent::XACT_EVENT_ABORT => crate::logical::capture::insert_recheck::forget(),
-        _ => {}
-    }
-    if !ENTRIES.with_borrow(Vec::is_empty) {
-        run_entries(event);
-    }
-    if event == pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT {
-        crate::logical::clock::before_commit();
-    }
-}
-
-fn run_entries(event: pg_sys::XactEvent::Type) {
+/// Runs the closures that are due at this event.
+pub(crate) fn run_closures(event: pg_sys::XactEvent::Type) {
     match event {
         pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT => before_commit_now(),
         pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE => Report::new(
@@ -201,12 +158,11 @@ fn abort_now(entries: Vec<Entry>) {
     }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn on_subtransaction_event(
+/// Hands the closures of a committed subtransaction to its parent, and runs the abort closures of an aborted one.
+pub(crate) fn on_subtransaction_event(
     event: pg_sys::SubXactEvent::Type,
     subtransaction: pg_sys::SubTransactionId,
     parent: pg_sys::SubTransactionId,
-    _arg: *mut c_void,
 ) {
     match event {
         pg_sys::SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => ENTRIES.with_borrow_mut(|entries| {

@@ -5,15 +5,12 @@ use std::sync::atomic::{AtomicI32, AtomicI64, AtomicPtr, AtomicU32, AtomicU64};
 use pg_ha_model::NodeId;
 
 use super::text::Text;
+use crate::guc::MAX_SUBSCRIPTIONS;
+use crate::guc::MAX_TABLES;
 use crate::pg::shmem::{Guarded, MailboxContent};
 
-/// Most subscriptions of one node; `ha.max_subscriptions` may lower it.
-pub(crate) const MAX_SUBSCRIPTIONS: usize = 256;
 /// Most nodes shown by `ha.status`; `ha.max_nodes` may lower it.
 pub(crate) const MAX_NODES: usize = 1023;
-/// Most (subscription, table) pairs with counters of their own; changes to further tables are still applied and are
-/// counted in the subscription's totals.
-pub(crate) const MAX_TABLES: usize = 8192;
 /// Most tables copied at once, over all subscriptions; `ha.sync_workers` limits the processes per subscription.
 pub(crate) const MAX_COPIES: usize = 1024;
 /// Most members of a group.
@@ -258,7 +255,7 @@ pub(crate) struct Mailbox {
     /// The session that waits.
     pub(crate) pid: AtomicI32,
     pub(crate) length: AtomicU32,
-    pub(crate) content: MailboxContent,
+    pub(crate) content: MailboxContent<MAX_MAIL_BYTES>,
 }
 
 /// Who this server is, once its identity has been found in the catalog of its database.

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
 
-use super::layout::{MAX_TABLES, TableCounters};
+use super::layout::TableCounters;
 use crate::guc;
+use crate::guc::MAX_TABLES;
 
 /// Finds or takes the counters of a table; None when the memory for them is full.
 pub(crate) fn counters(subscription_id: i32, relation: u32) -> Option<&'static TableCounters> {

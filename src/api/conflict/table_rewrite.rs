@@ -5,8 +5,8 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::hooks::utility;
 use crate::logical::apply::conflict::tombstones;
+use crate::pg::utility;
 use crate::shmem::watermarks;
 use crate::{guc, pg};
 

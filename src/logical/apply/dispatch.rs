@@ -29,6 +29,8 @@ use super::resolve::Origins;
 use super::skip::{Passed, Skip};
 use super::stats::Counts;
 use super::toast_fetch::Completer;
+use crate::logical::catalog::messages::RETRIED_MESSAGE;
+use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
 use crate::logical::catalog::messages::{self, Settled};
 use crate::logical::catalog::sequences::{self, SequenceMessage};
 use crate::logical::catalog::subscription_tables::{
@@ -37,7 +39,6 @@ use crate::logical::catalog::subscription_tables::{
 use crate::logical::catalog::worker_config::PlannedSubscription;
 use crate::logical::catalog::{applied_changes, seen_origins};
 use crate::logical::clock;
-use crate::logical::output::session::{RETRIED_MESSAGE, SYNCHRONOUS_MESSAGE};
 use crate::node::peer::handshake;
 use crate::pg::bgworker;
 use crate::pg::origin::Origin;
@@ -346,7 +347,7 @@ impl Apply {
             messages::MESSAGE => {}
             handshake::MEMBERS_MESSAGE if self.open.is_none() => {
                 // Whoever connects next asks for them anyway.
-                let taken = crate::workers::read(|| {
+                let taken = bgworker::read(|| {
                     handshake::take_members(logical.content).map_err(|report| report.message().to_owned())
                 });
                 if let Err(error) = taken {
@@ -399,7 +400,7 @@ impl Apply {
             let (id, settled) = (self.subscription_id, self.provider_settled);
             // Where it fails it is tried again as soon as there is nothing to do.
             self.seen_changed |=
-                crate::workers::read(|| seen_origins::save(id, self.seen.iter(), settled)).is_err();
+                bgworker::read(|| seen_origins::save(id, self.seen.iter(), settled)).is_err();
         }
     }
 

@@ -152,8 +152,7 @@ fn of_change(error: &ApplyError) -> Option<&'static str> {
         ApplyError::SumOutOfRange { .. } => "22003",
         ApplyError::NoKey(_) => "42704",
         ApplyError::Incomplete { .. } | ApplyError::Resolver { .. } => "55000",
-        ApplyError::RowSecurity { .. } | ApplyError::NotAllowed { .. } => "42501",
-        ApplyError::DeferredOwners { .. } => "0A000",
+        ApplyError::RunAs(error) => error.sqlstate(),
         ApplyError::UnknownTable(_) | ApplyError::Catalog(_) => return None,
     })
 }

@@ -71,31 +71,6 @@ pub(crate) enum ApplyError {
     )]
     Incomplete { table: String, column: String },
     #[error(
-        "row security of table {table} applies to \"{user}\", as whom its changes are applied, and policies cannot be \
-         applied to replicated changes: let its owner bypass them (ALTER TABLE ... NO FORCE ROW LEVEL SECURITY), or set \
-         the subscription's option run_as to subscription_owner"
-    )]
-    RowSecurity { table: String, user: String },
-    #[error(
-        "\"{user}\", as whom changes of table {table} are applied, has no right to {what} there: GRANT it, or set the \
-         subscription's option run_as to subscription_owner"
-    )]
-    NotAllowed {
-        table: String,
-        user: String,
-        what: &'static str,
-    },
-    #[error(
-        "table {table} has deferred triggers or constraints and belongs to \"{user}\", and the same transaction changes \
-         such a table of \"{other}\": this server cannot check both as their owners; set the subscription's option \
-         run_as to subscription_owner"
-    )]
-    DeferredOwners {
-        table: String,
-        user: String,
-        other: String,
-    },
-    #[error(
         "column \"{column}\" of table {table}: the sum of what several nodes have added leaves the range of its type"
     )]
     SumOutOfRange { table: String, column: String },
@@ -108,6 +83,8 @@ pub(crate) enum ApplyError {
         conflict: &'static str,
         answer: String,
     },
+    #[error(transparent)]
+    RunAs(#[from] run_as::Error),
     #[error("the provider sent a change of table number {0} without describing that table first")]
     UnknownTable(u32),
     #[error("reading the catalogs failed: {0}")]
@@ -399,21 +376,6 @@ pub(crate) fn commit_here() {
     parked_rows::forget_met();
     // SAFETY: in a transaction.
     unsafe { pg_sys::CommitTransactionCommand() };
-}
-
-/// Gives up whatever transaction is open, after an error.
-pub(crate) fn abort() {
-    // From 16 on an abort advances the session's origin to the position that is set: a transaction that failed in its
-    // own commit would count as applied, and be lost.
-    Origin::stamp_nothing();
-    parked_rows::forget_met();
-    // SAFETY: safe in any transaction state; it is what PostgreSQL's own main loops do after an error.
-    unsafe {
-        pg_sys::AbortOutOfAnyTransaction();
-        // Outside a transaction the server leaves that to its main loops: an origin that could not be set up, say, would stay
-        // locked, and with it every other one.
-        pg_sys::LWLockReleaseAll();
-    }
 }
 
 /// Locks a table as changes of its rows do, until the end of the transaction; what changed it before becomes known.

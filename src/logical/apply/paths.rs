@@ -69,7 +69,7 @@ impl Lanes {
                 lane: i32::from(begin.lane),
                 path,
             };
-            let origin = crate::workers::read(|| origins::ensure_way(&way))
+            let origin = bgworker::read(|| origins::ensure_way(&way))
                 .map_err(Stray::Catalog)?
                 .ok_or_else(|| Stray::Catalog("the replication origin could not be made".to_owned()))?;
             let lane = Lane {
@@ -147,7 +147,7 @@ impl Rivals {
     pub(super) fn attend(&mut self) -> Result<(), String> {
         let current = Some(generation());
         if self.generation != current {
-            crate::workers::read(|| self.look())?;
+            bgworker::read(|| self.look())?;
             self.generation = current;
         }
         Ok(())
@@ -326,7 +326,7 @@ impl Rivals {
     /// Forgets what was noted of transactions that cannot come again, and of those older than `oldest`. Between two
     /// transactions. True if there may be more.
     pub(super) fn forget(&mut self, oldest: PgTimestamp) -> Result<bool, String> {
-        crate::workers::read(|| -> Result<bool, spi::Error> {
+        bgworker::read(|| -> Result<bool, spi::Error> {
             let mut more = false;
             for origin in applied_changes::origins()? {
                 let paths: Vec<&Path> = self

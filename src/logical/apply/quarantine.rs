@@ -25,8 +25,8 @@ use super::preimage::Kept;
 use super::relation_map::Tables;
 use crate::guc;
 use crate::logical::catalog::exceptions::{self as catalog, Fault, NewChange, NewTransaction};
+use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::catalog::messages::{self, Settled};
-use crate::logical::output::session::RETRIED_MESSAGE;
 use crate::node::events::{self, Severity};
 use crate::pg::{bgworker, origin};
 use crate::shmem::{layout, watermarks};
@@ -172,7 +172,7 @@ impl Ward {
 
     /// Removes what a crash left, when the applier starts.
     pub(super) fn tidy(&self) -> Result<(), String> {
-        let known = crate::workers::read(|| catalog::spooled(self.subscription_id))?;
+        let known = bgworker::read(|| catalog::spooled(self.subscription_id))?;
         file::keep_only(self.subscription_id, &known).map_err(|error| error.to_string())
     }
 
@@ -194,7 +194,7 @@ impl Ward {
         if self.rests_until.is_some_and(|until| started < until) {
             return Ok(());
         }
-        crate::workers::read(|| self.learn(current))?;
+        bgworker::read(|| self.learn(current))?;
         let took = started.elapsed();
         self.rests_until = (took > SHORT).then(|| started + took * REST);
         Ok(())

@@ -18,6 +18,7 @@ use super::quarantine::Replay;
 use super::spool::Held;
 use super::worker::Leaps;
 use crate::guc;
+use crate::pg::xact;
 use crate::pg::{bgworker, latch};
 
 /// Times a transaction is tried again after a passing error before the stream starts over.
@@ -99,7 +100,7 @@ pub(super) fn attempts(
         let trouble = match bgworker::catch(|| work(apply, again, look, positions)) {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(failure)) => {
-                exec::abort();
+                xact::abort();
                 let trouble = Trouble::of(&failure);
                 if !matches!(trouble.cause, Some(Cause::Lasting)) && !matches!(failure, Failure::Raised(_)) {
                     return Err(trouble);
@@ -197,7 +198,7 @@ pub(super) fn attempts(
                 return match set {
                     Ok(Ok(())) => Ok(()),
                     Ok(Err(failure)) => {
-                        exec::abort();
+                        xact::abort();
                         Err(beside(&trouble, &Trouble::of(&failure)))
                     }
                     Err(caught) => Err(beside(&trouble, &Trouble::from(caught))),

@@ -53,8 +53,7 @@ impl Skip {
     pub(super) fn judge(&mut self, begin: &Begin<'_>) -> Result<Verdict, String> {
         let verdict = skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn);
         if verdict == Verdict::PassOver {
-            let found =
-                crate::workers::read(|| worker_config::subscriptions(Some(self.subscription_id)))?.pop();
+            let found = bgworker::read(|| worker_config::subscriptions(Some(self.subscription_id)))?.pop();
             self.wanted = found.and_then(|known| known.skip_lsn).map(Lsn);
             return Ok(skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn));
         }

@@ -76,7 +76,7 @@ impl Gates {
 
     fn look(&mut self, tables: &mut Tables) -> Result<(), String> {
         let id = self.subscription_id;
-        let found = crate::workers::read(|| catalog::gated(id))?;
+        let found = bgworker::read(|| catalog::gated(id))?;
         self.copied = found
             .iter()
             .filter_map(|table| {
@@ -104,7 +104,7 @@ impl Gates {
             .map(|(id, name, _)| (*id, name.clone()))
             .collect();
         let ids: Vec<i32> = passed.iter().map(|(id, _)| *id).collect();
-        crate::workers::read(|| catalog::set_ready(&ids))?;
+        bgworker::read(|| catalog::set_ready(&ids))?;
         self.copied.retain(|(_, _, from)| *from > position);
         let subscription = self.place.text.read(|text| text.name.as_str().to_owned());
         // One event for all that came together: each is a write to the disk that the stream waits for.

@@ -23,7 +23,7 @@ use super::spool::{Held, Spool, chunk, each_of_chunk};
 use super::worker::Leaps;
 use crate::logical::catalog::prepared::{self as catalog, Found};
 use crate::pg::bgworker;
-use crate::workers::read;
+use crate::pg::bgworker::read;
 use commit::gid_prefix;
 
 /// Longest name of a prepared transaction, in bytes (GIDSIZE without the final zero).

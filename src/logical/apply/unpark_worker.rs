@@ -24,6 +24,7 @@ use super::resolve::Origins;
 use super::worker as apply_worker;
 use crate::logical::catalog::parked_rows::{self, WaitingTable};
 use crate::logical::catalog::worker_config;
+use crate::pg::xact;
 use crate::pg::{bgworker, latch, origin, run_as, server, spi};
 use crate::shmem::{self, tombstone_hints};
 
@@ -76,7 +77,7 @@ pub(crate) fn run() {
         if progress {
             continue;
         }
-        if crate::workers::read(nobody_waits).unwrap_or(false) {
+        if bgworker::read(nobody_waits).unwrap_or(false) {
             bgworker::exit(0);
         }
         latch::wait(LOOK);
@@ -104,7 +105,7 @@ fn nobody_waits() -> Result<bool, spi::Error> {
 
 /// Looks at all rows that wait: whether any returned, and what went wrong with the first that could not be looked at.
 fn look(here: NodeId) -> Result<(bool, Option<String>), String> {
-    let subscriptions = crate::workers::read(|| worker_config::subscriptions(None))?;
+    let subscriptions = bgworker::read(|| worker_config::subscriptions(None))?;
     let trusts_owners = |run_as| run_as == RunAs::SubscriptionOwner;
     let all = !subscriptions.is_empty()
         && subscriptions
@@ -117,14 +118,14 @@ fn look(here: NodeId) -> Result<(bool, Option<String>), String> {
     });
     let mut origins = Origins::new(here);
     let (mut progress, mut error) = (false, None);
-    for table in crate::workers::read(parked_rows::tables)? {
+    for table in bgworker::read(parked_rows::tables)? {
         let remote = Rc::new(described(&table));
-        for key in crate::workers::read(|| parked_rows::keys(&table))? {
+        for key in bgworker::read(|| parked_rows::keys(&table))? {
             bgworker::heed_signals(0);
             match bgworker::catch(|| one(&remote, &key, here, &mut origins)) {
                 Ok(Ok(returned)) => progress |= returned,
                 Ok(Err(failure)) => {
-                    exec::abort();
+                    xact::abort();
                     error = error.or(Some(failure));
                 }
                 Err(caught) => error = error.or(Some(caught.describe())),

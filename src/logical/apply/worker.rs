@@ -129,20 +129,20 @@ pub(crate) fn settle() {
 /// Applies what comes until the receiver is gone.
 fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<(), String> {
     let id = place.id.load(Acquire);
-    let subscription = crate::workers::read(|| worker_config::subscriptions(Some(id)))?
+    let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
         .ok_or_else(|| "the subscription is not in the catalog any more".to_owned())?;
     let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
     let here = local.origin().map_err(|error| error.to_string())?;
     let provider = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
-    let origin: Origin = crate::workers::read(|| origins::ensure(provider, &subscription.provider_uid))?
+    let origin: Origin = bgworker::read(|| origins::ensure(provider, &subscription.provider_uid))?
         .ok_or_else(|| "the replication origin could not be made".to_owned())?;
     bgworker::in_transaction(|| origin.use_in_session()).map_err(|caught| caught.describe())?;
     // What is started from counts as flushed, so it has to be.
     let start = subscription.start_after(origin.durable_progress());
     let mut seen = SeenVersions::new(PgTimestamp(subscription.created_at));
     // The table is a little behind, and outlives the server.
-    let (known, settled) = crate::workers::read(|| seen_origins::load(id))?;
+    let (known, settled) = bgworker::read(|| seen_origins::load(id))?;
     watermarks::tell_settled(provider, settled);
     for (node, timestamp) in known.into_iter().chain(seen_history::last(provider)) {
         seen.advance(node, timestamp);
@@ -226,7 +226,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                 {
                     saved = Instant::now();
                     // Without it a stream that starts again reports more than it should; nothing is lost.
-                    let _ = crate::workers::read(|| seen_origins::save(id, seen.iter(), settled));
+                    let _ = bgworker::read(|| seen_origins::save(id, seen.iter(), settled));
                 }
                 if !apply.in_transaction()
                     && let Some(left) = statistics.write()

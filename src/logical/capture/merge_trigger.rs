@@ -19,15 +19,13 @@ use super::insert_recheck;
 use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
 use crate::logical::apply::exec::{Stamp, lookup};
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
+use crate::logical::catalog::messages::NOTE_MESSAGE;
 use crate::logical::catalog::origins;
 use crate::node::identity;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::{compat, datum};
 use crate::shmem::{self, tombstone_hints};
-
-/// The prefix of the messages. Only the output plugin of this server reads them.
-pub(crate) const NOTE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
 
 /// What the server asks of a C function before it calls it.
 #[unsafe(no_mangle)]

@@ -14,7 +14,7 @@ use pg_ha_replication::conflict::{MergeRule, Resolver, Resolvers};
 use pgrx::pg_sys;
 
 use crate::guc;
-use crate::logical::output::publication::{get_partition_ancestors, scan};
+use crate::pg::systable::{get_partition_ancestors, scan};
 use crate::pg::{compat, inval};
 
 /// A merge column.

@@ -1,4 +1,4 @@
-//! The logical message by which a node tells how far everything is.
+//! The logical messages that pg_ha writes to the WAL, and other names that both ends of a stream must know.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,23 @@ use serde::{Deserialize, Serialize};
 use crate::pg::origin;
 use crate::pg::spi::Error;
 
-/// Its prefix.
+/// The logical message by which a subscriber learns whether the provider's commits wait for it; `on` or `off`.
+pub(crate) const SYNCHRONOUS_MESSAGE: &str = "pg_ha.synchronous";
+
+/// The logical message that begins a forwarded transaction which had been set aside on its way; its true position,
+/// in eight bytes with the least first.
+pub(crate) const RETRIED_MESSAGE: &str = "pg_ha.retried";
+
+/// The prefix of relay messages. Only the output plugin of this server reads them.
+pub(crate) const RELAY_MESSAGE: &core::ffi::CStr = c"pg_ha.relay";
+
+/// The prefix of pre-image messages. Only the output plugin of this server reads them.
+pub(crate) const NOTE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
+
+/// How the names of all transactions begin that are prepared here for a provider's.
+pub(crate) const GID_PREFIX: &str = "pg_ha_";
+
+/// The prefix of the watermark message, which carries [`Settled`].
 pub(crate) const MESSAGE: &str = "pg_ha.settled";
 
 /// The prefix of the message by which a node tells that what it writes from here on may rest on a row that it asked for, as

@@ -2,11 +2,7 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::logical::apply::exec::ApplyError;
-use crate::logical::apply::exec::truncate::delete_rows::{EmptyError, is_referenced};
-use crate::pg::bgworker::with_latest_snapshot;
 use crate::pg::relation::with_partitions;
-use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{Error, Row, execute, read, read_one, write};
 use crate::pg::{origin, server};
 
@@ -439,34 +435,6 @@ pub(crate) fn lock(qualified_name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives back the room of an ordinary table that holds no rows, where it is much: what a copy that failed left behind
-/// would otherwise stand before the rows of the next one. False if it holds rows after all: those of a transaction that
-/// was open when somebody looked.
-pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
-    let large = read_one(
-        "SELECT relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 1048576 FROM pg_catalog.pg_class \
-          WHERE oid = $1::pg_catalog.regclass",
-        &[qualified_name.into()],
-        |row| row.get::<bool>(1),
-    )?;
-    if large == Some(true) && !is_referenced(qualified_name)? {
-        // TRUNCATE would wait for its writers and then remove what they wrote.
-        execute(
-            &format!("LOCK TABLE ONLY {qualified_name} IN ACCESS EXCLUSIVE MODE"),
-            &[],
-        )?;
-        if with_latest_snapshot(|| holds_rows(qualified_name))? {
-            return Ok(false);
-        }
-        as_owner(
-            qualified_name,
-            Operation::Truncate,
-            &format!("TRUNCATE ONLY {qualified_name}"),
-        )?;
-    }
-    Ok(true)
-}
-
 /// Whether triggers or rules of users' run where changes of a table, or of its partitions, are applied.
 pub(crate) fn runs_triggers(table: Oid) -> Result<bool, Error> {
     let found = read_one(
@@ -480,17 +448,6 @@ pub(crate) fn runs_triggers(table: Oid) -> Result<bool, Error> {
         |row| row.get(1),
     )?;
     Ok(found.unwrap_or_default())
-}
-
-/// Runs a statement on a table as whoever its changes are applied as: triggers of the table run by it.
-pub(crate) fn as_owner(
-    qualified_name: &str,
-    operation: Operation,
-    statement: &str,
-) -> Result<(), EmptyError> {
-    let oid = oid_of(qualified_name)?.ok_or_else(|| ApplyError::MissingTable(qualified_name.to_owned()))?;
-    run_as::as_owner_of(oid, qualified_name, operation, || execute(statement, &[]))??;
-    Ok(())
 }
 
 /// The local table of that name, without locking it.

@@ -5,7 +5,6 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::logical::apply::exec::ApplyError;
 use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{Error, read_one};
 
@@ -133,7 +132,7 @@ pub(crate) fn find(
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskedError {
     #[error(transparent)]
-    Table(#[from] ApplyError),
+    Table(#[from] run_as::Error),
     #[error(transparent)]
     Catalog(#[from] Error),
 }

@@ -19,7 +19,8 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::cork;
 use crate::pg::error::Report;
-use crate::pg::{latch, now, server, shmem};
+use crate::pg::{latch, now, server};
+use crate::shmem;
 use crate::shmem::holdback::{self, Released};
 
 /// libpq.h: how a backend speaks to its client.

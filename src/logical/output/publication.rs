@@ -13,12 +13,8 @@ use super::relation::{Column, Membership, Published};
 use super::session::{ColumnForm, Session};
 use crate::logical::catalog::conflict_rules::TRIGGER;
 use crate::logical::catalog::row_filter::RowFilter;
+use crate::pg::systable::{get_partition_ancestors, scan};
 use crate::pg::{compat, datum};
-
-// Exported by the server and not bound by pgrx.
-unsafe extern "C-unwind" {
-    pub(crate) fn get_partition_ancestors(relation: pg_sys::Oid) -> *mut pg_sys::List;
-}
 
 /// What the changes of a table need.
 ///
@@ -394,122 +390,5 @@ impl Catalog {
             });
         }
         entries
-    }
-}
-
-/// A row of a small catalog table, read column by column.
-pub(crate) struct CatalogRow {
-    tuple: pg_sys::HeapTuple,
-    desc: pg_sys::TupleDesc,
-}
-
-impl CatalogRow {
-    fn value(&self, column: &CStr) -> Option<pg_sys::Datum> {
-        // SAFETY: the tuple belongs to the descriptor; the attribute number was found in it.
-        unsafe {
-            for index in 0..(*self.desc).natts as usize {
-                let attribute = compat::attribute(self.desc, index);
-                if CStr::from_ptr(attribute.attname.data.as_ptr()) == column {
-                    let mut null = true;
-                    let datum = pg_sys::heap_getattr(self.tuple, index as i32 + 1, self.desc, &mut null);
-                    return (!null).then_some(datum);
-                }
-            }
-        }
-        None
-    }
-
-    pub(crate) fn integer(&self, column: &CStr) -> i32 {
-        self.value(column).map_or(0, |datum| datum.value() as i32)
-    }
-
-    fn boolean(&self, column: &CStr) -> bool {
-        self.value(column).is_some_and(|datum| datum.value() as u8 != 0)
-    }
-
-    pub(crate) fn text(&self, column: &CStr) -> Option<CString> {
-        // SAFETY: the column is of type text; the copy lives until the current memory context is reset.
-        self.value(column)
-            .map(|datum| unsafe { CStr::from_ptr(pg_sys::text_to_cstring(datum.cast_mut_ptr())).to_owned() })
-    }
-
-    /// The elements of a column of type text[], as identifiers.
-    fn names(&self, column: &CStr) -> Option<Vec<String>> {
-        let datum = self.value(column)?;
-        let (mut elements, mut nulls, mut count) = (core::ptr::null_mut(), core::ptr::null_mut(), 0);
-        // SAFETY: the array is detoasted, its elements are text; both live until the current memory context is reset.
-        unsafe {
-            pg_sys::deconstruct_array(
-                pg_sys::pg_detoast_datum(datum.cast_mut_ptr()).cast(),
-                pg_sys::TEXTOID,
-                -1,
-                false,
-                pg_sys::TYPALIGN_INT as core::ffi::c_char,
-                &mut elements,
-                &mut nulls,
-                &mut count,
-            );
-            let names = (0..count as usize)
-                .filter(|index| !*nulls.add(*index))
-                .map(|index| {
-                    let element: pg_sys::Datum = *elements.add(index);
-                    datum::identifier(pg_sys::text_to_cstring(element.cast_mut_ptr()))
-                });
-            Some(names.collect())
-        }
-    }
-
-    fn name(&self, column: &CStr) -> String {
-        // SAFETY: the column is of type name, whose datum points to a nul-terminated array.
-        self.value(column).map_or_else(String::new, |datum| unsafe {
-            datum::identifier(datum.cast_mut_ptr::<pg_sys::NameData>().cast())
-        })
-    }
-}
-
-/// Scans a catalog table, by its index's first column (an oid) where a key is given.
-///
-/// # Safety
-/// In a transaction; the relations exist.
-pub(crate) unsafe fn scan(
-    table: pg_sys::Oid,
-    index: pg_sys::Oid,
-    key: Option<pg_sys::Oid>,
-    mut each: impl FnMut(CatalogRow),
-) {
-    // SAFETY: the server's own way to read catalogs under the current catalog snapshot.
-    unsafe {
-        let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
-        let mut keys = [pg_sys::ScanKeyData::default()];
-        if let Some(key) = key {
-            pg_sys::ScanKeyInit(
-                &mut keys[0],
-                1,
-                pg_sys::BTEqualStrategyNumber as u16,
-                pg_sys::F_OIDEQ.into(),
-                pg_sys::Datum::from(key),
-            );
-        }
-        let count = i32::from(key.is_some());
-        let scan = pg_sys::systable_beginscan(
-            relation,
-            index,
-            key.is_some(),
-            core::ptr::null_mut(),
-            count,
-            keys.as_mut_ptr(),
-        );
-        loop {
-            let tuple = pg_sys::systable_getnext(scan);
-            if tuple.is_null() {
-                break;
-            }
-            each(CatalogRow {
-                tuple,
-                desc: (*relation).rd_att,
-            });
-        }
-        pg_sys::systable_endscan(scan);
-        pg_sys::table_close(relation, pg_sys::AccessShareLock as i32);
     }
 }

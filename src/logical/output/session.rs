@@ -21,6 +21,7 @@ pub(crate) use super::relation::ColumnForm;
 
 use super::origin_filter::Forward;
 use super::relation::Published;
+use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
 use crate::pg::{server, slot};
 use crate::shmem::{self, watermarks};
 use streaming::Streams;
@@ -30,13 +31,6 @@ const FRAME_LIMIT: usize = 64 * 1024;
 
 /// Prefix of the logical messages that belong to pg_ha; others are applications' own and are not sent.
 pub(crate) const MESSAGE_PREFIX: &str = "pg_ha.";
-
-/// The logical message by which a subscriber learns whether the provider's commits wait for it; `on` or `off`.
-pub(crate) const SYNCHRONOUS_MESSAGE: &str = "pg_ha.synchronous";
-
-/// The logical message that begins a forwarded transaction which had been set aside on its way; its true position,
-/// in eight bytes with the least first.
-pub(crate) const RETRIED_MESSAGE: &str = "pg_ha.retried";
 
 /// Why streaming cannot start.
 pub(crate) struct Refusal {

@@ -20,11 +20,11 @@ use crate::node::events::{self, Severity};
 use crate::node::identity;
 use crate::node::peer::find_primary::{self, NotFound};
 use crate::node::peer::handshake::{self, Response};
+use crate::pg::bgworker::read;
 use crate::pg::libpq::Patience;
 use crate::pg::walreceiver::Connection;
 use crate::pg::{bgworker, latch};
 use crate::shmem::{self, layout};
-use crate::workers::read;
 
 /// How long one member may take to answer while others may be primary.
 const MEMBER: Duration = Duration::from_secs(2);

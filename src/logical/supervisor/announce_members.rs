@@ -7,10 +7,10 @@ use pgrx::prelude::*;
 
 use crate::node::catalog::{self, Node};
 use crate::node::peer::handshake::MEMBERS_MESSAGE;
+use crate::pg::bgworker::read;
 use crate::pg::slot::view;
 use crate::pg::{latch, origin};
 use crate::shmem::{self, fence};
-use crate::workers::read;
 
 /// A server that has been fenced for so long is one that another primary may have taken the place of.
 const FENCED: Duration = Duration::from_secs(2);

@@ -58,7 +58,7 @@ pub(crate) fn run() {
 
 /// The slots of subscriptions, with the nodes that have them.
 fn slots_in_use() -> Option<Vec<String>> {
-    let subscriptions = crate::workers::read(|| worker_config::subscriptions(None)).ok()?;
+    let subscriptions = bgworker::read(|| worker_config::subscriptions(None)).ok()?;
     let slots = subscriptions
         .iter()
         .map(|subscription| notes::in_use(&subscription.slot_name, &subscription.provider_uid));
@@ -67,7 +67,7 @@ fn slots_in_use() -> Option<Vec<String>> {
 
 /// Who may have the slot now that a note is about.
 fn members_of(note: &notes::Leftover) -> Vec<Node> {
-    crate::workers::read(|| catalog::group_of(|node| Some(&node.node_uid) == note.provider.as_ref()))
+    bgworker::read(|| catalog::group_of(|node| Some(&node.node_uid) == note.provider.as_ref()))
         .unwrap_or_default()
 }
 

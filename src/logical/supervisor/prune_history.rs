@@ -51,7 +51,7 @@ impl History {
         // Somebody may have locked the table, or no standby may be there to confirm: the supervisor must not wait.
         let purged = bgworker::with_setting(c"lock_timeout", c"100ms", || {
             bgworker::with_setting(c"synchronous_commit", c"off", || {
-                crate::workers::read(|| -> Result<usize, spi::Error> {
+                bgworker::read(|| -> Result<usize, spi::Error> {
                     let conflicts = conflict_history::purge(most, retention, self.batch)?;
                     Ok(conflicts + exceptions::purge(of_exceptions, self.batch)?)
                 })

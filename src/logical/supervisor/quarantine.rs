@@ -72,7 +72,7 @@ impl Mended {
     }
 
     fn look(&mut self) -> Duration {
-        match crate::workers::read(exceptions::mended_table) {
+        match bgworker::read(exceptions::mended_table) {
             Ok(Some(table)) => {
                 let again = self
                     .last
@@ -125,7 +125,7 @@ impl Holds {
         if unattended.is_empty() {
             return LOOK;
         }
-        match crate::workers::read(exceptions::oldest_pending) {
+        match bgworker::read(exceptions::oldest_pending) {
             Ok(oldest) => {
                 self.complained = false;
                 for (id, place, held) in unattended {

@@ -7,6 +7,7 @@ use pgrx::prelude::*;
 
 use crate::guc;
 use crate::node::events::{self, Severity};
+use crate::pg::bgworker;
 use crate::pg::error::Report;
 use crate::pg::latch;
 use crate::pg::slot::view::{self, Retaining};
@@ -32,7 +33,7 @@ impl Retention {
         if since < LOOK {
             return Some(LOOK - since);
         }
-        let slots = match crate::workers::read(view::retaining) {
+        let slots = match bgworker::read(view::retaining) {
             Ok(slots) => slots,
             Err(error) => {
                 self.complain(format!("pg_ha cannot look at the replication slots: {error}"));

@@ -203,7 +203,7 @@ impl Memory {
             }
             self.floor = floor;
         }
-        let told = crate::workers::read(|| {
+        let told = bgworker::read(|| {
             // Once more, for subscribers that have started since.
             if let Some(held) = watermarks::any_held() {
                 messages::tell_gap(held.0);
@@ -220,8 +220,8 @@ impl Memory {
     /// Learns, once, up to where deletes were forgotten too early, and may have been in time.
     pub(super) fn learn_forgotten(&mut self) -> Result<(), String> {
         if !self.knows_forgotten {
-            tombstones::heed_forgotten(&crate::workers::read(tombstones::forgotten)?);
-            for (provider, settled) in crate::workers::read(seen_origins::settled)? {
+            tombstones::heed_forgotten(&bgworker::read(tombstones::forgotten)?);
+            for (provider, settled) in bgworker::read(seen_origins::settled)? {
                 watermarks::tell_settled(provider, settled);
             }
             self.knows_forgotten = true;
@@ -234,10 +234,10 @@ impl Memory {
         if !self.counted {
             // Deletes of transactions that were prepared before can be neither seen nor counted.
             let since = self.since;
-            if crate::workers::read(|| tombstones::any_prepared(since))? {
+            if bgworker::read(|| tombstones::any_prepared(since))? {
                 return Ok(());
             }
-            crate::workers::read(tombstones::count)?;
+            bgworker::read(tombstones::count)?;
             self.counted = true;
         }
         let mut known = watermarks::acknowledged().0;
@@ -256,7 +256,7 @@ impl Memory {
             self.counts = None;
             return Ok(());
         }
-        let counts = crate::workers::read(tombstones::counts)?;
+        let counts = bgworker::read(tombstones::counts)?;
         // What was remembered by then was committed by now, here or, as far as it is applied, there.
         let newest = watermarks::newest_reached().0.max(clock::floor()).max(pg::now());
         self.counts = counts.map(|counts| (newest, counts));
@@ -273,7 +273,7 @@ impl Memory {
         let (acknowledged, batch) = (watermarks::acknowledged().0, self.batch);
         // Somebody may copy from here whose streams from others begin earlier, and who is not known here yet.
         let kept = pg::now().saturating_sub(micros(guc::conflict_horizon()));
-        let purged = crate::workers::read(|| {
+        let purged = bgworker::read(|| {
             let most = guc::max_dead_rows();
             let purged = tombstones::purge(here, (acknowledged, kept), expired, most, batch)?;
             tombstones::note_forgotten(&purged.too_early)?;

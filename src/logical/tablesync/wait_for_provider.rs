@@ -28,14 +28,13 @@ const ASKING: Duration = Duration::from_millis(500);
 /// is before their slots, or has been passed. For as long as that takes, since the copy would be wrong for good; after
 /// `ha.connect_timeout` its tables say why. Outside of a transaction.
 pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
-    let subscriptions =
-        || crate::workers::read(|| worker_config::subscriptions(None)).map_err(Failure::Catalog);
+    let subscriptions = || bgworker::read(|| worker_config::subscriptions(None)).map_err(Failure::Catalog);
     let mut others = subscriptions()?;
     others.retain(|other| other.provider_node != i32::from(work.provider.get()));
     if others.is_empty() {
         return Ok(());
     }
-    let here = crate::workers::read(copied_progress::here).map_err(Failure::Catalog)?;
+    let here = bgworker::read(copied_progress::here).map_err(Failure::Catalog)?;
     let there = in_transaction(|| provider::progress(connection))?;
     let started = Instant::now();
     for other in others {

@@ -39,6 +39,7 @@ use crate::logical::clock;
 use crate::node::events::{self, Severity};
 use crate::pg::origin::{self, Origin};
 use crate::pg::walreceiver::{Connection, StreamError};
+use crate::pg::xact;
 use crate::pg::{bgworker, latch, run_as, server, spi};
 use crate::shmem::tablesync::{self, Phase};
 use crate::shmem::{self, layout, subscription};
@@ -208,7 +209,7 @@ pub(crate) fn run(index: usize) {
         Ok(None) => {}
         Ok(Some(work)) => {
             if let Err(failure) = perform(&work) {
-                exec::abort();
+                xact::abort();
                 complain(&work, &failure);
             }
         }
@@ -240,8 +241,8 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
         return Ok(None);
     };
     let ids: Vec<i32> = copies.iter().map(|copy| copy.table_id()).collect();
-    let subscription = crate::workers::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
-    let mut tables = crate::workers::read(|| catalog::pending_among(&ids))?;
+    let subscription = bgworker::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
+    let mut tables = bgworker::read(|| catalog::pending_among(&ids))?;
     let pieces: Vec<Piece> = copies
         .into_iter()
         .filter_map(|copy| {
@@ -268,9 +269,9 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
     let provider = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
     run_as::run_as(subscription.options.run_as());
     wait_for_applier(place);
-    let origin = crate::workers::read(|| origins::ensure_for_copies(provider, &subscription.provider_uid))?
+    let origin = bgworker::read(|| origins::ensure_for_copies(provider, &subscription.provider_uid))?
         .ok_or_else(|| "the replication origin of copies could not be made".to_owned())?;
-    let nodes = crate::workers::read(worker_config::nodes)?;
+    let nodes = bgworker::read(worker_config::nodes)?;
     let ours = [here, provider].map(|node| i32::from(node.get()));
     let others = nodes
         .iter()
@@ -474,7 +475,7 @@ fn bring_rows(
 fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
     let name = table.qualified_name();
     bgworker::with_latest_snapshot(|| match table.existing_rows {
-        ExistingRows::Refuse if catalog::holds_rows(&name)? || !catalog::shrink(&name)? => {
+        ExistingRows::Refuse if catalog::holds_rows(&name)? || !delete_rows::shrink(&name)? => {
             Err(Failure::NotEmpty)
         }
         ExistingRows::Refuse => Ok(()),
@@ -521,7 +522,7 @@ pub(crate) fn complain(work: &Work, failure: &Failure) {
         format!("copy of table {name} failed: {why}{advice}")
     };
     let lasting = !failure.is_passing();
-    let changed = crate::workers::read(|| {
+    let changed = bgworker::read(|| {
         failed.iter().try_fold(false, |changed, table| {
             Ok::<_, spi::Error>(catalog::set_error(table.table_id, &reason(table), lasting)? || changed)
         })

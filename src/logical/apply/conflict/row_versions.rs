@@ -21,8 +21,8 @@ use super::{sync_versions, tombstones};
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, Dead, Stamp, lookup};
-use crate::logical::output::publication::get_partition_ancestors;
 use crate::pg::origin::Origin;
+use crate::pg::systable::get_partition_ancestors;
 use crate::pg::{compat, datum, inval, server};
 use crate::shmem::tombstone_hints;
 

@@ -15,7 +15,7 @@ use crate::logical::apply::paths::Lane;
 use crate::logical::apply::preimage::Kept;
 use crate::logical::apply::quarantine::{Head, Replay, Why, is_change};
 use crate::logical::catalog::exceptions::Fault;
-use crate::logical::output::session::RETRIED_MESSAGE;
+use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::pg::origin::Origin;
 use crate::pg::subxact;
 

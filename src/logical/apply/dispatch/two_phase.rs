@@ -17,6 +17,7 @@ use crate::logical::apply::exec::target::{Key, Target};
 use crate::logical::apply::paths::Lane;
 use crate::logical::apply::two_phase::commit;
 use crate::logical::catalog::subscription_tables;
+use crate::pg::xact;
 use crate::pg::{bgworker, run_as};
 
 impl Apply {
@@ -64,7 +65,7 @@ impl Apply {
 
     /// Gives the transaction up that was begun so.
     pub(crate) fn give_up(&mut self) {
-        exec::abort();
+        xact::abort();
         self.forget_open_transaction();
         self.check.give_up();
     }

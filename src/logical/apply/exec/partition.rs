@@ -334,7 +334,7 @@ impl PartitionedTable {
             let slot = self.root.new_row;
             let leaf = &mut self.leaves[place];
             let entered = leaf.table.enter();
-            let outcome = (|| {
+            let outcome = (|| -> Result<bool, ApplyError> {
                 let found = leaf
                     .table
                     .find(&leaf.target, away.search.0, away.search.1, true)?;

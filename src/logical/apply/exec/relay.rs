@@ -14,11 +14,9 @@ use super::table::OpenTable;
 use super::target::{Key, Target};
 use super::{ApplyError, Judge, truncate};
 use crate::logical::apply::conflict::row_versions;
+use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::pg::error::Report;
 use crate::pg::{compat, origin};
-
-/// The prefix of the messages. Only the output plugin of this server reads them.
-pub(crate) const RELAY_MESSAGE: &core::ffi::CStr = c"pg_ha.relay";
 
 /// Does nothing where what this process writes is sent to nobody.
 fn log(relay: &Relay<'_>) {

@@ -384,7 +384,7 @@ impl Target {
 
     /// Whether the acting user may make this change.
     pub(crate) fn check(&self, operation: Operation) -> Result<(), ApplyError> {
-        self.rights.check(self.actor, &self.name, operation)
+        Ok(self.rights.check(self.actor, &self.name, operation)?)
     }
 
     /// Begins to act as whoever changes the table.

@@ -28,6 +28,7 @@ use crate::logical::catalog::exceptions::{self as catalog, Fault, PendingChange}
 use crate::logical::catalog::messages::Settled;
 use crate::logical::catalog::{origins, subscription_tables, worker_config};
 use crate::pg::origin::Origin;
+use crate::pg::xact;
 use crate::pg::{bgworker, latch, run_as};
 use crate::shmem::{self, layout, subscription};
 
@@ -87,7 +88,7 @@ fn retry(wanted: Option<i64>) -> Result<(), String> {
     let mut known = HashMap::new();
     let mut attempted = HashSet::new();
     loop {
-        let mut left = crate::workers::read(|| catalog::pending(wanted))?;
+        let mut left = bgworker::read(|| catalog::pending(wanted))?;
         left.retain(|id| attempted.insert(*id));
         if left.is_empty() {
             return Ok(());
@@ -115,7 +116,7 @@ enum Tried {
 
 /// Retries one transaction, and writes down what became of it.
 fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
-    let Some(pending) = crate::workers::read(|| catalog::find(id))? else {
+    let Some(pending) = bgworker::read(|| catalog::find(id))? else {
         return Ok(Tried::Other);
     };
     let subscription_id = pending.subscription_id;
@@ -130,7 +131,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
                     message: format!("subscription \"{}\" is not there any more", pending.subscription),
                     detail: None,
                 };
-                return crate::workers::read(|| catalog::set_failed(id, None, &fault)).map(|()| Tried::Other);
+                return bgworker::read(|| catalog::set_failed(id, None, &fault)).map(|()| Tried::Other);
             }
         }
     }
@@ -142,7 +143,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
     known.learn(id, subscription_id)?;
     if let Some(earlier) = known.ahead_of(id) {
         let message = format!("an earlier change of the same row is pending: exception {earlier}");
-        return crate::workers::read(|| catalog::set_blocked(id, &message)).map(|()| Tried::Behind);
+        return bgworker::read(|| catalog::set_blocked(id, &message)).map(|()| Tried::Behind);
     }
     for attempt in 1.. {
         match known.try_out(&pending) {
@@ -157,8 +158,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
             }
             Err((number, trouble)) => {
                 let fault = trouble.fault(error_context::take_place());
-                return crate::workers::read(|| catalog::set_failed(id, number, &fault))
-                    .map(|()| Tried::Other);
+                return bgworker::read(|| catalog::set_failed(id, number, &fault)).map(|()| Tried::Other);
             }
         }
     }
@@ -172,7 +172,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
 
 impl Known {
     fn find(subscription_id: i32) -> Result<Option<Known>, String> {
-        let found = crate::workers::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
+        let found = bgworker::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
         let (Some(subscription), Some(place)) = (found, subscription::find(subscription_id)) else {
             return Ok(None);
         };
@@ -202,7 +202,7 @@ impl Known {
         }
         let mut changes = Vec::new();
         for of in self.apply.beside()?.iter().chain([&subscription_id]) {
-            changes.extend(crate::workers::read(|| catalog::pending_changes(*of, 0))?);
+            changes.extend(bgworker::read(|| catalog::pending_changes(*of, 0))?);
         }
         self.waiting = Quarantine::new();
         self.changes.clear();
@@ -246,12 +246,12 @@ impl Known {
         let trouble = match outcome {
             Ok(Ok(true)) => return Ok(true),
             Ok(Ok(false)) => {
-                exec::abort();
+                xact::abort();
                 self.apply.forget_open_transaction();
                 return Ok(false);
             }
             Ok(Err(failure)) => {
-                exec::abort();
+                xact::abort();
                 Trouble::of(&failure)
             }
             Err(caught) => Trouble::from(caught),
@@ -334,7 +334,7 @@ impl Known {
             lane,
             path,
         };
-        crate::workers::read(|| origins::ensure_way(&way))
+        bgworker::read(|| origins::ensure_way(&way))
             .map_err(Failure::Quarantine)?
             .ok_or_else(|| Failure::Quarantine("the replication origin could not be made".to_owned()))
     }
@@ -342,7 +342,7 @@ impl Known {
 
 /// Tables that are to be copied, or were: what came before their copies is in them.
 fn gates(subscription_id: i32) -> Result<HashMap<(String, String), Gate>, String> {
-    let tables = crate::workers::read(|| subscription_tables::copied_until(subscription_id))?;
+    let tables = bgworker::read(|| subscription_tables::copied_until(subscription_id))?;
     Ok(tables
         .into_iter()
         .map(|table| {

@@ -6,6 +6,7 @@ use std::ffi::CString;
 
 use pgrx::pg_sys;
 
+use crate::logical::catalog::messages::GID_PREFIX;
 use crate::pg::origin::Origin;
 use crate::pg::run_as;
 
@@ -13,9 +14,6 @@ use crate::pg::run_as;
 unsafe extern "C-unwind" {
     fn FinishPreparedTransaction(gid: *const c_char, is_commit: bool);
 }
-
-/// How the names of all transactions begin that are prepared here for a provider's.
-pub(crate) const GID_PREFIX: &str = "pg_ha_";
 
 /// How those of one subscription begin.
 pub(crate) fn gid_prefix(subscription_id: i32) -> String {

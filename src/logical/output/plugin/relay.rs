@@ -7,7 +7,8 @@ use pg_ha_replication::protocol::codec::{Relay, Truncate};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::{plugin, row_change, truncated, written};
-use crate::logical::output::session::{Change, RETRIED_MESSAGE};
+use crate::logical::catalog::messages::RETRIED_MESSAGE;
+use crate::logical::output::session::Change;
 use crate::pg::error::Report;
 
 /// # Safety

@@ -9,7 +9,7 @@ use pgrx::pg_sys;
 use pgrx::prelude::*;
 
 use super::{Origin, Report, plugin, send, send_waiting, transaction, written};
-use crate::logical::apply::two_phase::commit::GID_PREFIX;
+use crate::logical::catalog::messages::GID_PREFIX;
 use crate::logical::output::session::Session;
 
 pub(super) fn register(callbacks: &mut pg_sys::OutputPluginCallbacks) {

@@ -4,12 +4,13 @@ use pg_ha_replication::conflict::types::Version;
 
 use crate::logical::apply::conflict::row_versions::KeyExpression;
 use crate::logical::apply::exec::ApplyError;
-use crate::logical::catalog::subscription_tables::{as_owner, rows_of};
+use crate::logical::catalog::subscription_tables::{holds_rows, oid_of, rows_of};
 use crate::logical::catalog::tombstones::{LaterLives, time as sql_time};
+use crate::pg::bgworker::with_latest_snapshot;
 use crate::pg::relation::with_partitions;
-use crate::pg::run_as::Operation;
+use crate::pg::run_as::{self, Operation};
 use crate::pg::server;
-use crate::pg::spi::{Error, read, read_one};
+use crate::pg::spi::{Error, execute, read, read_one};
 use crate::shmem;
 
 /// Whether foreign keys of other tables lead to the table or its partitions.
@@ -39,6 +40,12 @@ pub(crate) enum EmptyError {
     Catalog(#[from] Error),
 }
 
+impl From<run_as::Error> for EmptyError {
+    fn from(error: run_as::Error) -> Self {
+        EmptyError::Table(error.into())
+    }
+}
+
 /// Removes all rows of the local table, as its owner: by TRUNCATE, which waits for its readers, or row by row where
 /// foreign keys of other tables lead to it and TRUNCATE would take these along.
 pub(crate) fn empty(qualified_name: &str) -> Result<(), EmptyError> {
@@ -49,6 +56,41 @@ pub(crate) fn empty(qualified_name: &str) -> Result<(), EmptyError> {
         (Operation::Truncate, format!("TRUNCATE {rows}"))
     };
     as_owner(qualified_name, operation, &statement)
+}
+
+/// Gives back the room of an ordinary table that holds no rows, where it is much: what a copy that failed left behind
+/// would otherwise stand before the rows of the next one. False if it holds rows after all: those of a transaction that
+/// was open when somebody looked.
+pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
+    let large = read_one(
+        "SELECT relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 1048576 FROM pg_catalog.pg_class \
+          WHERE oid = $1::pg_catalog.regclass",
+        &[qualified_name.into()],
+        |row| row.get::<bool>(1),
+    )?;
+    if large == Some(true) && !is_referenced(qualified_name)? {
+        // TRUNCATE would wait for its writers and then remove what they wrote.
+        execute(
+            &format!("LOCK TABLE ONLY {qualified_name} IN ACCESS EXCLUSIVE MODE"),
+            &[],
+        )?;
+        if with_latest_snapshot(|| holds_rows(qualified_name))? {
+            return Ok(false);
+        }
+        as_owner(
+            qualified_name,
+            Operation::Truncate,
+            &format!("TRUNCATE ONLY {qualified_name}"),
+        )?;
+    }
+    Ok(true)
+}
+
+/// Runs a statement on a table as whoever its changes are applied as: triggers of the table run by it.
+fn as_owner(qualified_name: &str, operation: Operation, statement: &str) -> Result<(), EmptyError> {
+    let oid = oid_of(qualified_name)?.ok_or_else(|| ApplyError::MissingTable(qualified_name.to_owned()))?;
+    run_as::as_owner_of(oid, qualified_name, operation, || execute(statement, &[]))??;
+    Ok(())
 }
 
 /// The true versions of a table's rows, where their writers do not tell them, as far as it matters what is newer than a time.

@@ -1,0 +1,108 @@
+//! Settings of failover: fence, restart and rejoin.
+
+use std::ffi::CString;
+use std::time::Duration;
+
+use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
+
+use super::{milliseconds, text};
+
+static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
+static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::new(RestartMethod::exec);
+static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static STOP_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
+static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
+static DISCARDED_WAL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
+
+/// The words of `ha.restart_method`.
+#[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
+#[allow(non_camel_case_types, reason = "as users write them")]
+enum RestartMethod {
+    exec,
+    command,
+}
+
+pub(super) fn define() {
+    GucRegistry::define_bool_guc(
+        c"ha.fence_reads",
+        c"Whether a primary that reaches no quorum of its group refuses to read users' tables, too.",
+        c"Another member may be primary by then, and have newer rows. Standbys can be read in any case.",
+        &FENCE_READS,
+        GucContext::Suset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_enum_guc(
+        c"ha.restart_method",
+        c"How a server restarts that has to become a standby.",
+        c"exec: from inside, with the same process id; command: by ha.restart_command.",
+        &RESTART_METHOD,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_string_guc(
+        c"ha.restart_command",
+        c"The shell command that restarts this server, where ha.restart_method is command.",
+        c"It is run as the server's user, and has to stop the server and start it again.",
+        &RESTART_COMMAND,
+        GucContext::Sighup,
+        GucFlags::SUPERUSER_ONLY,
+    );
+    GucRegistry::define_int_guc(
+        c"ha.stop_timeout",
+        c"How long a server that restarts from inside may take to stop before it is ended at once.",
+        c"0: as long as it takes.",
+        &STOP_TIMEOUT,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_bool_guc(
+        c"ha.hold_back_subscribers",
+        c"Logical subscribers get only what the standbys have that may be promoted automatically.",
+        c"Off: they get it at once, and may be ahead of the next primary.",
+        &HOLD_BACK_SUBSCRIBERS,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.discarded_wal_max_size",
+        c"How much WAL is kept that this server gave up when it came back to its group.",
+        c"It lies in the state directory; the oldest makes way. 0: none is kept.",
+        &DISCARDED_WAL_MAX_SIZE,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MB,
+    );
+}
+
+/// `ha.fence_reads`.
+pub(crate) fn fence_reads() -> bool {
+    FENCE_READS.get()
+}
+
+/// `ha.restart_command`, where `ha.restart_method` asks for it and it is set.
+pub(crate) fn restart_command() -> Option<String> {
+    text(&RESTART_COMMAND).filter(|_| RESTART_METHOD.get() == RestartMethod::command)
+}
+
+/// Whether `ha.restart_method` asks for a command that is not there.
+pub(crate) fn lacks_restart_command() -> bool {
+    RESTART_METHOD.get() == RestartMethod::command && text(&RESTART_COMMAND).is_none()
+}
+
+/// `ha.stop_timeout`; None: there is no limit.
+pub(crate) fn stop_timeout() -> Option<Duration> {
+    Some(milliseconds(&STOP_TIMEOUT)).filter(|limit| !limit.is_zero())
+}
+
+/// `ha.discarded_wal_max_size` in bytes.
+pub(crate) fn discarded_wal_max_bytes() -> u64 {
+    u64::from(DISCARDED_WAL_MAX_SIZE.get().unsigned_abs()) << 20
+}
+
+/// Whether logical subscribers wait for standbys.
+pub(crate) fn holds_back_subscribers() -> bool {
+    HOLD_BACK_SUBSCRIBERS.get()
+}

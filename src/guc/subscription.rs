@@ -1,0 +1,163 @@
+//! Settings of subscriptions, their slots and table sync.
+
+use std::time::Duration;
+
+use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
+
+use super::milliseconds;
+
+/// Most subscriptions of one node; `ha.max_subscriptions` may lower it.
+pub(crate) const MAX_SUBSCRIPTIONS: usize = 256;
+
+/// Most (subscription, table) pairs with counters of their own; changes to further tables are still applied and are
+/// counted in the subscription's totals.
+pub(crate) const MAX_TABLES: usize = 8192;
+
+static SLOT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300_000);
+static SUBSCRIPTION_LIMIT: GucSetting<i32> = GucSetting::<i32>::new(32);
+static MAX_TRACKED_TABLES: GucSetting<i32> = GucSetting::<i32>::new(4096);
+static RETRY_MIN: GucSetting<i32> = GucSetting::<i32>::new(500);
+static RETRY_MAX: GucSetting<i32> = GucSetting::<i32>::new(30_000);
+static SYNC_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(2);
+static DUPLICATE_RETENTION: GucSetting<i32> = GucSetting::<i32>::new(24 * 60);
+static SEQUENCE_BUFFER: GucSetting<i32> = GucSetting::<i32>::new(1000);
+static MAX_SLOT_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(0);
+
+pub(super) fn define() {
+    GucRegistry::define_int_guc(
+        c"ha.slot_timeout",
+        c"How long ha.sub_create waits for the provider to make a slot.",
+        c"The provider first waits for the transactions that are running on it.",
+        &SLOT_TIMEOUT,
+        1_000,
+        i32::MAX,
+        GucContext::Suset,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_int_guc(
+        c"ha.max_subscriptions",
+        c"How many subscriptions this node can have.",
+        c"",
+        &SUBSCRIPTION_LIMIT,
+        1,
+        MAX_SUBSCRIPTIONS as i32,
+        GucContext::Postmaster,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.max_tracked_tables",
+        c"For how many tables counters are kept in shared memory.",
+        c"Further tables replicate as well; only their counters are missing.",
+        &MAX_TRACKED_TABLES,
+        16,
+        MAX_TABLES as i32,
+        GucContext::Postmaster,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.retry_min",
+        c"How long a worker waits before its first retry.",
+        c"The wait doubles with every failure in a row, up to ha.retry_max.",
+        &RETRY_MIN,
+        10,
+        3_600_000,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_int_guc(
+        c"ha.retry_max",
+        c"The longest wait between two retries.",
+        c"",
+        &RETRY_MAX,
+        10,
+        3_600_000,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_int_guc(
+        c"ha.sync_workers",
+        c"How many tables of a subscription are copied at once.",
+        c"Each takes a background worker here, and a replication connection and a slot on the provider, while it runs.",
+        &SYNC_WORKERS,
+        1,
+        64,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.duplicate_retention",
+        c"How long it is remembered which changes were applied that may come again by another subscription.",
+        c"They are forgotten earlier once every subscription that can bring them has passed them.",
+        &DUPLICATE_RETENTION,
+        1,
+        525_600,
+        GucContext::Sighup,
+        GucFlags::UNIT_MIN,
+    );
+    GucRegistry::define_int_guc(
+        c"ha.sequence_buffer",
+        c"How many values of a sequence subscribers are told ahead.",
+        c"It grows by itself for a sequence that uses it up between two looks, which are five seconds apart.",
+        &SEQUENCE_BUFFER,
+        1,
+        1_000_000,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.max_slot_retained",
+        c"How much WAL the slot of a subscriber may hold back on this server before it is ended.",
+        c"0: without limit. A subscriber whose slot was ended has to be made again.",
+        &MAX_SLOT_RETAINED,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MB,
+    );
+}
+
+/// `ha.slot_timeout`.
+pub(crate) fn slot_timeout() -> Duration {
+    milliseconds(&SLOT_TIMEOUT)
+}
+
+/// `ha.max_subscriptions`.
+pub(crate) fn max_subscriptions() -> i32 {
+    SUBSCRIPTION_LIMIT.get()
+}
+
+/// `ha.duplicate_retention`.
+pub(crate) fn duplicate_retention() -> Duration {
+    Duration::from_secs(60 * u64::from(DUPLICATE_RETENTION.get().unsigned_abs()))
+}
+
+/// How long a worker waits before its first retry.
+pub(crate) fn retry_min() -> Duration {
+    Duration::from_millis(RETRY_MIN.get() as u64)
+}
+
+/// The longest wait between two retries.
+pub(crate) fn retry_max() -> Duration {
+    Duration::from_millis(RETRY_MAX.get() as u64)
+}
+
+/// `ha.max_slot_retained` in bytes; None: no limit.
+pub(crate) fn max_slot_retained() -> Option<u64> {
+    let megabytes = u64::from(MAX_SLOT_RETAINED.get().unsigned_abs());
+    (megabytes > 0).then_some(megabytes << 20)
+}
+
+/// For how many tables counters are kept.
+pub(crate) fn max_tracked_tables() -> usize {
+    usize::try_from(MAX_TRACKED_TABLES.get()).unwrap_or_default()
+}
+
+/// How many values of a sequence subscribers are told ahead.
+pub(crate) fn sequence_buffer() -> i64 {
+    i64::from(SEQUENCE_BUFFER.get().max(1))
+}
+
+/// How many tables of a subscription are copied at once.
+pub(crate) fn sync_workers() -> usize {
+    usize::try_from(SYNC_WORKERS.get()).unwrap_or(1)
+}

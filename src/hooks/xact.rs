@@ -1,0 +1,95 @@
+//! The transaction callback, and the ordered list of the features that it calls.
+
+use std::ffi::c_void;
+
+use pgrx::pg_sys::XactEvent::{
+    Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
+};
+use pgrx::{pg_guard, pg_sys};
+
+use crate::group::fence;
+use crate::logical::apply::conflict::parked_rows;
+use crate::logical::capture::insert_recheck;
+use crate::logical::clock;
+use crate::pg::xact;
+
+/// One feature's part in the end of a transaction.
+struct Feature {
+    /// Whether `run` has anything to do. Called without a guard, and perhaps twice: it must not raise or panic.
+    wants: fn(Event) -> bool,
+    run: fn(Event),
+}
+
+/// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is
+/// checked last before the commit and raised before anything else can follow it.
+const FEATURES: [Feature; 8] = [
+    Feature {
+        wants: |_| fence::is_active(),
+        run: fence::on_transaction_event,
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_COMMIT && clock::awaits_commit(),
+        run: |_| clock::after_commit(),
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_COMMIT && parked_rows::awaits_commit(),
+        run: |_| parked_rows::committed(),
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_ABORT && parked_rows::awaits_commit(),
+        run: |_| parked_rows::forget_met(),
+    },
+    Feature {
+        wants: |event| {
+            matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && insert_recheck::is_pending()
+        },
+        run: |_| insert_recheck::check(),
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_ABORT,
+        run: |_| insert_recheck::forget(),
+    },
+    Feature {
+        wants: |_| xact::has_closures(),
+        run: xact::run_closures,
+    },
+    Feature {
+        wants: |event| event == XACT_EVENT_PRE_COMMIT && !clock::need_not_wait(),
+        run: |_| clock::before_commit(),
+    },
+];
+
+/// Registers the callbacks. Called once, in `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: both are functions of a library that is never unloaded.
+    unsafe {
+        pg_sys::RegisterXactCallback(Some(on_transaction_event), std::ptr::null_mut());
+        pg_sys::RegisterSubXactCallback(Some(on_subtransaction_event), std::ptr::null_mut());
+    }
+}
+
+/// Not guarded: most transactions need nothing done, and an applier would pay for the guard at each of them.
+extern "C-unwind" fn on_transaction_event(event: Event, _argument: *mut c_void) {
+    if FEATURES.iter().any(|feature| (feature.wants)(event)) {
+        run_features(event);
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn run_features(event: Event) {
+    for feature in &FEATURES {
+        if (feature.wants)(event) {
+            (feature.run)(event);
+        }
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn on_subtransaction_event(
+    event: pg_sys::SubXactEvent::Type,
+    subtransaction: pg_sys::SubTransactionId,
+    parent: pg_sys::SubTransactionId,
+    _argument: *mut c_void,
+) {
+    xact::on_subtransaction_event(event, subtransaction, parent);
+}

@@ -1,0 +1,176 @@
+//! A utility statement as the features of the utility hook see it, and facts about the one that is running.
+
+use std::ffi::c_int;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pgrx::{PgMemoryContexts, pg_sys};
+
+use super::server;
+
+/// A utility statement that is about to run.
+pub(crate) struct Statement {
+    planned: *mut pg_sys::PlannedStmt,
+    /// The parse tree must not be changed.
+    read_only_tree: bool,
+    context: pg_sys::ProcessUtilityContext::Type,
+}
+
+/// A kind of parse node.
+///
+/// # Safety
+/// Nodes with `TAG` are of this type.
+pub(crate) unsafe trait ParseNode {
+    const TAG: pg_sys::NodeTag;
+}
+
+macro_rules! parse_nodes {
+    ($($node:ident: $tag:ident),* $(,)?) => {$(
+        // SAFETY: PostgreSQL names each tag after its struct.
+        unsafe impl ParseNode for pg_sys::$node {
+            const TAG: pg_sys::NodeTag = pg_sys::NodeTag::$tag;
+        }
+    )*};
+}
+
+parse_nodes! {
+    AlterTableStmt: T_AlterTableStmt,
+    CopyStmt: T_CopyStmt,
+    RenameStmt: T_RenameStmt,
+    TransactionStmt: T_TransactionStmt,
+}
+
+impl Statement {
+    /// # Safety
+    /// The arguments of the utility hook; the result is used only during that call.
+    pub(crate) unsafe fn new(
+        planned: *mut pg_sys::PlannedStmt,
+        read_only_tree: bool,
+        context: pg_sys::ProcessUtilityContext::Type,
+    ) -> Self {
+        Self {
+            planned,
+            read_only_tree,
+            context,
+        }
+    }
+
+    pub(crate) fn planned(&self) -> *mut pg_sys::PlannedStmt {
+        self.planned
+    }
+
+    pub(crate) fn is_read_only_tree(&self) -> bool {
+        self.read_only_tree
+    }
+
+    /// The parse tree, if the statement is of this kind.
+    pub(crate) fn node<T: ParseNode>(&self) -> Option<&T> {
+        // SAFETY: the statement is alive (see `new`), and the tag gives the node's type.
+        unsafe {
+            let node = (*self.planned).utilityStmt;
+            (!node.is_null() && (*node).type_ == T::TAG).then(|| &*node.cast::<T>())
+        }
+    }
+
+    /// Replaces the statement by a copy that may be changed. The original may be cached, in a function for example.
+    pub(crate) fn make_writable(&mut self) {
+        // SAFETY: copies a valid node into the memory context of the statement.
+        self.planned = unsafe { pg_sys::copyObjectImpl(self.planned.cast_const().cast()) }.cast();
+        self.read_only_tree = false;
+    }
+}
+
+/// Work that a feature does after the server has run the statement without an error.
+///
+/// It has no destructor, because an ERROR jumps over the frame that holds it. The closure belongs to the memory context
+/// of the statement.
+#[derive(Clone, Copy)]
+pub(crate) struct AfterStep(*mut Option<Box<dyn FnOnce()>>);
+
+impl AfterStep {
+    pub(crate) fn new(work: impl FnOnce() + 'static) -> Self {
+        let work: Option<Box<dyn FnOnce()>> = Some(Box::new(work));
+        Self(PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(work))
+    }
+
+    /// # Safety
+    /// Called during the call of the utility hook in which the step was made.
+    pub(crate) unsafe fn run(self) {
+        // SAFETY: the hook's caller keeps its memory context for the whole call, also if the statement commits.
+        if let Some(work) = unsafe { (*self.0).take() } {
+            work();
+        }
+    }
+}
+
+/// Whether the statement that runs is all of its transaction.
+static ALONE: AtomicBool = AtomicBool::new(false);
+
+/// Whether the utility statement that runs is all of its transaction: neither in a block nor in a function.
+pub(crate) fn runs_alone() -> bool {
+    ALONE.load(Relaxed)
+}
+
+/// Whether the ALTER TABLE that runs, or ran last, attaches a partition.
+static ATTACHES: AtomicBool = AtomicBool::new(false);
+
+/// For event triggers at the end of an ALTER TABLE: whether it attaches a partition.
+pub(crate) fn attaches_partition() -> bool {
+    ATTACHES.load(Relaxed)
+}
+
+/// Records the facts that [`runs_alone`] and [`attaches_partition`] report.
+pub(crate) fn track(statement: &mut Statement) -> Option<AfterStep> {
+    match statement.context {
+        pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL => {
+            // SAFETY: reads the transaction state of this process.
+            ALONE.store(!unsafe { pg_sys::IsTransactionBlock() }, Relaxed);
+        }
+        // A part of the statement that was tracked before.
+        pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND => {}
+        _ => ALONE.store(false, Relaxed),
+    }
+    let alter = statement.node::<pg_sys::AlterTableStmt>()?;
+    // SAFETY: the grammar makes `cmds` a list of AlterTableCmd.
+    let attaches = unsafe {
+        members(alter.cmds).any(|command| {
+            (*command.cast::<pg_sys::AlterTableCmd>()).subtype == pg_sys::AlterTableType::AT_AttachPartition
+        })
+    };
+    ATTACHES.store(attaches, Relaxed);
+    None
+}
+
+/// The members of a list of nodes.
+///
+/// # Safety
+/// `list` is null or a list of pointers, which stays as it is during the iteration.
+pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *mut core::ffi::c_void> {
+    let count: c_int = if list.is_null() {
+        0
+    } else {
+        // SAFETY: the caller's promise.
+        unsafe { (*list).length }
+    };
+    (0..count).map(move |place| {
+        // SAFETY: the caller's promise; a list has as many elements as its length says.
+        unsafe { (*(*list).elements.add(place as usize)).ptr_value }
+    })
+}
+
+/// Runs `work` with the rights that `ha.*` functions have, and under their search path: whoever may alter a table need
+/// not be one who may change the extension's tables.
+pub(crate) fn as_extension_owner(work: impl FnOnce()) {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
+        pg_sys::SetUserIdAndSecContext(
+            pg_sys::BOOTSTRAP_SUPERUSERID.into(),
+            context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int,
+        );
+    }
+    server::with_fixed_search_path(work);
+    // SAFETY: as above.
+    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+}
