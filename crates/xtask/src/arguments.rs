@@ -24,7 +24,9 @@ pub(crate) enum Command {
     Install(BuildArguments),
     /// Run the SQL regression files
     Regress(RegressArguments),
-    /// Check the source rules and the dependency policy
+    /// Generate docs/reference/sql.md, and check docs/reference/settings.md
+    Docs(BuildArguments),
+    /// Check the source rules, the dependency policy, and the manual's links and page sizes
     Rules,
     /// Install the missing system packages
     Prerequisites {

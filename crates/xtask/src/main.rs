@@ -17,6 +17,7 @@ mod bench;
 mod cleanup;
 mod console;
 mod demo;
+mod docs;
 mod extension;
 mod group;
 mod instance;
@@ -70,6 +71,7 @@ fn run() -> Result<bool> {
         Command::Pure => return Ok(verify::pure_alone()),
         Command::Rules => return Ok(verify::rules_alone()),
         Command::Regress(arguments) => return Ok(verify::regress_alone(arguments)),
+        Command::Docs(build) => return docs::generate(build),
         Command::Demo(arguments) => demo::run(&arguments)?,
         Command::BenchPeers(arguments) => bench::run(&arguments)?,
         Command::Stage(build) => {

@@ -150,6 +150,9 @@ pub(crate) fn run(arguments: &VerifyArguments) -> bool {
             run.server_part("regression", version.major, Run::regression);
         }
         if index == 0 {
+            if tier > Tier::Quick {
+                run.server_part("docs", version.major, Run::docs);
+            }
             run.part("pure", Run::pure_but_simulation);
         }
     }

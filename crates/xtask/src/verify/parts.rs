@@ -12,12 +12,12 @@ use super::counting::Counting;
 use super::report::{self, Line};
 use super::{Tally, Verdict, dependencies, house_rules, packages, program, regress, upgrades};
 use crate::arguments::VerifyArguments;
-use crate::console;
 use crate::extension::{self, plain_cargo};
 use crate::layout::{self, RunDirectory};
 use crate::prerequisites;
 use crate::process::ServerUser;
 use crate::server::{self, Major, Prefix, Server};
+use crate::{console, docs};
 
 pub(crate) struct Run {
     pub(super) arguments: VerifyArguments,
@@ -182,6 +182,7 @@ impl Run {
         let mut found = house_rules::scan(&repository)?;
         found.extend(packages::check(&repository)?);
         found.extend(upgrades::check(&repository)?);
+        found.extend(docs::check_pages(&repository)?);
         Ok(verdict_of(&found))
     }
 
@@ -251,6 +252,12 @@ impl Run {
             note: origin,
             ..Tally::default()
         }))
+    }
+
+    /// The reference pages against the catalog and the settings of a running server.
+    pub(crate) fn docs(&mut self, major: Major) -> Result<Verdict> {
+        let prefix = self.installed(major)?;
+        Ok(verdict_of(&docs::check_reference(&prefix, &self.directory()?)?))
     }
 
     pub(crate) fn regression(&mut self, major: Major) -> Result<Verdict> {

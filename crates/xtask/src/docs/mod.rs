@@ -1,0 +1,74 @@
+//! Checks of the manual, and its generated pages.
+
+mod markdown;
+mod settings;
+mod sql_reference;
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use crate::instance::Instance;
+use crate::layout::{self, RunDirectory};
+use crate::process::ServerUser;
+use crate::server::{self, Prefix};
+use crate::{arguments::BuildArguments, extension};
+
+pub(crate) use markdown::check as check_pages;
+
+const SQL_REFERENCE: &str = "docs/reference/sql.md";
+const SETTINGS_REFERENCE: &str = "docs/reference/settings.md";
+const DATABASE: &str = "postgres";
+
+/// `cargo xtask docs`: writes the SQL reference. Returns whether the handwritten settings reference is correct.
+pub(crate) fn generate(build: BuildArguments) -> Result<bool> {
+    let server = server::prepare(server::chosen(build.pg))?;
+    let library = extension::build(&server, build.profile())?;
+    let directory = RunDirectory::create("docs", &ServerUser::find()?)?;
+    let prefix = extension::private_copy(&server, &library, &directory.path.join("server"))?;
+    let instance = start(&prefix, &directory.path)?;
+    fs::write(
+        layout::repository().join(SQL_REFERENCE),
+        sql_reference::render(&instance)?,
+    )
+    .with_context(|| format!("could not write {SQL_REFERENCE}"))?;
+    say!("wrote {SQL_REFERENCE}");
+    let problems = check_settings(&instance)?;
+    for problem in &problems {
+        say!("{problem}");
+    }
+    Ok(problems.is_empty())
+}
+
+/// Compares both reference pages with a running server. Returns one line per difference.
+pub(crate) fn check_reference(prefix: &Prefix, directory: &Path) -> Result<Vec<String>> {
+    let instance = start(prefix, directory)?;
+    let mut problems = check_settings(&instance)?;
+    let committed = fs::read_to_string(layout::repository().join(SQL_REFERENCE)).unwrap_or_default();
+    if committed != sql_reference::render(&instance)? {
+        problems.push(format!(
+            "{SQL_REFERENCE}: differs from the catalog; run `cargo xtask docs`"
+        ));
+    }
+    Ok(problems)
+}
+
+fn start(prefix: &Prefix, directory: &Path) -> Result<Instance> {
+    let settings = "shared_preload_libraries = 'pg_ha'\nfsync = off\n";
+    let mut instance = Instance::create(prefix, &ServerUser::find()?, directory, "docs", settings)?;
+    instance.start(7600)?;
+    instance.sql(DATABASE, "CREATE EXTENSION pg_ha")?;
+    Ok(instance)
+}
+
+fn check_settings(instance: &Instance) -> Result<Vec<String>> {
+    let page = fs::read_to_string(layout::repository().join(SETTINGS_REFERENCE))
+        .with_context(|| format!("could not read {SETTINGS_REFERENCE}"))?;
+    let actual: Vec<settings::Setting> = serde_json::from_str(&instance.sql(DATABASE, settings::QUERY)?)?;
+    let problems = settings::compare(&page, &actual);
+    Ok(problems
+        .iter()
+        .map(|problem| format!("{SETTINGS_REFERENCE}: {problem}"))
+        .collect())
+}
