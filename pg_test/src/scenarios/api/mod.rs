@@ -7,6 +7,7 @@ pub(crate) mod bad_input_settings;
 pub(crate) mod forged_messages;
 pub(crate) mod least_privilege_tls;
 pub(crate) mod self_check;
+pub(crate) mod tutorials;
 pub(crate) mod walkthrough;
 
 use crate::runner::scenario::Scenario;
@@ -14,6 +15,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     self_check::SCENARIOS,
+    tutorials::SCENARIOS,
     walkthrough::SCENARIOS,
     forged_messages::SCENARIOS,
     least_privilege_tls::SCENARIOS,
