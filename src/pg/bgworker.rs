@@ -145,7 +145,7 @@ fn prepared(kind: &str, function: &str, argument: pg_sys::Datum) -> BackgroundWo
         .set_notify_pid(process_id())
 }
 
-/// Connects to the database as the bootstrap superuser.
+/// Connects to the database as the bootstrap superuser, under the pinned settings.
 pub(crate) fn connect(database: u32) {
     // SAFETY: once per worker, after its signals are set up.
     unsafe {
@@ -155,8 +155,7 @@ pub(crate) fn connect(database: u32) {
             0,
         );
     }
-    // A worker is a superuser: what users define must not stand in for the server's own functions and operators.
-    set(c"search_path", c"");
+    super::pinned_settings::pin_worker();
 }
 
 /// This process's id.

@@ -186,24 +186,6 @@ pub(crate) unsafe fn complete_from(
     }
 }
 
-/// Settings under which a value as text means the same to whoever writes and whoever reads it.
-pub(crate) const CANONICAL: [(&CStr, &CStr); 10] = [
-    // Dates written so are read alike in any order of day and month. That order stays the database's own: its triggers,
-    // which run where changes are applied, may read others.
-    (c"datestyle", c"ISO"),
-    (c"intervalstyle", c"postgres"),
-    (c"timezone", c"GMT"),
-    (c"extra_float_digits", c"3"),
-    (c"bytea_output", c"hex"),
-    // Money is a number of the smallest units; how many there are in a unit depends on this.
-    (c"lc_monetary", c"C"),
-    (c"xmloption", c"content"),
-    (c"array_nulls", c"on"),
-    (c"quote_all_identifiers", c"off"),
-    // Names of objects come qualified.
-    (c"search_path", c""),
-];
-
 /// Text of the server's encoding in the session's.
 ///
 /// # Safety

@@ -447,6 +447,7 @@ unsafe extern "C" {
     fn PQresultErrorField(result: *const PgResult, field: c_int) -> *const c_char;
     fn PQclear(result: *mut PgResult);
     pub(super) fn PQsetnonblocking(conn: *mut PgConn, on: c_int) -> c_int;
+    pub(super) fn PQserverVersion(conn: *const PgConn) -> c_int;
     pub(super) fn PQflush(conn: *mut PgConn) -> c_int;
     fn PQntuples(result: *const PgResult) -> c_int;
     fn PQnfields(result: *const PgResult) -> c_int;

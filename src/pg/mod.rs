@@ -13,6 +13,7 @@ pub(crate) mod latch;
 pub(crate) mod libpq;
 pub(crate) mod name;
 pub(crate) mod origin;
+pub(crate) mod pinned_settings;
 pub(crate) mod random;
 pub(crate) mod relation;
 pub(crate) mod run_as;

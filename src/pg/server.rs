@@ -268,33 +268,20 @@ pub(crate) fn search_path() -> Vec<u32> {
 
 /// Runs `work` under `search_path = pg_catalog, pg_temp`, as `SET search_path` on the function would.
 pub(crate) fn with_fixed_search_path<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: opens a nest level that is closed below; if `work` unwinds, the transaction's abort closes it.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    // SAFETY: zero-terminated literals; the enum values are what function SET clauses use.
-    unsafe {
-        pg_sys::set_config_option(
-            c"search_path".as_ptr(),
-            c"pg_catalog, pg_temp".as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SAVE,
-            true,
-            0,
-            false,
-        );
-    }
-    let result = work();
-    // SAFETY: the level opened above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    result
+    with_settings(&[(c"search_path", c"pg_catalog, pg_temp")], work)
 }
 
 /// Runs `work`, which writes values as text, under the settings that decide how they are written, whatever the session's
-/// are ([`super::datum::CANONICAL`]).
+/// are ([`super::pinned_settings::CANONICAL`]).
 pub(crate) fn with_canonical<R>(work: impl FnOnce() -> R) -> R {
+    with_settings(&super::pinned_settings::CANONICAL, work)
+}
+
+/// Runs `work` under these settings, as SET clauses of a function would.
+pub(crate) fn with_settings<R>(settings: &[(&CStr, &CStr)], work: impl FnOnce() -> R) -> R {
     // SAFETY: opens a nest level that is closed below; if `work` unwinds, the transaction's abort closes it.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
-    for (name, value) in super::datum::CANONICAL {
+    for (name, value) in settings {
         // SAFETY: zero-terminated literals; the enum values are what function SET clauses use.
         unsafe {
             pg_sys::set_config_option(

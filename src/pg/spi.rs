@@ -6,6 +6,7 @@
 use pgrx::datum::DatumWithOid;
 use pgrx::spi::{self, Spi, SpiHeapTupleData};
 
+use super::pinned_settings::with_standard_syntax;
 use super::server;
 
 /// What can go wrong between us and our own tables. (Most failures raise inside SPI and never come back.)
@@ -42,11 +43,13 @@ pub(crate) fn read<T>(
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
-    Spi::connect(|client| {
-        client
-            .select(sql, None, arguments)?
-            .map(|row| each(&Row(row)))
-            .collect()
+    with_standard_syntax(|| {
+        Spi::connect(|client| {
+            client
+                .select(sql, None, arguments)?
+                .map(|row| each(&Row(row)))
+                .collect()
+        })
     })
 }
 
@@ -65,30 +68,26 @@ pub(crate) fn write<T>(
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
-    Spi::connect_mut(|client| {
-        client
-            .update(sql, None, arguments)?
-            .map(|row| each(&Row(row)))
-            .collect()
+    with_standard_syntax(|| {
+        Spi::connect_mut(|client| {
+            client
+                .update(sql, None, arguments)?
+                .map(|row| each(&Row(row)))
+                .collect()
+        })
     })
 }
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    Spi::connect_mut(|client| Ok(client.update(sql, None, arguments)?.len()))
+    with_standard_syntax(|| Spi::connect_mut(|client| Ok(client.update(sql, None, arguments)?.len())))
 }
 
 /// Runs statements that pg_dump wrote, one after the other, in the current transaction; settings that they change are as
 /// before in the end.
 pub(crate) fn run_script(script: &str) -> Result<(), Error> {
-    server::with_settings_restored(|| {
-        Spi::connect_mut(|client| {
-            // The script says so itself, but all of it is read before anything of it is run.
-            client.update("SET LOCAL standard_conforming_strings = on", None, &[])?;
-            client.update(script, None, &[])?;
-            Ok(())
-        })
-    })
+    // pg_dump wrote the script's constants under the canonical settings.
+    server::with_canonical(|| server::with_settings_restored(|| execute(script, &[]).map(drop)))
 }
 
 /// The roles of this server, quoted where needed.
@@ -141,9 +140,14 @@ pub(crate) fn random_key() -> Result<i64, Error> {
     })
 }
 
-/// The current time as text.
+/// The current time in ISO 8601, which every session reads alike.
 pub(crate) fn now_text() -> Result<String, Error> {
-    read_one("SELECT pg_catalog.now()::text", &[], |row| row.get(1))?.ok_or(Error::Null { column: 1 })
+    read_one(
+        "SELECT pg_catalog.to_jsonb(pg_catalog.now()) #>> '{}'",
+        &[],
+        |row| row.get(1),
+    )?
+    .ok_or(Error::Null { column: 1 })
 }
 
 /// The prefix of the logical message that is a marker in the stream: subscribers that meet it write down how far they are,

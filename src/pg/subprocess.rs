@@ -9,9 +9,16 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use pg_ha_model::conninfo::{self, Conninfo};
 
+/// Prepares a client program of PostgreSQL's and its connection parameters: pins the session's settings and hides the
+/// secrets. Every such program is started through this.
+pub(crate) fn prepare_client(parameters: &mut Conninfo, command: &mut Command) -> io::Result<()> {
+    super::pinned_settings::pin_program(parameters, command).map_err(io::Error::other)?;
+    pass_secrets(parameters, command)
+}
+
 /// Takes the secrets out of a program's connection parameters, which go on its command line for all to see, and gives them
 /// to it in another way: the password by the environment, others by a service file that is nowhere but in memory.
-pub(crate) fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<()> {
+fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<()> {
     if let Some(password) = parameters.remove("password") {
         command.env("PGPASSWORD", password);
     }

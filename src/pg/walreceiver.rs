@@ -4,11 +4,11 @@ use std::ffi::{CStr, CString};
 use std::rc::Rc;
 use std::time::Duration;
 
-use pg_ha_model::conninfo::Conninfo;
+use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pgrx::{FromDatum, pg_sys};
 
-use super::compat;
 use super::wait_event_set::SocketWait;
+use super::{compat, pinned_settings};
 
 /// A message of the replication protocol, as far as the receiver cares.
 pub(crate) enum Received<'a> {
@@ -60,27 +60,29 @@ struct Link {
     connection: *mut pg_sys::WalReceiverConn,
 }
 
-/// The connection string with what makes the operating system notice that the other side is gone, within about
-/// wal_receiver_timeout. A stream notices by itself; but while rows are copied the provider may be silent for as long
-/// as it reads, and nothing but its system tells a provider that works from one that cannot be reached. What the string
-/// says about these options itself counts.
-fn watched(dsn: &str) -> String {
-    let (Some(limit), Ok(mut parameters)) = (super::wal_receiver_timeout(), Conninfo::parse(dsn)) else {
-        return dsn.to_owned();
-    };
-    let seconds = limit.as_secs();
-    let options = [
-        ("keepalives_idle", (seconds / 2).max(1)),
-        ("keepalives_interval", (seconds / 6).max(1)),
-        ("keepalives_count", 3),
-        ("tcp_user_timeout", u64::try_from(limit.as_millis()).unwrap_or(0)),
-    ];
-    for (keyword, value) in options {
-        if parameters.set_default(keyword, &value.to_string()).is_err() {
-            return dsn.to_owned();
+/// The connection string with the pinned settings, and with what makes the operating system notice that the other side
+/// is gone, within about wal_receiver_timeout. A stream notices by itself; but while rows are copied the provider may be
+/// silent for as long as it reads, and only its kernel distinguishes a provider that works from one that cannot be
+/// reached. The string's own keepalive options and application name take precedence.
+fn completed(dsn: &str, application_name: &str) -> Result<String, ConninfoError> {
+    let mut parameters = Conninfo::parse(dsn)?;
+    pinned_settings::pin_connection(&mut parameters)?;
+    if parameters.get("service").is_none() {
+        // libpqwalreceiver passes the name as a fallback only, which PGAPPNAME would override.
+        parameters.set_default("application_name", application_name)?;
+    }
+    if let Some(limit) = super::wal_receiver_timeout() {
+        let seconds = limit.as_secs();
+        for (keyword, value) in [
+            ("keepalives_idle", (seconds / 2).max(1)),
+            ("keepalives_interval", (seconds / 6).max(1)),
+            ("keepalives_count", 3),
+            ("tcp_user_timeout", u64::try_from(limit.as_millis()).unwrap_or(0)),
+        ] {
+            parameters.set_default(keyword, &value.to_string())?;
         }
     }
-    parameters.to_conninfo()
+    Ok(parameters.to_conninfo())
 }
 
 impl Connection {
@@ -91,7 +93,9 @@ impl Connection {
             CString::new(text)
                 .map_err(|_| StreamError::Connect("the connection string holds a zero byte".to_owned()))
         };
-        let (dsn, name) = (text(&watched(dsn))?, text(application_name)?);
+        let dsn =
+            completed(dsn, application_name).map_err(|error| StreamError::Connect(error.to_string()))?;
+        let (dsn, name) = (text(&dsn)?, text(application_name)?);
         let mut error = core::ptr::null_mut();
         // SAFETY: the library is loaded; both strings are nul-terminated and live through the call.
         let connection =
@@ -104,11 +108,13 @@ impl Connection {
             functions,
             connection,
         });
-        Ok(Connection {
+        let mut connection = Connection {
             waiting: None,
             link,
             socket: pg_sys::PGINVALID_SOCKET as pg_sys::pgsocket,
-        })
+        };
+        connection.command(&pinned_settings::session_sql())?;
+        Ok(connection)
     }
 
     /// Starts streaming from a slot with the output plugin's options.
@@ -336,7 +342,7 @@ fn functions() -> Result<&'static pg_sys::WalReceiverFunctionsType, StreamError>
     // SAFETY: loading the library fills the global table of functions, which then never changes.
     unsafe {
         if pg_sys::WalReceiverFunctions.is_null() {
-            pg_sys::load_file(c"libpqwalreceiver".as_ptr(), false);
+            pg_sys::load_file(c"$libdir/libpqwalreceiver".as_ptr(), false);
         }
         pg_sys::WalReceiverFunctions
             .as_ref()

@@ -55,6 +55,7 @@ struct State {
     running: Option<Running>,
     frozen: bool,
     settings: BTreeMap<String, String>,
+    session_options: String,
 }
 
 #[derive(Debug)]
@@ -472,7 +473,22 @@ impl Node {
     }
 
     pub(crate) fn session(&self, database: &str) -> Result<Session> {
-        Session::connect(&self.directory, self.port, database, &self.name)
+        Session::connect_with(
+            &self.directory,
+            self.port,
+            database,
+            &self.name,
+            &self.session_options(),
+        )
+    }
+
+    /// Startup options for the scenario's own sessions from now on.
+    pub(crate) fn set_session_options(&self, options: &str) {
+        options.clone_into(&mut self.state().session_options);
+    }
+
+    pub(crate) fn session_options(&self) -> String {
+        self.state().session_options.clone()
     }
 
     /// Asks in a session of its own, or in one that is kept while something is waited for.

@@ -25,6 +25,17 @@ impl std::fmt::Debug for Session {
 
 impl Session {
     pub(crate) fn connect(socket_directory: &Path, port: u16, database: &str, whom: &str) -> Result<Self> {
+        Self::connect_with(socket_directory, port, database, whom, "")
+    }
+
+    /// The same with further startup options.
+    pub(crate) fn connect_with(
+        socket_directory: &Path,
+        port: u16,
+        database: &str,
+        whom: &str,
+        options: &str,
+    ) -> Result<Self> {
         let client = Config::new()
             .host_path(socket_directory)
             .port(port)
@@ -33,7 +44,9 @@ impl Session {
             .application_name("pg_ha_test")
             .connect_timeout(Duration::from_secs(10))
             // No statement of a scenario is meant to run longer; a hang becomes an error that names it.
-            .options("-c statement_timeout=120s -c client_min_messages=warning")
+            .options(&format!(
+                "-c statement_timeout=120s -c client_min_messages=warning {options}"
+            ))
             .connect(NoTls)
             .with_context(|| format!("connecting to {whom}, database {database}"))?;
         Ok(Self {

@@ -2,6 +2,7 @@
 
 mod api;
 mod conflict;
+mod environment;
 mod failover;
 mod forwarding;
 mod quarantine;
@@ -15,6 +16,7 @@ use crate::runner::scenario::Scenario;
 const SUBJECTS: &[&[&[Scenario]]] = &[
     api::FAMILIES,
     conflict::FAMILIES,
+    environment::FAMILIES,
     failover::FAMILIES,
     forwarding::FAMILIES,
     quarantine::FAMILIES,

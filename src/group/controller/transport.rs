@@ -338,15 +338,14 @@ impl Peer {
         let mut set =
             |keyword: &str, value: &str| conninfo.set(keyword, value).map_err(|error| error.to_string());
         set("application_name", "pg_ha controller")?;
-        // Whatever the role's or the database's settings are: nothing ends the session, or a question in it.
-        let own = "-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 \
-                   -c idle_in_transaction_session_timeout=0 -c tcp_user_timeout=5000 -c search_path=pg_catalog";
-        let options = match conninfo.get("options") {
-            Some(given) => format!("{given} {own}"),
-            None => own.to_owned(),
-        };
+        // The peer's kernel notices a controller that has vanished, and frees the session.
+        let options = format!(
+            "{} -c tcp_user_timeout=5000",
+            conninfo.get("options").unwrap_or_default()
+        );
         conninfo
             .set("options", &options)
+            .and_then(|()| crate::pg::pinned_settings::pin_connection(&mut conninfo))
             .map_err(|error| error.to_string())?;
         Ok(Some(
             conninfo

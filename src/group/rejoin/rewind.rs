@@ -64,8 +64,5 @@ fn run(rejoin: &Rejoin, how: &[&str], attend: impl FnMut() -> bool) -> Result<St
     // A server for a single user, which pg_rewind starts after a crash, finds our process id in the lock file. It
     // trusts its grandparent not to use the data directory meanwhile.
     command.env("PG_GRANDPARENT_PID", std::process::id().to_string());
-    // The source would compile the query that lists its files, which takes longer than a small rewind.
-    let options = std::env::var("PGOPTIONS").unwrap_or_default();
-    command.env("PGOPTIONS", format!("{options} -c jit=off"));
     subprocess::run("pg_rewind", &rejoin.source_dsn, &mut command, attend)
 }

@@ -34,7 +34,7 @@ pub(super) fn without_secrets(dsn: &str, command: &mut Command) -> Result<String
     let mut parameters = Conninfo::parse(dsn).map_err(|error| error.to_string())?;
     // A value that cannot be set is one that the string has.
     let _set = peer::notice_silence(&mut parameters);
-    subprocess::pass_secrets(&mut parameters, command).map_err(|error| error.to_string())?;
+    subprocess::prepare_client(&mut parameters, command).map_err(|error| error.to_string())?;
     Ok(parameters.to_conninfo())
 }
 

@@ -308,10 +308,6 @@ impl Completer {
             Some(connection) => connection,
             None => {
                 let mut connection = Peer::connect(&self.dsn, Purpose::Sql, Patience::Interruptible)?;
-                for (name, value) in datum::CANONICAL {
-                    let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
-                    connection.simple(&format!("SET {name} = {}", literal(&value)))?;
-                }
                 connection.simple("SET client_encoding = 'UTF8'")?;
                 connection
             }

@@ -30,7 +30,6 @@ use crate::guc;
 use crate::logical::catalog::{origins, seen_origins, worker_config};
 use crate::logical::receiver::{HEADER, KIND_ASKED, KIND_DATA};
 use crate::node::events::{self, Severity};
-use crate::pg::datum::CANONICAL;
 use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{Receiver, Taken};
 use crate::pg::{self, bgworker, latch};
@@ -99,31 +98,12 @@ pub(crate) fn forget(index: usize) {
     }
 }
 
-/// Settings under which changes are applied, whatever the server's, the database's and the roles' own are.
+/// What workers that apply changes set in addition to the pinned settings.
 pub(crate) fn settle() {
     // Triggers and rules fire as on a replica: only those enabled as REPLICA or ALWAYS.
     bgworker::set(c"session_replication_role", c"replica");
-    // Policies are never applied silently.
-    bgworker::set(c"row_security", c"on");
-    // Values that come as text mean what the provider's session meant. The time zone is this database's own: values
-    // come with theirs, and it is what defaults and triggers count days by.
-    for (name, value) in CANONICAL {
-        if name != c"timezone" {
-            bgworker::set(name, value);
-        }
-    }
     // A lost tail of commits comes again from the provider, which keeps it until it is flushed here.
     bgworker::set(c"synchronous_commit", c"off");
-    // Nobody is there to answer for a slow statement or an idle transaction.
-    bgworker::set(c"statement_timeout", c"0");
-    bgworker::set(c"idle_in_transaction_session_timeout", c"0");
-    bgworker::set(c"lock_timeout", c"0");
-    for name in pg::compat::OTHER_TIMEOUTS {
-        bgworker::set(name, c"0");
-    }
-    // Triggers see what is committed, and defaults may draw from sequences.
-    bgworker::set(c"default_transaction_isolation", c"read committed");
-    bgworker::set(c"default_transaction_read_only", c"off");
 }
 
 /// Applies what comes until the receiver is gone.

@@ -27,7 +27,7 @@ use crate::logical::catalog::row_filter::{self, RowFilter, Verdict};
 use crate::pg::error::Report;
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
-use crate::pg::{bgworker, compat, datum};
+use crate::pg::{bgworker, compat, pinned_settings};
 use preimage::Notes;
 use tuple::write_row;
 
@@ -93,7 +93,7 @@ unsafe extern "C-unwind" fn startup(
         (*ctx).streaming &= session.streaming();
         two_phase::agree(ctx, session.two_phase());
         // Whatever the role's, the database's and the server's own are.
-        for (name, value) in datum::CANONICAL {
+        for (name, value) in pinned_settings::CANONICAL {
             bgworker::set(name, value);
         }
         // A transaction is decoded in one of this process's own, which lasts for as long as the subscriber takes.

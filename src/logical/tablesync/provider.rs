@@ -19,7 +19,6 @@ use crate::logical::catalog::origins;
 use crate::logical::catalog::subscription_tables::{PendingTable, wanted};
 use crate::logical::catalog::tombstones::{Forgotten, micros};
 use crate::node::peer::connection::literal;
-use crate::pg::datum::CANONICAL;
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::{Connection, StreamError};
 
@@ -62,26 +61,14 @@ pub(super) fn open_snapshot(
     here: NodeId,
     provider: NodeId,
 ) -> Result<Moment, Failure> {
-    // Where the server has it.
-    let no_limit = "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings \
-                     WHERE name = 'transaction_timeout'";
-    connection.query(no_limit, 1).map_err(Failure::Refused)?;
     // A provider that cannot get rid of rows must notice as well, or it would keep the slot until its system gives up.
     let give_up = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
                     WHERE name = 'wal_sender_timeout' AND pg_catalog.current_setting('tcp_user_timeout') IN ('0', '0ms')";
     connection.query(give_up, 1).map_err(Failure::Refused)?;
-    for (name, value) in CANONICAL {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
-        let command = format!("SET {name} = {}", literal(&value));
-        connection.command(&command).map_err(Failure::Refused)?;
-    }
     let forerunner = forerunner(connection, slot)?;
     for command in [
-        // Rather an error than rows that row security hides; and nobody there waits for us with a limit.
+        // Rather an error than rows that row security hides.
         "SET row_security = off",
-        "SET statement_timeout = 0",
-        "SET lock_timeout = 0",
-        "SET idle_in_transaction_session_timeout = 0",
         // Keys are compared as text.
         "SET TimeZone = 'UTC'",
         "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ",

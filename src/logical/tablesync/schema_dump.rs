@@ -35,7 +35,7 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
     let mut parameters = parse_dsn(dsn)?;
     let program = server::program("pg_dump");
     let mut command = Command::new(&program);
-    subprocess::pass_secrets(&mut parameters, &mut command).map_err(DumpError::Output)?;
+    subprocess::prepare_client(&mut parameters, &mut command).map_err(DumpError::Output)?;
     let directory = state_dir::ensure_directory()?;
     let (mut output, mut complaints) = (
         nameless(&directory.join(format!("structure.{}", server::process_id())))?,

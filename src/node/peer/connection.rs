@@ -6,7 +6,7 @@ use pg_ha_model::conninfo::{self, Conninfo, ConninfoError};
 
 use crate::guc;
 use crate::pg::libpq::{self, Connection, Patience, Rows, ServerError};
-use crate::pg::server;
+use crate::pg::pinned_settings;
 
 /// What the connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl Peer {
     ) -> Result<Peer, PeerError> {
         let mut conninfo = parse_dsn(dsn)?;
         conninfo.set_default("application_name", "pg_ha")?;
-        conninfo.set("client_encoding", &server::encoding())?;
+        pinned_settings::pin_connection(&mut conninfo)?;
         if purpose == Purpose::Replication {
             conninfo.set("replication", "database")?;
         }
@@ -122,16 +122,15 @@ impl Peer {
             secrets,
             timeout,
         };
-        // Whatever its role's settings are, what we ask for means the same; and no lock on the peer is waited for
-        // longer than this session waits for the answer. (Making a slot waits on locks for as long as transactions
-        // run there; that wait has its own deadline.)
+        // No lock on the peer is waited for longer than this session waits for the answer. (Making a slot waits on
+        // locks for as long as transactions run there; that wait has its own deadline.)
         let patience = match purpose {
             Purpose::Sql => timeout.as_millis(),
             Purpose::Replication => 0,
         };
         peer.simple(&format!(
-            "SET search_path = pg_catalog, pg_temp; SET lock_timeout = {patience}; \
-             SET statement_timeout = {patience}; SET default_transaction_read_only = off"
+            "{}; SET lock_timeout = {patience}; SET statement_timeout = {patience}",
+            pinned_settings::session_sql()
         ))?;
         Ok(peer)
     }

@@ -7,7 +7,7 @@ use std::ptr::NonNull;
 use pgrx::pg_sys;
 
 use super::{Error, Rows};
-use crate::pg::libpq;
+use crate::pg::{libpq, pinned_settings};
 
 /// What a link waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +45,8 @@ pub(crate) struct Link {
     phase: Phase,
     wants: Wants,
     answer: Option<Result<Rows, Error>>,
+    /// The statement under way is the link's own, which pins settings.
+    pinning: bool,
 }
 
 impl Link {
@@ -74,6 +76,7 @@ impl Link {
             phase: Phase::Connecting,
             wants: Wants::Write,
             answer: None,
+            pinning: false,
         };
         // SAFETY: a live connection; the processor is a static function that touches nothing.
         unsafe {
@@ -151,7 +154,14 @@ impl Link {
                 }
                 self.phase = Phase::Idle;
                 self.wants = Wants::Read;
-                Ok(Step::Connected)
+                // SAFETY: a live connection.
+                match pinned_settings::link_sql(unsafe { libpq::PQserverVersion(self.raw.as_ptr()) }) {
+                    None => Ok(Step::Connected),
+                    Some(sql) => {
+                        self.pinning = true;
+                        self.ask(sql, &[]).map(|()| Step::Waiting)
+                    }
+                }
             }
             libpq::PGRES_POLLING_READING => {
                 self.wants = Wants::Read;
@@ -189,8 +199,11 @@ impl Link {
             let Some(result) = result else {
                 self.phase = Phase::Idle;
                 self.wants = Wants::Read;
-                let answer = self.answer.take();
-                return Ok(Step::Answered(answer.unwrap_or_else(|| Ok(Rows::new()))));
+                let answer = self.answer.take().unwrap_or_else(|| Ok(Rows::new()));
+                if std::mem::take(&mut self.pinning) {
+                    return answer.map(|_| Step::Connected);
+                }
+                return Ok(Step::Answered(answer));
             };
             // An error that comes after rows is the answer.
             let outcome = result.outcome(|| self.message());

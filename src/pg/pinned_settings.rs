@@ -1,0 +1,196 @@
+//! The settings that pg_ha's workers, peer connections and child programs run under, whatever the server, the database,
+//! the role, the connection string or the environment says.
+//!
+//! The lists below are the only ones. The scenario `awkward_settings` gives every other setting of `pg_settings` an
+//! awkward value, and fails for a setting that it does not know.
+
+use std::ffi::{CStr, CString};
+use std::process::Command;
+
+use pg_ha_model::conninfo::{Conninfo, ConninfoError};
+use pgrx::pg_sys;
+
+use super::{bgworker, server};
+
+type Setting = (&'static CStr, &'static CStr);
+
+/// Settings under which a value or an expression as text means the same to its writer and its reader.
+pub(crate) const CANONICAL: [Setting; 12] = [
+    // ISO dates are read alike in any order of day and month. That order stays the database's own, because triggers that
+    // run where changes are applied may parse other dates.
+    (c"datestyle", c"ISO"),
+    (c"intervalstyle", c"postgres"),
+    (c"timezone", c"GMT"),
+    (c"extra_float_digits", c"3"),
+    (c"bytea_output", c"hex"),
+    // Money is a number of the smallest units; how many there are in a unit depends on this.
+    (c"lc_monetary", c"C"),
+    (c"xmloption", c"content"),
+    (c"array_nulls", c"on"),
+    (c"standard_conforming_strings", c"on"),
+    (c"transform_null_equals", c"off"),
+    (c"quote_all_identifiers", c"off"),
+    // Names of objects come qualified, and users' objects cannot stand in for the server's functions and operators.
+    (c"search_path", c""),
+];
+
+/// Settings that would end, refuse or slow down pg_ha's work. Every role may set them, on every supported version.
+/// The timeouts come first, so that they do not end the statements that set the rest.
+const SESSION: [Setting; 18] = [
+    (c"statement_timeout", c"0"),
+    (c"lock_timeout", c"0"),
+    (c"idle_session_timeout", c"0"),
+    (c"idle_in_transaction_session_timeout", c"0"),
+    (c"role", c"none"),
+    (c"exit_on_error", c"off"),
+    // A standby refuses serializable transactions.
+    (c"default_transaction_isolation", c"read committed"),
+    (c"default_transaction_read_only", c"off"),
+    (c"default_transaction_deferrable", c"off"),
+    (c"row_security", c"on"),
+    (c"client_min_messages", c"warning"),
+    (c"default_tablespace", c""),
+    (c"default_table_access_method", c"heap"),
+    (c"gin_fuzzy_search_limit", c"0"),
+    // Our queries are small: compiling them or starting processes for them takes longer than running them.
+    (c"jit", c"off"),
+    (c"max_parallel_workers_per_gather", c"0"),
+    (c"backslash_quote", c"safe_encoding"),
+    // Enough that they need no temporary files, whose limit a link role may be unable to lift.
+    (c"work_mem", c"4MB"),
+];
+
+/// Settings that some servers lack, or that only privileged roles may set. They are pinned where that is possible. They
+/// cannot go into a connection's startup options, where either case is fatal.
+const WHERE_POSSIBLE: [Setting; 4] = [
+    (c"transaction_timeout", c"0"),
+    (c"restrict_nonsystem_relation_kind", c""),
+    // Foreign keys of the catalogs cascade. Appliers change this afterwards.
+    (c"session_replication_role", c"origin"),
+    (c"temp_file_limit", c"-1"),
+];
+
+/// Timeouts that an administrator may tune for the link role. A database's or role's value below the minimum (in
+/// milliseconds) would end healthy streams, and is raised to it.
+const MINIMUMS: [(&str, u32); 2] = [("wal_sender_timeout", 5000), ("tcp_user_timeout", 5000)];
+
+/// Variables that libpq turns into settings of the session, or that change what a program prints.
+const ENVIRONMENT: [&str; 6] = [
+    "PGOPTIONS",
+    "PGCLIENTENCODING",
+    "PGDATESTYLE",
+    "PGTZ",
+    "PGGEQO",
+    "PG_COLOR",
+];
+
+/// Pins the settings of a worker that has just connected to its database. The time zone stays the database's own:
+/// values arrive with their offset, and defaults and triggers count days by it.
+pub(crate) fn pin_worker() {
+    let present = WHERE_POSSIBLE
+        .into_iter()
+        .filter(|(name, _)| server::setting(&name.to_string_lossy()).is_some());
+    for (name, value) in SESSION.into_iter().chain(present).chain(CANONICAL) {
+        if name != c"timezone" {
+            bgworker::set(name, value);
+        }
+    }
+    // The error that ends a worker is taken from the log.
+    if server::setting("log_min_messages").is_some_and(|level| ["log", "fatal", "panic"].contains(&&*level)) {
+        bgworker::set(c"log_min_messages", c"error");
+    }
+    // Receive functions and COPY convert from the client's encoding, although a worker has no client.
+    bgworker::set(
+        c"client_encoding",
+        &CString::new(server::encoding()).unwrap_or_default(),
+    );
+}
+
+/// Adds the pinned settings to the parameters of a connection, so that they hold from the session's first moment.
+/// Follow it with [`session_sql`] where the connection is ours.
+pub(crate) fn pin_connection(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
+    let mut options = conninfo.get("options").unwrap_or_default().to_owned();
+    for (name, value) in SESSION.into_iter().chain(CANONICAL) {
+        let value = value.to_string_lossy().replace(' ', "\\ ");
+        options.push_str(&format!(" -c {}={value}", name.to_string_lossy()));
+    }
+    conninfo.set("options", options.trim_start())?;
+    // In a process without a database this is SQL_ASCII, which turns conversion off.
+    conninfo.set("client_encoding", &server::encoding())?;
+    accept_any_server(conninfo)
+}
+
+/// Keeps PGTARGETSESSIONATTRS in the server's environment from ruling out standbys or a fenced primary.
+pub(crate) fn accept_any_server(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
+    match conninfo.get("service") {
+        None => conninfo.set_default("target_session_attrs", "any"),
+        Some(_) => Ok(()),
+    }
+}
+
+/// [`pin_connection`] for a client program and the connection parameters that it is about to get.
+pub(crate) fn pin_program(conninfo: &mut Conninfo, command: &mut Command) -> Result<(), ConninfoError> {
+    for variable in ENVIRONMENT {
+        command.env_remove(variable);
+    }
+    pin_connection(conninfo)
+}
+
+/// The first statements of a new connection. They repeat the startup options, which libpqwalreceiver may replace and
+/// PGDATESTYLE and PGTZ override, and add what cannot be a startup option. The last statement returns no rows.
+pub(crate) fn session_sql() -> String {
+    let set = |settings: &[Setting]| -> String {
+        let statements = settings
+            .iter()
+            .map(|(name, value)| format!("SET {} = '{}';", name.to_string_lossy(), value.to_string_lossy()));
+        statements.collect()
+    };
+    let fixed = WHERE_POSSIBLE.map(|(name, value)| {
+        format!(
+            "WHEN name = '{}' THEN '{}'",
+            name.to_string_lossy(),
+            value.to_string_lossy()
+        )
+    });
+    let raised = MINIMUMS.map(|(name, minimum)| {
+        format!(
+            "WHEN name = '{name}' AND inherited THEN \
+             CASE WHEN setting::integer BETWEEN 1 AND {minimum} THEN '{minimum}' END"
+        )
+    });
+    // The output plugin is looked for along dynamic_library_path.
+    format!(
+        "{}{}SELECT set_config(name, wanted, false) \
+           FROM (SELECT name, context, CASE {} {} \
+                        WHEN name = 'dynamic_library_path' AND inherited THEN concat_ws(':', nullif(setting, ''), '$libdir') \
+                        END AS wanted \
+                   FROM (SELECT *, source IN ('global', 'database', 'user', 'database user') AS inherited \
+                           FROM pg_settings) settings) pinned \
+          WHERE wanted IS NOT NULL AND (context = 'user' OR has_parameter_privilege(name, 'SET')); \
+         SET lock_timeout = 0",
+        set(&SESSION),
+        set(&CANONICAL),
+        fixed.join(" "),
+        raised.join(" "),
+    )
+}
+
+/// What a controller's link runs first on a server of this version. It must be fast and need no snapshot, so it is
+/// only the part of [`session_sql`] that `ha.control` depends on.
+pub(crate) fn link_sql(server_version: i32) -> Option<&'static str> {
+    (server_version >= 170_000).then_some("SET transaction_timeout = 0")
+}
+
+/// Runs our own SQL in any session, a user's included, with the standard meaning of literals and the usual quoting of
+/// names: nodes compare quoted names with each other.
+pub(crate) fn with_standard_syntax<R>(work: impl FnOnce() -> R) -> R {
+    // SAFETY: plain globals of this process.
+    if unsafe { pg_sys::standard_conforming_strings && !pg_sys::quote_all_identifiers } {
+        return work();
+    }
+    let syntax = [
+        (c"standard_conforming_strings", c"on"),
+        (c"quote_all_identifiers", c"off"),
+    ];
+    server::with_settings(&syntax, work)
+}
