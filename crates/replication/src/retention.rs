@@ -1,4 +1,4 @@
-//! When a slot may no longer keep WAL from being removed.
+//! Slot retention: decides when a replication slot retains too much WAL.
 
 /// A slot of a subscriber, as the provider sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,18 +11,18 @@ pub struct Slot {
     pub temporary: bool,
 }
 
-/// What is to be done about a slot.
+/// The action for a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// Nothing.
     Keep,
-    /// Its reader has to end first (or is all that has to, where the slot is temporary): this process.
+    /// Terminate this process, which reads from the slot. For a temporary slot nothing else is needed.
     EndReader(i32),
-    /// Nobody reads from it: it is to be ended now.
+    /// The slot is inactive: invalidate it now.
     End,
 }
 
-/// Judges a slot. `limit`: the most bytes that one may retain; None for any amount.
+/// Decides the action for a slot. `limit`: the most bytes that a slot may retain; None for any amount.
 pub fn judge(slot: Slot, limit: Option<u64>) -> Verdict {
     if limit.is_none_or(|limit| slot.retained <= limit) {
         return Verdict::Keep;
@@ -30,7 +30,7 @@ pub fn judge(slot: Slot, limit: Option<u64>) -> Verdict {
     match (slot.reader, slot.temporary) {
         (Some(process), _) => Verdict::EndReader(process),
         (None, false) => Verdict::End,
-        // On its way out.
+        // The slot is already being dropped.
         (None, true) => Verdict::Keep,
     }
 }

@@ -1,11 +1,11 @@
-//! When a provider tells its subscribers of a sequence, and what they make of it.
+//! Sequence replication: when a provider announces a sequence's value, and how subscribers apply it.
 //!
-//! Values are not in the change stream one by one. The provider tells a value ahead of its own by a buffer, and tells
-//! again before the buffer is used up; a subscriber sets its sequence to at least that. So whenever the subscriber takes
-//! over, its sequence gives values that the provider has not given, unless the provider used half a buffer or more since
-//! it last looked.
+//! Individual values are not in the change stream. The provider announces a value that is a buffer ahead of its own, and
+//! announces again before the buffer is used up. A subscriber sets its sequence to at least that value. When the
+//! subscriber takes over, its sequence therefore returns values that the provider has not returned, unless the provider
+//! used half a buffer or more since its last check.
 
-/// How a sequence counts.
+/// A sequence's increment and bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// Never 0; negative where it counts downwards.
@@ -16,10 +16,10 @@ pub struct Shape {
     pub max: i64,
 }
 
-/// What subscribers have been told.
+/// A value announced to subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Told {
-    /// They may use what lies beyond it.
+    /// Subscribers may use the values beyond it.
     pub value: i64,
     /// How many values it was ahead.
     pub buffer: i64,
@@ -55,10 +55,10 @@ impl Shape {
     }
 }
 
-/// What to tell now: always something if `now` is set and a value has been used, else only if the buffer needs it.
+/// The value to announce, if any. With `now` a used sequence is always announced; otherwise only if the buffer needs it.
 ///
-/// `last`: the value given last, if any was. `received`: the value that another node made this sequence have; while
-/// nothing was taken from it since, there is nothing to tell. `buffer`: the smallest buffer, at least 1.
+/// `last`: the value returned last, if any. `received`: the value that another node set this sequence to; nothing is
+/// announced until the sequence has advanced from there. `buffer`: the smallest buffer, at least 1.
 pub fn to_tell(
     shape: Shape,
     last: Option<i64>,
@@ -90,22 +90,22 @@ pub fn to_tell(
     let next = if went_back {
         fresh(buffer)
     } else if left <= 0 {
-        // All of it was used before this look: the next one shall last longer.
+        // The buffer was used up before this check, so make the next one larger.
         fresh(known.buffer.saturating_mul(2).min(MAX_BUFFER.max(buffer)))
     } else if left < i128::from(known.buffer / 2).max(1) {
         fresh(known.buffer)
     } else {
         return None;
     };
-    // At its bound a sequence has nothing more to tell.
+    // At its bound a sequence has nothing more to announce.
     (next.value != known.value).then_some(next)
 }
 
-/// What a subscriber sets its sequence to when it is told a value, within the bounds of its own; None where it is there
-/// already.
+/// The value to which a subscriber sets its sequence for an announced `value`, within its own bounds. None if the
+/// sequence has already reached it.
 ///
 /// # Errors
-/// Its own sequence counts the other way: no value of it would be safe.
+/// The local sequence counts in the opposite direction, so none of its values would be safe.
 pub fn to_set(
     shape: Shape,
     last: Option<i64>,

@@ -1,10 +1,9 @@
-//! Whether a transaction can be seen by a snapshot, as `pg_current_snapshot()` writes it.
+//! Snapshot visibility: checks a transaction against a snapshot in the text form of `pg_current_snapshot()`.
 
-/// Whether the snapshot sees what the transaction committed, given that it has. `snapshot`: `xmin:xmax:xip,xip,…`, numbers
-/// of 64 bits; `xid`: its number in the WAL, whose upper half is that of a number less than 2^31 away from `xmax`. None
-/// where that is no snapshot.
+/// Whether a committed transaction is visible to the snapshot. `snapshot`: `xmin:xmax:xip,xip,…`, with 64-bit ids.
+/// `xid`: the 32-bit id from the WAL, taken to be less than 2^31 away from `xmax`. None if the snapshot is malformed.
 ///
-/// A commit is in the WAL, and on its way to subscribers, before sessions of its server see it: with synchronous standbys
+/// A commit is in the WAL, and is sent to subscribers, before sessions of its server see it. With synchronous standbys
 /// that takes until they have confirmed it (`RecordTransactionCommit`, then `SyncRepWaitForLSN`, then
 /// `ProcArrayEndTransaction`).
 pub fn sees(snapshot: &str, xid: u32) -> Option<bool> {

@@ -1,4 +1,4 @@
-//! What a user may set for one subscription (`ha.sub_alter_options`), as its catalog row keeps it in `options`.
+//! Subscription options: the settings of `ha.sub_alter_options`, as stored in the catalog column `options`.
 
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -14,7 +14,7 @@ pub const KEYS: [&str; 7] = [
     "copy_workers",
 ];
 
-/// The most appliers or copiers of one subscription.
+/// The most appliers or tablesync workers of one subscription.
 pub const MAX_WORKERS: u16 = 64;
 
 /// Why options were refused.
@@ -33,12 +33,12 @@ pub enum SubscriptionOptionError {
         key: &'static str,
         /// The value, as JSON.
         found: String,
-        /// What it should be.
+        /// A description of the valid values.
         wanted: &'static str,
     },
 }
 
-/// As whom changes are applied.
+/// The role that applies changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunAs {
     /// As the owner of each table: its triggers, defaults and expressions have that role's rights only.
@@ -78,7 +78,7 @@ impl SubscriptionOptions {
         self.two_phase.unwrap_or(false)
     }
 
-    /// As whom changes are applied. Default: as the owner of each table.
+    /// The role that applies changes. Default: the owner of each table.
     pub fn run_as(&self) -> RunAs {
         self.run_as.unwrap_or(RunAs::TableOwner)
     }
@@ -100,7 +100,7 @@ impl SubscriptionOptions {
             .map(|altered| altered.options)
     }
 
-    /// What was set, as the catalog keeps it.
+    /// The options that are set, as the catalog stores them.
     pub fn to_json(&self) -> Value {
         let mut object = Map::new();
         let mut put = |key: &str, value: Option<Value>| {
@@ -116,7 +116,7 @@ impl SubscriptionOptions {
         Value::Object(object)
     }
 
-    /// Changes the options that `change` names; null sets one back to its default.
+    /// Changes the options that `change` names; null resets an option to its default.
     pub fn alter(&self, change: &Value) -> Result<Altered, SubscriptionOptionError> {
         let Value::Object(change) = change else {
             return Err(SubscriptionOptionError::NotAnObject);
@@ -143,7 +143,7 @@ impl SubscriptionOptions {
     }
 }
 
-/// What a change of options comes to.
+/// The result of changing options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Altered {
     /// All options after it.

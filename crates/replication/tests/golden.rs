@@ -1,7 +1,7 @@
 //! Protocol version 1 as bytes on disk: what is encoded today must be what was encoded when the version was released,
 //! and what was encoded then must be understood today.
 //!
-//! `PG_HA_GOLDEN=write` writes the files anew, for samples that are added; the diff shows whether old ones changed.
+//! `PG_HA_GOLDEN=write` rewrites the files, for samples that are added; the diff shows whether old ones changed.
 
 mod samples;
 

@@ -1,4 +1,4 @@
-//! What is encoded is decoded to the same, for any message; and what an interruption or wrong use leaves of the frame.
+//! Round-trip tests of the codec, and the state of the frame after an interruption or wrong use of the encoder.
 #![allow(
     clippy::unwrap_used,
     reason = "a test's helpers may stop at the first surprise too"

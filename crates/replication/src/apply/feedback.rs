@@ -1,21 +1,21 @@
-//! How far a subscriber may say it has got.
+//! Feedback positions: which remote LSNs a subscriber may report as applied and flushed.
 //!
-//! The provider forgets what the subscriber reports as flushed. A remote transaction is safe only when the *local*
-//! commit that it became is durable, so the tracker remembers which local position belongs to which remote one.
+//! The provider recycles WAL that the subscriber reports as flushed. A remote transaction is safe only when its *local*
+//! commit is durable, so the tracker maps remote commit positions to local ones.
 //!
-//! The commit keeps the remote position, so that whatever state this server is restored to knows how far it had got.
-//! A position at which nothing was committed here (the provider was idle, or wrote what nobody here wants) has to be
-//! written down by itself before it is reported: a provider that has been told more than the subscriber knows takes it
-//! for one that was restored to an earlier state. [`record_in`] says when that is worth it.
+//! The local commit stores the remote position, so any state to which this server is restored knows its own progress.
+//! A position without a local commit (the provider was idle, or wrote nothing for this subscriber) must be recorded
+//! separately before it is reported. Otherwise the slot would be ahead of the subscriber's progress, and the provider
+//! would conclude that the subscriber has stale data. [`record_delay_ms`] decides when to record such a position.
 
 use std::collections::VecDeque;
 
 use pg_ha_model::Lsn;
 
-/// Pairs of remote and local commit positions whose local part is not known to be durable, and what follows from them.
+/// Tracks remote commits whose local commit is not yet known to be durable, and derives the feedback positions.
 ///
 /// Memory is bounded: with more than [`Self::MAX_PENDING`] commits in flight the newest ones share an entry, which can
-/// only delay what is reported.
+/// only delay feedback.
 #[derive(Debug, Clone, Default)]
 pub struct FlushTracker {
     /// In order of both positions.
@@ -36,7 +36,7 @@ impl FlushTracker {
     /// The most entries kept.
     pub const MAX_PENDING: usize = 4096;
 
-    /// A tracker of a stream that starts at `start`: what comes before is durable.
+    /// Creates a tracker for a stream that starts at `start`. Everything before it is durable.
     pub fn new(start: Lsn) -> FlushTracker {
         FlushTracker {
             applied: start,
@@ -46,23 +46,23 @@ impl FlushTracker {
         }
     }
 
-    /// A tracker of a stream that goes on at `start`: what comes before was applied by now, at the latest by the local
-    /// commit that ends at `local_end`, and is durable with it.
+    /// Creates a tracker for a stream that resumes at `start`. Everything before it is applied, and becomes durable
+    /// with the local commit that ends at `local_end`.
     pub fn resumed(start: Lsn, local_end: Lsn) -> FlushTracker {
         let mut tracker = FlushTracker::default();
         tracker.committed(start, local_end);
         tracker
     }
 
-    /// A remote transaction ending at `remote_end` has become the local transaction whose commit record ends at
-    /// `local_end`; or the record that ends there says that everything up to `remote_end` has been dealt with.
+    /// Registers that the remote transaction ending at `remote_end` was committed by the local record ending at
+    /// `local_end`, or that this record stores `remote_end` as the progress.
     pub fn committed(&mut self, remote_end: Lsn, local_end: Lsn) {
         let mut entry = Pending {
             remote_end,
             local_end,
         };
-        // Both positions must grow from entry to entry, and nothing at or behind this transaction may be reported
-        // before it: entries for which that would not hold become one with it.
+        // Both positions must grow from entry to entry, and no position at or after this transaction may be reported
+        // before it is durable. Entries that would violate this are merged into the new one.
         while let Some(last) = self.pending.back() {
             let joined = last.remote_end >= remote_end || last.local_end >= entry.local_end;
             if !joined && self.pending.len() < Self::MAX_PENDING {
@@ -84,16 +84,16 @@ impl FlushTracker {
         self.settle();
     }
 
-    /// Everything up to `remote` has been received and what it had for this subscriber has been passed to
-    /// [`Self::committed`]. To be called between transactions only (with a keepalive's position, say): a transaction
+    /// Registers that everything up to `remote` has been received and its transactions have been passed to
+    /// [`Self::committed`]. Call it only between transactions, for example with a keepalive's position: a transaction
     /// that is still being received or applied must end after `remote`.
     ///
-    /// It counts as applied at once, and as flushed after it was recorded, see [`Self::unrecorded`].
+    /// The position counts as applied at once, and as flushed after it is recorded; see [`Self::unrecorded`].
     pub fn remote_received(&mut self, remote: Lsn) {
         self.applied = self.applied.max(remote);
     }
 
-    /// How many bytes of the provider's WAL lie between what is applied and what was committed or recorded here.
+    /// The bytes of the provider's WAL between the last committed or recorded position and the applied position.
     pub fn unrecorded(&self) -> u64 {
         self.applied.bytes_since(self.recorded)
     }
@@ -129,14 +129,14 @@ impl FlushTracker {
     }
 }
 
-/// In how many milliseconds a position at which nothing was committed should be recorded: 0 for now, None for not as
-/// long as nothing else happens. `unrecorded`: see [`FlushTracker::unrecorded`]. `since`: milliseconds since one was
-/// recorded last. `asked`: somebody waits for it.
+/// Milliseconds until a position without a local commit should be recorded: 0 for now, None for not until more arrives.
+/// `unrecorded`: see [`FlushTracker::unrecorded`]. `since`: milliseconds since the last one was recorded. `requested`:
+/// a process is waiting for the position.
 ///
-/// Recording writes a little WAL, of which a subscriber of this server hears, which then may have something to record
-/// of its own: so few bytes wait until more have come, and two idle nodes fall silent.
+/// Recording writes a little WAL, which this server's own subscribers may then have to record in turn. Small amounts
+/// are therefore not recorded, so that two idle nodes stop writing WAL.
 pub fn record_in(unrecorded: u64, since: u64, asked: bool) -> Option<u64> {
-    /// As much as idle servers write between them on each other's account, and some more.
+    /// Somewhat more than idle servers write in response to each other.
     const LITTLE: u64 = 512;
     const MUCH: u64 = 64 * 1024;
     if unrecorded == 0 {
@@ -198,7 +198,7 @@ mod tests {
         tracker.remote_received(Lsn(3));
         assert_eq!((tracker.flush(), tracker.applied()), (Lsn(7), Lsn(7)));
         assert_eq!(tracker.unrecorded(), 0);
-        // A commit records what came before it, too.
+        // A commit also records all earlier positions.
         tracker.remote_received(Lsn(8));
         tracker.committed(Lsn(9), Lsn(41));
         assert_eq!(

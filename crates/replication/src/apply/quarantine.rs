@@ -1,9 +1,9 @@
-//! What becomes of a transaction that cannot be applied: whether it is tried again, set aside, or stops the stream; and
-//! which later changes have to wait behind what was set aside.
+//! Quarantine policy: whether a failed transaction is retried, is quarantined or stops the stream, and which later
+//! changes must queue behind quarantined ones.
 //!
-//! Set aside is not lost, and must not be overtaken: a later change of a row that waits joins it, in order. Rows are
-//! told apart by digests of table and key, or of all values where there is no key. Two rows of one digest cost a change
-//! that waits in vain, and no more.
+//! A quarantined change is not lost and must not be overtaken: later changes to its row are quarantined too, in order.
+//! Rows are identified by a digest of table and key, or of all values if there is no key. A digest collision only
+//! quarantines a change unnecessarily.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -11,22 +11,22 @@ use std::time::Duration;
 use crate::origin::dedup::Shape;
 use crate::protocol::codec::{OldKind, Tuple};
 
-/// What an error says of another attempt.
+/// The retry class of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// It may succeed without anybody's help: it is tried again for as long as it takes.
+    /// A retry may succeed without intervention, so the transaction is retried indefinitely.
     Passing,
-    /// The change and this node do not fit together.
+    /// The change is incompatible with this node's schema or data.
     Lasting,
-    /// This server is damaged: no change is to blame, and none must be set aside for it.
+    /// This server's data is corrupt. The change is not at fault and must not be quarantined.
     Damage,
 }
 
-/// How the SQLSTATEs begin of what passes by itself: connections, transactions that gave way, resources, an operator, the
-/// operating system; a lock that was not to be had, and a fenced group.
+/// SQLSTATE prefixes of transient errors: connection failure, transaction rollback, insufficient resources, operator
+/// intervention, system error, lock not available, and a fenced group.
 pub const PASSING: [&str; 7] = ["08", "40", "53", "57", "58", "55P03", "25006"];
 
-/// Tells by the SQLSTATE of an error.
+/// Classifies an error by its SQLSTATE.
 pub fn cause(sqlstate: &str) -> Cause {
     match sqlstate {
         passing if PASSING.iter().any(|begin| passing.starts_with(begin)) => Cause::Passing,
@@ -38,41 +38,41 @@ pub fn cause(sqlstate: &str) -> Cause {
 /// `ha.exception_behaviour`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Behaviour {
-    /// The whole transaction is set aside.
+    /// Quarantine the whole transaction.
     Transaction,
-    /// Only the changes that fail are.
+    /// Quarantine only the changes that fail.
     Rows,
     /// The stream stops.
     Stop,
 }
 
-/// What to do after a lasting error.
+/// The action after a permanent error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Try the transaction again after so long.
+    /// Retry the transaction after this delay.
     Again(Duration),
-    /// Set the transaction aside.
+    /// Quarantine the transaction.
     SetTransactionAside,
-    /// Apply it change by change, and set those aside that fail.
+    /// Apply it change by change, and quarantine the changes that fail.
     SetRowsAside,
     /// Stop.
     Stop,
 }
 
-/// How patient to be.
+/// How often, and at which intervals, a transaction is retried after a permanent error.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// Attempts before a transaction is set aside, at least 1.
+    /// Attempts before a transaction is quarantined, at least 1.
     pub attempts: u32,
-    /// The wait before the second one; it doubles from there, up to [`LONGEST_WAIT`].
+    /// The wait before the second attempt; it doubles from there, up to [`MAX_RETRY_WAIT`].
     pub first_wait: Duration,
 }
 
 /// The longest wait between two attempts.
 pub const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// After `made` attempts that failed. `known`: another transaction has just been set aside for the same reason, so that
-/// nothing is to be expected of patience.
+/// Chooses the action after `failed_attempts` attempts. `repeated_error`: another transaction was just quarantined for
+/// the same reason, so retrying is pointless.
 pub fn next(behaviour: Behaviour, made: u32, known: bool, patience: Patience) -> Step {
     if behaviour == Behaviour::Stop {
         return Step::Stop;
@@ -87,8 +87,8 @@ pub fn next(behaviour: Behaviour, made: u32, known: bool, patience: Patience) ->
     }
 }
 
-/// The rows that a change touches: where the row was, and where it is then. Later changes of either wait while this one
-/// does.
+/// The digests of the rows that a change touches, before and after. While the change is quarantined, it blocks later
+/// changes to either.
 pub fn rows(shape: &Shape, old: Option<(OldKind, &Tuple<'_>)>, new: Option<&Tuple<'_>>) -> Vec<u64> {
     let mut keys = Vec::with_capacity(2);
     if let Some((kind, old)) = old {
@@ -107,74 +107,74 @@ pub fn rows(shape: &Shape, old: Option<(OldKind, &Tuple<'_>)>, new: Option<&Tupl
     keys
 }
 
-/// What waits in quarantine, of one subscription.
+/// An index of one subscription's quarantined changes.
 #[derive(Debug, Clone, Default)]
 pub struct Quarantine {
-    /// The changes that wait, by row, in order,
+    /// Change ids by row digest.
     rows: HashMap<u64, BTreeSet<i64>>,
-    /// those that empty tables,
+    /// Ids of TRUNCATEs by table digest.
     emptied: HashMap<u64, BTreeSet<i64>>,
-    /// and all, by table.
+    /// All change ids by table digest.
     tables: HashMap<u64, BTreeSet<i64>>,
     changes: u64,
     bytes: u64,
 }
 
-/// How much may wait.
+/// The size limits of one subscription's quarantine.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// Changes of one subscription.
     pub changes: u64,
-    /// Their bytes, as they came.
+    /// Their total size in bytes, as received.
     pub bytes: u64,
 }
 
-/// There is no room.
+/// A quarantine limit would be exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
     /// Too many changes.
     #[error("{found} changes are in quarantine already and ha.max_exceptions is {limit}")]
     Changes {
-        /// What waits.
+        /// The number of quarantined changes.
         found: u64,
-        /// What may.
+        /// The limit.
         limit: u64,
     },
     /// Too many bytes.
     #[error("{found} bytes are in quarantine already and ha.exceptions_max_size is {limit} bytes")]
     Bytes {
-        /// What waits.
+        /// The size of the quarantined changes.
         found: u64,
-        /// What may.
+        /// The limit.
         limit: u64,
     },
 }
 
-/// What a change that waits is to others.
+/// A quarantined change, reduced to the tables and rows that it blocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Waiting<'w> {
     /// Its number, which grows in the order of the changes.
     pub id: i64,
-    /// Its table; those that a TRUNCATE empties; none of a message.
+    /// Its table, or the tables of a TRUNCATE; empty for a logical message.
     pub tables: &'w [u64],
-    /// Its rows, see [`rows`]; none of a TRUNCATE.
+    /// Its rows, see [`row_digests`]; empty for a TRUNCATE.
     pub rows: &'w [u64],
-    /// It empties the tables.
+    /// It is a TRUNCATE.
     pub empties: bool,
 }
 
 impl Quarantine {
-    /// Nothing waits.
+    /// Creates an empty index.
     pub fn new() -> Quarantine {
         Quarantine::default()
     }
 
-    /// Whether nothing waits.
+    /// Whether no change is quarantined.
     pub fn is_empty(&self) -> bool {
         self.changes == 0
     }
 
-    /// One more change waits.
+    /// Adds a quarantined change.
     pub fn add(&mut self, waiting: Waiting<'_>) {
         let put = |place: &mut HashMap<u64, BTreeSet<i64>>, digests: &[u64]| {
             for digest in digests {
@@ -189,7 +189,7 @@ impl Quarantine {
         self.changes += 1;
     }
 
-    /// A change does not wait any more.
+    /// Removes a change that has left the quarantine.
     pub fn remove(&mut self, waiting: Waiting<'_>) {
         let take = |place: &mut HashMap<u64, BTreeSet<i64>>, digests: &[u64]| {
             for digest in digests {
@@ -209,17 +209,17 @@ impl Quarantine {
         self.changes = self.changes.saturating_sub(1);
     }
 
-    /// So many bytes are taken by what waits.
+    /// Sets the total size of the quarantined changes.
     pub fn set_bytes(&mut self, bytes: u64) {
         self.bytes = bytes;
     }
 
-    /// So many more.
+    /// Increases that size.
     pub fn add_bytes(&mut self, bytes: u64) {
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// The first change that a change of these rows of a table has to wait for.
+    /// The first quarantined change that blocks a change to these rows of a table.
     pub fn holds(&self, table: u64, rows: &[u64]) -> Option<i64> {
         if self.is_empty() || !self.tables.contains_key(&table) {
             return None;
@@ -234,13 +234,13 @@ impl Quarantine {
             .copied()
     }
 
-    /// The first change that has to come before these tables are emptied.
+    /// The first quarantined change that blocks a TRUNCATE of these tables.
     pub fn holds_tables(&self, tables: &[u64]) -> Option<i64> {
         let waiting = tables.iter().filter_map(|table| self.tables.get(table));
         waiting.filter_map(BTreeSet::first).min().copied()
     }
 
-    /// The first change that this one, which waits itself, must not overtake.
+    /// The first quarantined change that this quarantined change must not overtake.
     pub fn ahead_of(&self, waiting: Waiting<'_>) -> Option<i64> {
         let first = match (waiting.empties, waiting.tables) {
             (true, tables) => self.holds_tables(tables),
@@ -250,10 +250,10 @@ impl Quarantine {
         first.filter(|first| *first < waiting.id)
     }
 
-    /// Whether there is room for more.
+    /// Checks that `changes` more changes of `bytes` bytes fit.
     ///
     /// # Errors
-    /// What there is too much of.
+    /// The limit that would be exceeded.
     pub fn room(&self, changes: u64, bytes: u64, limits: Limits) -> Result<(), Full> {
         if self.changes.saturating_add(changes) > limits.changes {
             return Err(Full::Changes {

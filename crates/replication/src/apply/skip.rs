@@ -1,20 +1,19 @@
-//! Passing over the one transaction that somebody named.
+//! Skip LSN: decides whether a transaction is the one that the administrator asked to skip.
 
 use pg_ha_model::Lsn;
 
-/// What is to be done with a transaction.
+/// The action for one transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// Apply it.
     Apply,
-    /// Pass over it.
+    /// Skip it.
     PassOver,
-    /// Apply it, and forget what was to be passed over: the stream is beyond it, so no transaction ended there.
+    /// Apply it and clear the skip LSN: the stream is past that position, so no transaction ended there.
     ApplyAndForget,
 }
 
-/// Judges a transaction by the positions of its commit, start and end; each names it. `wanted`: the position of the
-/// transaction that is to be passed over, if one is.
+/// Compares a transaction with `skip_lsn`, if that is set. Both the start and the end of its commit record identify it.
 pub fn judge(wanted: Option<Lsn>, commit_lsn: Lsn, end_lsn: Lsn) -> Verdict {
     match wanted {
         None => Verdict::Apply,

@@ -1,15 +1,15 @@
-//! Where transactions in progress wait for their commit: which of them are kept in memory, which on disk, and what of
-//! them was rolled back.
+//! Spool accounting for streamed transactions that wait for their commit: which are in memory, which are on disk, and
+//! which of their subtransactions were rolled back.
 //!
-//! The bytes themselves are the caller's. It asks [`Ledger::next`] where to put a chunk, does what the answer says and
-//! tells the ledger, until the chunk has its place. Memory and disk are bounded; a transaction that has gone to disk
-//! stays there, so that its chunks keep their order.
+//! The caller stores the bytes. It asks [`SpoolIndex::next`] where to put a chunk, performs that action and reports it
+//! to the index, until the chunk is stored. Memory and disk are bounded. A transaction that has spilled to disk stays
+//! there, so that its chunks keep their order.
 
 use std::collections::{HashMap, HashSet};
 
 use thiserror::Error;
 
-/// How much transactions in progress may take, in bytes.
+/// The space that transactions in progress may use, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// In memory.
@@ -18,18 +18,18 @@ pub struct Limits {
     pub disk: u64,
 }
 
-/// What to do about a chunk.
+/// The next action to store a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Keep it in memory, then call [`Ledger::kept`].
+    /// Keep it in memory, then call [`SpoolIndex::buffered`].
     Keep,
-    /// Append it to its transaction's file, then call [`Ledger::written`].
+    /// Append it to its transaction's file, then call [`SpoolIndex::written`].
     Write,
-    /// First move what memory has of this transaction to its file, call [`Ledger::moved`], and ask again.
+    /// First move this transaction's buffered chunks to its file, call [`SpoolIndex::spilled`], and ask again.
     Move(u32),
 }
 
-/// A chunk for which there is no room.
+/// A chunk would exceed the disk limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "transactions in progress on the provider need more than {limit} bytes on this node's disk ({open} of them are open)"
@@ -46,7 +46,7 @@ pub struct Full {
 #[error("change stream: the end of transaction {0}, of which nothing has come")]
 pub struct Unknown(pub u32);
 
-/// What one session keeps of transactions in progress.
+/// The space used by one session's transactions in progress.
 #[derive(Debug, Clone, Default)]
 pub struct Ledger {
     open: HashMap<u32, Account>,
@@ -63,16 +63,16 @@ struct Account {
     aborted: HashSet<u32>,
 }
 
-/// What a set takes for one subtransaction, in bytes, about.
+/// The approximate memory for one entry in the set of aborted subtransactions.
 const PER_ABORTED: u64 = 8;
 
 impl Ledger {
-    /// With nothing in it.
+    /// Creates an empty index.
     pub fn new() -> Ledger {
         Ledger::default()
     }
 
-    /// What to do next to place a chunk of so many bytes.
+    /// The next action to store a chunk of this size.
     pub fn next(&self, xid: u32, bytes: u64, limits: Limits) -> Result<Step, Full> {
         let full = |needed: u64| {
             let limit = limits.disk;
@@ -87,7 +87,7 @@ impl Ledger {
         if self.memory + bytes <= limits.memory {
             return Ok(Step::Keep);
         }
-        // The largest makes the most room with the fewest files. The chunk counts for its own transaction.
+        // Spilling the largest transaction frees the most memory with the fewest files. The new chunk counts too.
         let size = |id: u32, account: &Account| account.memory + if id == xid { bytes } else { 0 };
         let largest = self
             .open
@@ -116,7 +116,7 @@ impl Ledger {
         self.disk += bytes;
     }
 
-    /// What was in memory of a transaction is in its file, and what follows goes there.
+    /// The transaction's buffered chunks are now in its file, and later chunks go there too.
     pub fn moved(&mut self, xid: u32) {
         let account = self.open.entry(xid).or_default();
         let kept = account.memory - account.aborted.len() as u64 * PER_ABORTED;
@@ -137,7 +137,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// A transaction has ended: it is forgotten. Returns which of its subtransactions were rolled back.
+    /// Removes a transaction that has ended. Returns its aborted subtransactions.
     pub fn ended(&mut self, xid: u32) -> Result<HashSet<u32>, Unknown> {
         let account = self.open.remove(&xid).ok_or(Unknown(xid))?;
         self.memory -= account.memory;
@@ -171,7 +171,7 @@ mod tests {
         disk: 1000,
     };
 
-    /// Places a chunk; returns the transactions that were moved on the way, and whether it lies on disk.
+    /// Stores a chunk; returns the transactions that were spilled for it, and whether it is on disk.
     fn place(ledger: &mut Ledger, xid: u32, bytes: u64, limits: Limits) -> Result<(Vec<u32>, bool), Full> {
         let mut moved = Vec::new();
         loop {

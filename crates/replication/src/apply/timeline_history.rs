@@ -1,8 +1,8 @@
-//! Which history a provider's WAL has, and whether it has what a subscriber has applied.
+//! Timeline history of a provider, used to check that its WAL contains everything that a subscriber has applied.
 //!
-//! A group's new primary goes on from where its own WAL ended. What the old one wrote after that fork is no more, and
-//! positions behind the fork mean something else. So a subscriber keeps the history of the provider that it applied from,
-//! and compares it with that of the one it is about to apply from.
+//! A group's new primary continues from the end of its own WAL. Whatever the old primary wrote after that fork is lost,
+//! and later LSNs refer to different records. A subscriber therefore stores the history of the server that it applied
+//! from, and compares it with the history of the server that it connects to.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,19 +13,19 @@ use thiserror::Error;
 /// The timelines of a server's WAL, the oldest first. Written as `1@0/3000000,2@0/5000028,7`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lineage {
-    /// Timelines that were left, and where.
+    /// Earlier timelines and their switch points.
     past: Vec<(Timeline, Lsn)>,
     current: Timeline,
 }
 
-/// A text that is no history.
+/// The text is not a timeline history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a history is written as timelines with their ends, like 1@0/3000000,2")]
 pub struct ParseLineageError;
 
 impl Lineage {
-    /// Reads a timeline's history file: on each line a timeline and where it was left. A server on its first timeline has
-    /// none.
+    /// Parses a timeline history file: a timeline and its switch point on each line. A server on its first timeline has
+    /// no such file.
     pub fn from_history_file(current: Timeline, text: &str) -> Lineage {
         let past = text
             .lines()
@@ -42,7 +42,7 @@ impl Lineage {
         self.current
     }
 
-    /// Up to where both have the same WAL; None: one goes on where the other is, nothing divides them.
+    /// The LSN up to which both have the same WAL; None if the histories are identical.
     pub fn fork(&self, other: &Lineage) -> Option<Lsn> {
         let mut ours = self.steps();
         let mut theirs = other.steps();
@@ -53,13 +53,13 @@ impl Lineage {
                     (None, None) => return None,
                     (a, b) => return a.into_iter().chain(b).min(),
                 },
-                // They begin differently, or went different ways from the same place.
+                // They start on different timelines, or switched to different timelines at the same LSN.
                 _ => return Some(self.shared(other)),
             }
         }
     }
 
-    /// The end of the last timeline that both left at the same place.
+    /// The last switch point that both histories share.
     fn shared(&self, other: &Lineage) -> Lsn {
         self.past
             .iter()
@@ -135,7 +135,7 @@ mod tests {
             ("1", "1@0/30,2@0/50,5", Some(0x30)),
             // An old primary that does not know it yet.
             ("1@0/30,2", "1", Some(0x30)),
-            // A reign that came to nothing: its successor forked from the one before.
+            // An abandoned timeline: the next primary forked from the one before it.
             ("1@0/30,2", "1@0/20,3", Some(0x20)),
             ("1@0/30,2", "1@0/40,3", Some(0x30)),
             ("1@0/30,2", "1@0/30,3", Some(0x30)),

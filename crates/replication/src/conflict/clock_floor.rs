@@ -1,28 +1,27 @@
-//! Whether a commit may take its time from the clock now.
+//! Clock floor: decides whether a commit may take its timestamp from the clock now.
 //!
-//! A writer's version has to be greater than every version that its node has met: commits of its own, and applied ones.
-//! The newest of these is the floor. While the clock has not passed it, a commit waits, or is refused where that would
-//! take too long.
+//! A writer's version must be greater than every version that its node has seen, in local and in applied commits. The
+//! newest of these is the floor. Until the clock has passed it, a commit waits, or fails if the wait would be too long.
 
 use std::time::Duration;
 
 use pg_ha_model::PgTimestamp;
 
-/// What a commit has to do.
+/// The result of comparing the clock with the floor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The clock is past the floor: a time taken from now on is greater.
     Go,
-    /// Look again after so long.
+    /// Check again after this delay.
     Wait(Duration),
     /// The clock is behind the floor by more than a commit may wait.
     TooFar(Duration),
 }
 
-/// Judges by the clock, the floor, and how long a commit may wait.
+/// Compares the clock with the floor. A commit may wait for at most `max_wait`.
 pub fn judge(now: PgTimestamp, floor: PgTimestamp, most: Duration) -> Verdict {
     let behind = floor.0.saturating_sub(now.0);
-    // Equal times are told apart by their origins, and this one's may be the lower.
+    // An equal timestamp is not enough: the origin breaks ties, and this node's may be the lower one.
     let Ok(behind) = u64::try_from(behind) else {
         return Verdict::Go;
     };
@@ -34,23 +33,23 @@ pub fn judge(now: PgTimestamp, floor: PgTimestamp, most: Duration) -> Verdict {
     }
 }
 
-/// How far another clock is ahead of this one: the best of several readings of messages that tell when they were sent.
-/// Each is too low by the time that it was under way, so the highest is the best.
+/// Estimates how far a remote clock is ahead of the local one, from the send times in its messages.
+/// Each sample is too low by the message's transit time, so the highest sample is the best.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Skew {
     best: Option<(i64, i64)>,
 }
 
-/// For how long a reading counts, in microseconds: clocks drift and are set.
+/// How long a sample stays valid, in microseconds: clocks drift and are adjusted.
 const COUNTS_MICROS: i64 = 60_000_000;
 
 impl Skew {
-    /// Nothing was read.
+    /// Creates an estimator without samples.
     pub fn new() -> Skew {
         Skew::default()
     }
 
-    /// A message that was sent at `sent` by the other clock came at `now` by this one. The best reading in microseconds.
+    /// Adds a message sent at `sent` (remote clock) and received at `now`. Returns the best estimate in microseconds.
     pub fn read(&mut self, now: PgTimestamp, sent: PgTimestamp) -> i64 {
         let reading = sent.0.saturating_sub(now.0);
         match self.best {
@@ -68,14 +67,14 @@ impl Skew {
     }
 }
 
-/// Notices that this server's clock was set back, and knows until when it shows times that it has shown before.
+/// Detects that this server's clock stepped backwards, and tracks until when it repeats earlier times.
 #[derive(Debug, Clone, Copy)]
 pub struct Setback {
     seen: PgTimestamp,
     until: PgTimestamp,
 }
 
-/// By so much a clock may fall behind between two readings without harm.
+/// The clock may lose this much between two readings without counting as a regression.
 const HARMLESS: Duration = Duration::from_secs(1);
 
 impl Setback {
@@ -87,7 +86,7 @@ impl Setback {
         }
     }
 
-    /// It shows `now` after `passed` by a clock that nobody sets. By how much it was set back meanwhile, if it was.
+    /// Adds the reading `now`, taken after `elapsed` on a monotonic clock. Returns the size of the regression, if any.
     pub fn read(&mut self, now: PgTimestamp, passed: Duration) -> Option<Duration> {
         let passed = i64::try_from(passed.as_micros()).unwrap_or(i64::MAX);
         let expected = PgTimestamp(self.seen.0.saturating_add(passed));
@@ -99,7 +98,7 @@ impl Setback {
         })
     }
 
-    /// Whether it may have shown a later time than at the last reading.
+    /// Whether the clock may already have shown a later time than its last reading.
     pub fn is_behind(&self) -> bool {
         self.seen < self.until
     }

@@ -1,25 +1,26 @@
-//! Who wrote old rows, and when at the latest: in four bits for a transaction, where the server takes ten bytes.
+//! A compact cache of the origin and an upper bound on the commit time of old transactions: four bits for each, where
+//! the server uses ten bytes.
 //!
-//! The server keeps the commit times of its last few ten thousand transactions in memory and opens a file for any other, which
-//! costs as much as the update that wants to know. But nearly always it is enough to know that a row is older than the change
-//! and was seen by its writer, and a bound tells that.
+//! The server keeps the commit times of its last few ten thousand transactions in memory and opens a file for any
+//! other, which costs as much as applying the update. Nearly always it is enough to know that a row is older than the
+//! change and that the change's writer had seen it. An upper bound proves that.
 
 use pg_ha_model::PgTimestamp;
 
-/// Transactions that are summed up together.
+/// The number of transactions that one block summarizes.
 const RUN: u64 = 256;
 
 /// The server's number for a replication origin, and a commit time.
 pub type Writer = (u16, PgTimestamp);
 
-/// What is known of [`RUN`] transactions with consecutive numbers.
+/// The summary of [`BLOCK_XIDS`] transactions with consecutive ids.
 #[derive(Debug, Clone)]
 struct Run {
     number: u64,
-    /// The first origins that were met, each with its latest time.
+    /// The first three origins in the block, each with its latest commit time.
     origins: [u16; 3],
     latest: [PgTimestamp; 3],
-    /// For each transaction two bits: which of these it is of, from 1; 0: not known.
+    /// Two bits for each transaction: the index of its origin, from 1; 0 if unknown.
     which: [u8; RUN as usize / 4],
 }
 
@@ -62,14 +63,14 @@ impl Run {
     }
 }
 
-/// The runs that were asked about; where there is no room for all, the newer ones.
+/// A direct-mapped cache of blocks. Of two blocks that map to one entry, the newer stays.
 #[derive(Debug)]
 pub struct Writers {
     runs: Vec<Option<Box<Run>>>,
 }
 
 impl Writers {
-    /// Takes about so many bytes at most, and those only as they are needed.
+    /// Creates a cache of at most about `bytes` bytes, allocated on demand.
     pub fn new(bytes: usize) -> Writers {
         let count = bytes / (size_of::<Run>() + 2 * size_of::<usize>());
         Writers {
@@ -77,13 +78,13 @@ impl Writers {
         }
     }
 
-    /// The origin of a committed transaction, by its number with the epoch, and a time that its own is not later than. None:
-    /// it has to be looked up. `look_up` tells both exactly, of transactions that have committed.
+    /// The origin of a committed transaction, given its full id, and an upper bound on its commit time. None: the caller
+    /// must look it up. `look_up` returns the exact origin and time of a committed transaction.
     pub fn bound(&mut self, transaction: u64, look_up: impl Fn(u64) -> Option<Writer>) -> Option<Writer> {
         let number = transaction / RUN;
         let place = number.checked_rem(self.runs.len() as u64)?;
         let run = self.runs.get_mut(place as usize)?;
-        // Two that took turns would be read again and again.
+        // Never evict a newer block: two blocks that are used alternately would be read again and again.
         if run.as_ref().is_none_or(|run| run.number < number) {
             *run = Some(Box::new(Run::read(number, look_up)));
         }

@@ -1,4 +1,4 @@
-//! Columns that are merged.
+//! Merge columns: the rules that combine concurrent changes to one column.
 
 use super::{Kind, Plan};
 
@@ -53,12 +53,12 @@ pub enum Whose {
 /// How to make one column's new value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Take {
-    /// The remote value; the local one if it came unchanged.
+    /// The remote value; the local one if the column was sent as unchanged.
     Remote,
     /// The local value.
     Local,
     /// A sum, in which NULL counts as 0: the local value if `local`, plus the remote new value, minus the remote old
-    /// value if `minus_old`. What to show for 0 is [`shown_sum`]'s matter.
+    /// value if `minus_old`. [`nullable_sum`] decides whether a sum of 0 is stored as NULL.
     Sum {
         /// Add the local value.
         local: bool,
@@ -89,11 +89,11 @@ impl Plan {
     }
 }
 
-/// Shows a sum: 0 is NULL where the newest version of the row has NULL there, every other sum is a number.
+/// The stored value of a sum: NULL if the sum is 0 and the row's newest version has NULL, otherwise the number.
 ///
-/// `newest_is_null` is the remote new value's where the plan takes the remote plain columns. Else it is what
-/// `ha.row_versions` says, or without an entry whether the local value is NULL. It must be kept there if it is true
-/// and the sum is not 0.
+/// If the plan takes the remote plain columns, `newest_is_null` describes the remote new value. Otherwise it comes from
+/// `ha.row_versions`, or from the local value if there is no entry. The caller must record it in `ha.row_versions` if
+/// it is true and the sum is not 0.
 pub fn shown_sum<N>(sum: N, is_zero: bool, newest_is_null: bool) -> Option<N> {
     (!(is_zero && newest_is_null)).then_some(sum)
 }

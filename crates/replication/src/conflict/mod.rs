@@ -1,19 +1,19 @@
-//! How one remote change meets one key of a local table, so that all nodes end alike whatever the order of arrival.
+//! Conflict resolution: the effect of one remote change on one key, such that all nodes converge in any order of arrival.
 //!
-//! [`resolve`] is total and looks at nothing but its arguments: the change, what is known of its key here, the table's
-//! rules, and who had seen what. Its assumptions and guarantees are in `docs/internals/conflicts.md`; in short:
+//! [`resolve`] is total and depends only on its arguments: the change, the local state of its key, the table's rules,
+//! and what each writer had seen. Its assumptions and guarantees are in `docs/internals/conflicts.md`; in short:
 //!
-//! - changes of one origin come in its order, each once (a repeated one is stopped by its commit position);
+//! - each origin's changes arrive in order, exactly once (a repeated one is skipped by its commit position);
 //! - a writer's version is greater than every version that its node had applied (the clock floor);
 //! - a table's TRUNCATE counts as a delete of each of its keys, at the TRUNCATE's version;
-//! - a changed key is two changes: [`Kind::MoveAway`] from the old one, then [`Kind::MoveHere`] to the new one.
+//! - a key change is two changes: [`ChangeKind::MoveAway`] from the old key, then [`ChangeKind::MoveHere`] to the new.
 //!
 //! *Tables without merge columns*: the newest change of a key wins, deletes included.
 //!
-//! *Tables with merge columns*: a delete ends a **life** of the row, and counts begin anew in the next one. Each change
-//! tells the newest delete of its key that its writer knew ([`Change::after`]), so that everybody knows the life which
-//! it belongs to; a later life replaces an earlier one, and within a life plain columns are the newest change's and
-//! merge columns are merged.
+//! *Tables with merge columns*: a delete ends a **generation** of the row, and counters restart in the next one. Each
+//! change carries the newest delete of its key that its writer knew ([`RemoteChange::after`]), which identifies its
+//! generation. A later generation replaces an earlier one. Within a generation, plain columns come from the newest
+//! change and merge columns are merged.
 
 pub mod clock_floor;
 pub mod commit_ts_cache;
@@ -36,26 +36,27 @@ pub use resolver::{Resolver, Resolvers};
 pub use seen::SeenHistory;
 pub use unique::{Placement, place, ranked, report};
 
-/// A delete of a key, as it is remembered: when and by whom, and which delete of that key in its transaction.
+/// A tombstone: the recorded delete of a key. The golden files of protocol 1 contain this type's `Debug` output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Death {
     /// The version of the transaction that deleted.
     pub version: Version,
-    /// How many deletes of this key came before it in the same transaction, mostly 0. They are counted on from the step
-    /// of a TRUNCATE, see [`Death::step_of_truncate`].
+    /// How many deletes of this key preceded it in the same transaction, usually 0. After a TRUNCATE the count continues
+    /// from the TRUNCATE's step, see [`Death::step_of_truncate`].
     pub step: u32,
 }
 
 impl Death {
-    /// The step of a TRUNCATE, from that of the one `before` it of the same table and transaction: beyond those of the deletes
-    /// in between, of whatever key. That tells apart 2,046 of them, and a million deletes of one key between two.
+    /// The step of a TRUNCATE, given the step of the previous one (`before`) of the same table and transaction. It is
+    /// greater than the step of any delete in between. This distinguishes 2,046 TRUNCATEs, and a million deletes of one
+    /// key between two of them.
     pub fn step_of_truncate(before: Option<u32>) -> u32 {
         const APART: u32 = 1 << 20;
         (before.unwrap_or(0) / APART + 1).min(2046) * APART
     }
 }
 
-/// What a change does to its key.
+/// The effect of a change on its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A new row.
@@ -68,7 +69,7 @@ pub enum Kind {
     MoveAway,
     /// The new key of a row whose key was changed.
     MoveHere,
-    /// A change whose row the provider no longer has, see [`Change::gone`].
+    /// A change whose row the provider no longer has, see [`RemoteChange::gone`].
     Gone,
 }
 
@@ -86,14 +87,13 @@ pub struct Change {
     pub kind: Kind,
     /// Its transaction's version.
     pub version: Version,
-    /// The version of the plain columns that it brings: `version`, or a later one where the row was asked for after
-    /// [`Outcome::NeedRow`].
+    /// The version of its plain columns: `version`, or a later one if the row was fetched after [`Outcome::NeedRow`].
     pub row_version: RowVersion,
-    /// For deletes: how many of this key came before it in its transaction.
+    /// For deletes: how many deletes of this key preceded it in its transaction.
     pub step: u32,
     /// The newest delete of the key that its writer knew. Only tables with merge columns need it.
     pub after: Option<Death>,
-    /// Deletes up to this time were known to its writer's node, and need not be told in `after`.
+    /// The applied watermark of the writer's node. It knew all deletes up to this time, so `after` may omit them.
     pub settled: PgTimestamp,
     /// Some of its columns are [`crate::protocol::codec::Column::Unchanged`].
     pub incomplete: bool,
@@ -109,12 +109,12 @@ impl Change {
         }
     }
 
-    /// The change when the provider has no row of its key any more, after [`Outcome::NeedRow`]. A delete that beats it is
-    /// on its way.
+    /// The change to use if, after [`Outcome::NeedRow`], the provider no longer has a row with its key. A delete that
+    /// beats it is in flight.
     ///
-    /// Without merge columns it is as if the change itself had deleted. It cannot be left out: a newer change may bring the
-    /// row back, and tell that it has seen this one. With merge columns it does nothing. Nothing brings its life back; and
-    /// the true delete may be the older one, so that one at the change's version would end the next life too.
+    /// Without merge columns the change acts as a delete. It cannot be skipped: a newer change may restore the row and
+    /// claim to have seen this one. With merge columns it does nothing. Its generation cannot return, and the real delete
+    /// may be older, so a tombstone at the change's version would end the next generation too.
     pub fn gone(self) -> Change {
         Change {
             kind: Kind::Gone,
@@ -129,7 +129,7 @@ impl Change {
 pub enum RowVersion {
     /// The true one: from `ha.row_versions` if it is there, else of the row's xmin.
     Known(Version),
-    /// The commit-timestamp store no longer knows it: it is not later than the oldest that the store knows.
+    /// The commit timestamp has been truncated away. It is not later than the oldest one that the server still has.
     NotAfter(PgTimestamp),
 }
 
@@ -143,45 +143,45 @@ impl RowVersion {
     }
 }
 
-/// What is known here of a change's key.
+/// The local state of a change's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Standing {
-    /// The row, if there is one (also one that waits for a unique value, see [`unique`]).
+    /// The row's version, if the row exists. A parked row counts, see [`unique`].
     pub row: Option<RowVersion>,
-    /// The newest delete of the key or TRUNCATE of the table that is remembered.
+    /// The newest recorded delete of the key or TRUNCATE of the table.
     pub death: Option<Death>,
 }
 
-/// Who had seen what, and what has been forgotten here.
+/// Which versions each writer had seen, and which tombstones this node may have pruned.
 ///
-/// The first four decide only what is reported. `saw_row`, `complete` and `certain` together also prove that a column which
-/// came unchanged is the same here as at the writer.
+/// The first four fields decide only what is reported. `saw_row`, `complete` and `certain` together also prove that a
+/// column sent as unchanged has the same value here as at the writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Knowledge {
     /// The change's writer had seen the local row's version.
     pub saw_row: bool,
-    /// The change's writer had seen the remembered delete.
+    /// The change's writer had seen the tombstone's delete.
     pub saw_death: bool,
     /// The writer of the local row's version had seen the change.
     pub row_saw: bool,
-    /// The writer of the remembered delete had seen the change.
+    /// The writer of the tombstone's delete had seen the change.
     pub death_saw: bool,
-    /// All that the change's writer had seen is applied here: what its stream told of each origin, and up to
-    /// [`Change::row_version`] of what it had asked for, everything of every origin.
+    /// Everything that the change's writer had seen is applied here: its version vector and, for a fetched row, all
+    /// changes of every origin up to [`RemoteChange::row_version`].
     pub complete: bool,
-    /// `saw_row` and `complete` are no conclusions from commit times that are too close to tell an order, see
+    /// `saw_row` and `complete` do not rest on commit times that are too close to imply an order, see
     /// [`types::surely_before`].
     pub certain: bool,
-    /// Every change that can still arrive was written by a node that knew all deletes up to this time: the least of what
-    /// all origins' streams told as [`Change::settled`], and of what is settled here. Only tables with merge columns need
-    /// it, and only up to it they may forget deletes; others may as soon as nothing older can arrive.
-    /// [`PgTimestamp::BEGIN`] if that is not known.
+    /// The cluster watermark: every change that can still arrive was written by a node that knew all deletes up to this
+    /// time. It is the minimum of this node's applied watermark and every origin's [`RemoteChange::applied_watermark`].
+    /// Only tables with merge columns need it, and their tombstones may be pruned only up to it. Other tables' may be
+    /// pruned as soon as nothing older can arrive. [`PgTimestamp::BEGIN`] if unknown.
     pub acknowledged: PgTimestamp,
-    /// Deletes up to this time were forgotten here *before* it was certain that nothing older could still arrive: the
-    /// bound on remembered deletes was hit. [`PgTimestamp::BEGIN`] if that never happened.
+    /// Tombstones up to this time were pruned *before* it was certain that nothing older could still arrive, because
+    /// their limit was reached. [`PgTimestamp::BEGIN`] if that never happened.
     pub forgotten: PgTimestamp,
-    /// Rows of the table were left out here, see [`Change::gone`], whose deletes are not newer than this: a change up to then
-    /// that finds no row is no sign that nodes differ. It decides what is reported, and nothing else.
+    /// Rows of the table were skipped here (see [`RemoteChange::gone`]) whose deletes are not newer than this. A change
+    /// up to this time that finds no row does not indicate divergence. This affects only what is reported.
     pub left_out: PgTimestamp,
 }
 
@@ -190,7 +190,7 @@ pub struct Knowledge {
 pub struct Rules {
     /// A column has a rule other than `last_update`.
     pub merges: bool,
-    /// Who decides each type of conflict.
+    /// The resolver for each type of conflict.
     pub resolvers: Resolvers,
 }
 
@@ -207,7 +207,7 @@ pub enum Write {
     Nothing,
 }
 
-/// What to carry out.
+/// The actions that apply a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
     /// What to write.
@@ -216,36 +216,36 @@ pub struct Plan {
     pub plain: Whose,
     /// Whether the local row's merge columns count; if not, the remote ones start from nothing.
     pub merge_local: bool,
-    /// The row's true version afterwards, none without a row. Where it is not the change's own
-    /// ([`Change::version`]), it has to stand in `ha.row_versions`.
+    /// The row's true version afterwards, none without a row. If it differs from [`RemoteChange::version`], it must be
+    /// recorded in `ha.row_versions`.
     pub version: Option<RowVersion>,
-    /// A delete to be remembered from now on, in place of what was remembered of the key.
+    /// A tombstone to record, replacing the key's previous one.
     pub death: Option<Death>,
-    /// What to report.
+    /// The conflict to report.
     pub conflict: Option<Conflict>,
 }
 
-/// Why a change is not applied and has to be set aside, visibly.
+/// Why a change must be quarantined instead of applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is as old as deletes that had to be forgotten, so that nobody here can tell whether its row was deleted.
+    /// It is not newer than tombstones that had to be pruned, so its row may have been deleted.
     BeyondHorizon,
     /// The table's resolver for this type is `error`.
     Resolver(ConflictType),
 }
 
-/// The answer to a change.
+/// The result of [`resolve`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Carry this out.
+    /// Execute this plan.
     Do(Plan),
-    /// Columns that came unchanged cannot be taken from here. Ask the provider for the row as it is there now (plain
-    /// columns and true version) and resolve again: [`Change::with_row`], or [`Change::gone`] if it has none. The clock
-    /// floor rises to [`Change::row_version`] then: what is written here from now on has seen the answer.
+    /// Columns sent as unchanged cannot be taken from the local row. Fetch the provider's current row (plain columns and
+    /// true version) and resolve again with [`RemoteChange::with_row`], or [`RemoteChange::gone`] if it has none. The
+    /// clock floor then rises to [`RemoteChange::row_version`], because later local writes have seen the fetched row.
     NeedRow,
     /// The table's resolver for this type is a function: call it, then [`Resolver::ApplyRemote`] or
     /// [`Resolver::KeepLocal`] take its place.
     Ask(ConflictType),
-    /// Set it aside.
+    /// Quarantine the change.
     Refuse(Refusal),
 }

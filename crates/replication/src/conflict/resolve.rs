@@ -1,4 +1,4 @@
-//! The rule itself.
+//! The convergence rule: decides how one remote change is applied to one key.
 
 use std::cmp::Ordering;
 
@@ -8,7 +8,7 @@ use super::{
     Write,
 };
 
-/// What a change does to the key, given what is known of it here.
+/// Resolves a change against the local state of its key.
 pub fn resolve(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge) -> Outcome {
     if beyond_horizon(change, standing, rules, known) {
         return Outcome::Refuse(Refusal::BeyondHorizon);
@@ -33,13 +33,13 @@ pub fn resolve(change: &Change, standing: &Standing, rules: &Rules, known: &Know
     }
 }
 
-/// Deletes of this age had to be forgotten, and whether one of them is this key's would have decided.
+/// Whether the outcome could depend on a tombstone that had to be pruned.
 fn beyond_horizon(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge) -> bool {
     if change.kind.deletes() {
         return false;
     }
     if rules.merges {
-        // A writer that did not know them all may belong to a life that ended.
+        // If the writer did not know all pruned deletes, the change may belong to a generation that has ended.
         let later = |death: &Death| death.version.timestamp > known.forgotten;
         let told = change.after.as_ref().is_some_and(later) || standing.death.as_ref().is_some_and(later);
         return change.settled < known.forgotten && !told;
@@ -50,17 +50,17 @@ fn beyond_horizon(change: &Change, standing: &Standing, rules: &Rules, known: &K
     change.version.timestamp <= known.forgotten && standing.row.is_none() && !dead
 }
 
-/// The change's life of the row against the one that is known here.
+/// Compares the change's row generation with the local one.
 fn life(change: &Change, death: Option<Death>, rules: &Rules, known: &Knowledge) -> Ordering {
     if !rules.merges {
-        // Without merge columns the newest wins, whatever came between. A death of the very same version was dealt by
-        // the same transaction, before this change.
+        // Without merge columns the newest change wins, whatever happened in between. A tombstone with the same version
+        // was written by the same transaction, before this change.
         return match death {
             Some(death) if !not_older(change.row_version, RowVersion::Known(death.version)) => Ordering::Less,
             _ => Ordering::Equal,
         };
     }
-    // What every writer knew tells no lives apart any more; it is forgotten here sooner, there later.
+    // A delete that every writer knew no longer distinguishes generations; nodes prune it at different times.
     let told = |death: &Death| death.version.timestamp > known.acknowledged;
     let death = death.filter(told);
     let after = match death {
@@ -118,12 +118,12 @@ fn delete(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge
     }
 }
 
-/// The writer knew of a delete that has not arrived here yet: the local row's life is over.
+/// The writer knew of a delete that has not arrived here yet: the local row's generation has ended.
 fn next_life(change: &Change, standing: &Standing, known: &Knowledge) -> Outcome {
     if change.incomplete {
         return Outcome::NeedRow;
     }
-    // The local row may be of a later life still, brought by an answer: then its writer had seen this.
+    // The local row may have been fetched and belong to an even later generation. Then its writer had seen this change.
     let lost = matches!(standing.row, Some(RowVersion::Known(_))) && !known.saw_row && !known.row_saw;
     Outcome::Do(Plan {
         write: match standing.row {
@@ -138,7 +138,7 @@ fn next_life(change: &Change, standing: &Standing, known: &Knowledge) -> Outcome
     })
 }
 
-/// Whether the row that the change's writer had must have come here before it.
+/// Whether the row that the change's writer had must have arrived here before the change.
 fn should_be_here(change: &Change, known: &Knowledge) -> bool {
     known.complete && change.version.timestamp > known.left_out
 }
@@ -196,10 +196,10 @@ fn present(change: &Change, row: RowVersion, rules: &Rules, known: &Knowledge) -
     }
 }
 
-/// Whether the columns that came unchanged are the same here as at the writer: the local row's version was seen by the
-/// writer, and all that the writer had seen is here, so that the newest version of either side is the other's too.
+/// Whether the columns sent as unchanged are the same here as at the writer. They are if the writer had seen the local
+/// row's version and everything that the writer had seen is applied here: both then have the same newest version.
 fn same_before(change: &Change, row: RowVersion, known: &Knowledge) -> bool {
-    // The row that a changed key brings came from another key.
+    // After a key change the unchanged columns belong to the row with the old key.
     change.kind == Kind::Update
         && (row == RowVersion::Known(change.version) || known.saw_row && known.complete && known.certain)
 }
@@ -209,7 +209,7 @@ fn not_older(change: RowVersion, row: RowVersion) -> bool {
     match (change, row) {
         (RowVersion::Known(change), RowVersion::Known(row)) => change >= row,
         (RowVersion::Known(change), RowVersion::NotAfter(bound)) => change.timestamp > bound,
-        // The provider had everything up to its bound, and this was the newest of it.
+        // The provider had everything up to the bound, and the fetched row was the newest version among that.
         (RowVersion::NotAfter(bound), row) => row.timestamp() <= bound,
     }
 }
@@ -233,8 +233,8 @@ fn decided(
     known: &Knowledge,
 ) -> Verdict {
     let continues = row == RowVersion::Known(change);
-    // A writer that had seen the row has a newer version, unless its clock betrayed it: that is worth a report.
-    // What is too old to have a version is also too old to be concurrent with what wins over it.
+    // A writer that had seen the row has a newer version, unless its clock went backwards: that is worth a report.
+    // A row too old to have a version is also too old to be concurrent with a change that wins over it.
     let settled = matches!(row, RowVersion::NotAfter(_));
     let in_turn = continues || known.row_saw || wins && (known.saw_row || settled);
     if in_turn {

@@ -1,9 +1,9 @@
-//! Who decides a conflict, by table and type.
+//! Conflict resolvers, configured per table and conflict type.
 
 use super::types::ConflictType;
 
-/// Who wins a conflict. Only [`Resolver::LastUpdateWins`] makes all nodes end alike in every case; see
-/// [`Resolver::converges`].
+/// A rule that picks the winner of a conflict. Only [`Resolver::LastUpdateWins`] makes all nodes converge in every case;
+/// see [`Resolver::converges`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Resolver {
     /// The newer version.
@@ -11,15 +11,15 @@ pub enum Resolver {
     LastUpdateWins,
     /// The older of two concurrent versions.
     FirstUpdateWins,
-    /// The change that arrives.
+    /// The remote change.
     ApplyRemote,
-    /// What is here.
+    /// The local row.
     KeepLocal,
-    /// What is here; the change is not even merged.
+    /// The local row; the change is not even merged.
     Skip,
-    /// Nobody: the change is set aside.
+    /// Neither: the change is quarantined.
     Error,
-    /// A function of the user's.
+    /// A user-defined function decides.
     Function,
 }
 
@@ -51,8 +51,8 @@ impl Resolver {
         .find(|resolver| resolver.as_str() == name)
     }
 
-    /// Whether all nodes end alike with this resolver for this type. None: it depends on how the table is used, which
-    /// `docs/internals/conflicts.md` tells.
+    /// Whether nodes converge with this resolver for this type. None: it depends on how the table is used, see
+    /// `docs/internals/conflicts.md`.
     pub fn converges(self, conflict: ConflictType) -> Option<bool> {
         match (self, conflict) {
             (Resolver::LastUpdateWins, _) => Some(true),
@@ -71,7 +71,7 @@ impl Resolver {
 pub struct Resolvers([Resolver; ConflictType::ALL.len()]);
 
 impl Resolvers {
-    /// What every table begins with.
+    /// The default for every table.
     pub const LAST_UPDATE_WINS: Resolvers = Resolvers([Resolver::LastUpdateWins; ConflictType::ALL.len()]);
 
     /// The same for every type.

@@ -1,8 +1,8 @@
-//! Whether the writer of a *local* row's version had seen a change that arrives only now.
+//! Version vector history: decides whether the writer of a *local* row's version had seen a change that arrives only now.
 //!
-//! [`super::types::SeenVersions`] answers for the change's writer, from the newest that its stream told. For the
-//! local row's writer the newest is too much: a change that it applied after it wrote the row is concurrent with the
-//! row all the same. So what a node told of an origin is kept with the time at which it was true.
+//! [`super::types::VersionVector`] answers for the change's writer, from the latest vector in its stream. For the local
+//! row's writer the latest vector covers too much: a change that it applied after it wrote the row is still concurrent
+//! with the row. Each vector entry is therefore stored with the commit time from which it holds.
 
 use std::collections::VecDeque;
 
@@ -17,8 +17,8 @@ pub struct SeenHistory {
 }
 
 impl SeenHistory {
-    /// Keeps at most `limit` entries (16 bytes each), at least one. What falls out counts as not seen: then a change
-    /// made in turn may be reported as a conflict, and no conflict is ever left out.
+    /// Keeps at most `limit` entries (16 bytes each), at least one. Evicted entries count as not seen: a change made in
+    /// turn may then be reported as a conflict, but no conflict is ever missed.
     pub fn new(limit: usize) -> SeenHistory {
         SeenHistory {
             told: VecDeque::new(),
@@ -26,7 +26,7 @@ impl SeenHistory {
         }
     }
 
-    /// The node's transaction that committed at `at` was the first to tell that it had applied the origin up to
+    /// Records that the node's transaction that committed at `at` was the first to report the origin as applied up to
     /// `reached`.
     pub fn told(&mut self, at: PgTimestamp, reached: PgTimestamp) {
         if self.told.back().is_some_and(|(_, known)| reached <= *known) {
@@ -46,7 +46,7 @@ impl SeenHistory {
             .is_some_and(|(_, reached)| change <= *reached)
     }
 
-    /// Forgets what no change that still arrives can ask for: all are newer than `settled`.
+    /// Removes entries that are no longer needed: every change still to arrive is newer than `applied_watermark`.
     pub fn forget(&mut self, settled: PgTimestamp) {
         while self.told.front().is_some_and(|(_, reached)| *reached <= settled) {
             self.told.pop_front();

@@ -1,6 +1,6 @@
-//! The counterexamples that other systems fail, C1 to C14, as far as one key and pure rules can show them; whole
-//! histories are `crates/simulation`'s. C11 (a scan that misses a row) and C13 (streamed transactions are resolved at
-//! their commit time) are the shell's: what they need here is that the rule is given the truth.
+//! Tests of the counterexamples C1 to C14, which other systems fail, as far as one key and pure rules can show them.
+//! `crates/simulation` tests whole histories. C11 (a scan that misses a row) and C13 (streamed transactions are resolved
+//! at their commit time) concern the applier, which must give the rule correct input.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ fn change(kind: Kind, version: Version) -> Change {
     }
 }
 
-/// Nobody had seen anything.
+/// No writer had seen any other's change.
 const BLIND: Knowledge = Knowledge {
     saw_row: false,
     saw_death: false,
@@ -58,7 +58,7 @@ fn plan(change: &Change, standing: Standing, rules: Rules, known: Knowledge) -> 
     }
 }
 
-/// A key on one node: its row's version and value, its counter, and the remembered delete.
+/// A key on one node: its row's version and value, its counter, and its tombstone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Held {
     standing: Standing,
@@ -66,7 +66,7 @@ struct Held {
     count: i64,
 }
 
-/// A change, the value it brings, and by how much it counts.
+/// A change, its plain value, and its delta.
 type Brings = (Change, i64, i64);
 
 fn apply(held: Held, (change, value, count): Brings, rules: Rules) -> Held {
@@ -90,7 +90,7 @@ fn apply(held: Held, (change, value, count): Brings, rules: Rules) -> Held {
     now
 }
 
-/// The ends that all interleavings of the origins' changes lead to, deaths left aside.
+/// The final states of all interleavings of the origins' changes, ignoring tombstones.
 fn ends(changes: &[Brings], rules: Rules) -> BTreeSet<(Option<Version>, i64, i64)> {
     fn go(held: Held, left: &[Brings], rules: Rules, ends: &mut BTreeSet<(Option<Version>, i64, i64)>) {
         if left.is_empty() {
@@ -149,7 +149,7 @@ fn c3_an_insert_that_comes_after_its_own_delete_stays_deleted() {
     for rules in [PLAIN, MERGES] {
         assert_eq!(one_end(&[insert, delete], rules), (None, 0, 0));
     }
-    // No conflict: who deleted had seen the insert.
+    // No conflict: the deleting writer had seen the insert.
     let gone = apply(Held::default(), delete, PLAIN).standing;
     let known = Knowledge {
         death_saw: true,
@@ -206,7 +206,7 @@ fn c6_a_row_without_a_version_is_bounded_by_the_oldest_one_kept() {
 #[test]
 fn c7_concurrent_changes_of_a_key_leave_the_old_one_empty() {
     // Node 1 moves the row away at 5, node 2 at 6: whichever comes first, nothing stays at the old key, and each new
-    // key has its row (`place` and the simulation see to rows that exclude each other).
+    // key has its row (`placement` and the simulation cover rows that exclude each other).
     let insert = (change(Kind::Insert, v(1, 1)), 1, 0);
     let away = |version| (change(Kind::MoveAway, version), 0, 0);
     assert_eq!(
@@ -246,7 +246,7 @@ fn c9_an_unchanged_column_is_taken_only_from_the_row_that_the_writer_saw() {
         row: Some(RowVersion::Known(v(1, 1))),
         death: None,
     };
-    // The last one: as far as commit times tell that are too close.
+    // The last case: the commit times are too close to be certain.
     for (saw_row, complete, certain) in [
         (false, false, true),
         (true, false, true),
@@ -280,7 +280,7 @@ fn c9_an_unchanged_column_is_taken_only_from_the_row_that_the_writer_saw() {
         plan(&told, standing, PLAIN, BLIND).version,
         Some(RowVersion::Known(v(12, 3)))
     );
-    // Where its store no longer knows, the bound is kept: what is not later is older than the row.
+    // If the provider no longer has the commit time, the bound is kept: anything not later is older than the row.
     let old = update.with_row(RowVersion::NotAfter(PgTimestamp(20)));
     let told = plan(&old, standing, PLAIN, BLIND);
     assert_eq!((told.write, told.version), (Write::Update, Some(old.row_version)));
@@ -289,7 +289,7 @@ fn c9_an_unchanged_column_is_taken_only_from_the_row_that_the_writer_saw() {
         death: None,
     };
     assert_eq!(plan(&old, newer, PLAIN, BLIND).write, Write::Nothing);
-    // The provider has none any more: what is here goes too, and stays away.
+    // The provider no longer has the row: the local row is deleted too, and gets a tombstone.
     let gone = update.gone();
     let plan = plan(&gone, standing, PLAIN, BLIND);
     assert_eq!(
@@ -336,7 +336,7 @@ fn a_delete_ends_a_life_of_counting() {
     };
     let insert = (change(Kind::Insert, v(1, 1)), 1, 100);
     let delete = (change(Kind::Delete, v(5, 1)), 0, 0);
-    // Its writer had not seen the delete; it is newer, and yet its life is over.
+    // Its writer had not seen the delete; it is newer, but its generation has ended.
     let lost = (change(Kind::Update, v(7, 3)), 7, 1000);
     let again = (after(change(Kind::Insert, v(9, 2))), 9, 20);
     let more = (after(change(Kind::Update, v(12, 2))), 12, 3);
@@ -454,7 +454,7 @@ fn null_counts_as_zero_and_shows_where_the_newest_has_it() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Commutative and associative: all interleavings of up to five changes end alike, with and without merging.
+    /// Commutative and associative: all interleavings of up to five changes converge, with and without merging.
     #[test]
     fn every_order_of_arrival_ends_alike(
         drawn in prop::collection::vec((0..3usize, 1..6i64, 1..4u32), 1..6),
@@ -481,7 +481,7 @@ proptest! {
         one_end(&changes, if merges { MERGES } else { PLAIN });
     }
 
-    /// Idempotent as far as versions go: a change that has come changes nothing when it comes again, whatever came between.
+    /// Idempotent as far as versions go: a repeated change has no effect, whatever was applied in between.
     #[test]
     fn a_repeated_change_changes_nothing(
         drawn in prop::collection::btree_map((1..9i64, 1..4u32), 0..3usize, 1..7)

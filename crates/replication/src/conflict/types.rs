@@ -1,5 +1,4 @@
-//! What conflicts are called, versions of rows, and what the writer of a change had seen. Who wins is
-//! [`super`]'s matter.
+//! Conflict types, row versions and version vectors. [`super`] decides which side wins.
 
 use std::collections::HashMap;
 
@@ -32,7 +31,7 @@ pub enum ConflictType {
     DeleteOriginDiffers,
     /// A delete of a row that does not exist.
     DeleteMissing,
-    /// A new row that meets several existing rows in several unique indexes.
+    /// A new row that conflicts with several existing rows in several unique indexes.
     MultipleUniqueConflicts,
 }
 
@@ -69,7 +68,7 @@ impl ConflictType {
     }
 }
 
-/// What a remote change wants to do.
+/// The operation of a remote change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     /// Insert a row.
@@ -80,7 +79,7 @@ pub enum Operation {
     Delete,
 }
 
-/// What stands locally where a remote change wants to go.
+/// The result of looking up a remote change's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Local {
     /// No such row.
@@ -99,7 +98,7 @@ pub struct LocalRow {
     pub version: Version,
 }
 
-/// How a conflict was settled.
+/// How a conflict was resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolution {
     /// The remote change won.
@@ -124,25 +123,25 @@ impl Resolution {
     }
 }
 
-/// A conflict and how it was settled.
+/// A conflict and its resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Conflict {
     /// Its kind.
     pub kind: ConflictType,
-    /// How it was settled.
+    /// How it was resolved.
     pub resolution: Resolution,
 }
 
-/// How far apart two commit times of one origin are, in microseconds, if they tell the order of the commits in the WAL:
-/// PostgreSQL takes the time shortly before it writes the record, and another one may come in between.
+/// The distance in microseconds from which two commit times of one origin imply the order of the commits in the WAL.
+/// PostgreSQL takes the time shortly before it writes the record, and another commit may get in between.
 pub const COMMITS_APART: i64 = 1_000_000;
 
-/// Whether who has applied an origin's transaction that committed at `reached` has the one that committed at `time` too.
+/// Whether a node that applied an origin's commit at `reached` has certainly applied its commit at `time` too.
 pub fn surely_before(time: PgTimestamp, reached: PgTimestamp) -> bool {
     time == reached || reached.0.saturating_sub(time.0) >= COMMITS_APART
 }
 
-/// What a remote writer had before its eyes: how far its node had applied each origin.
+/// A remote writer's version vector: how far its node had applied each origin.
 ///
 /// A change of a row whose local version its writer had seen is no conflict. This decides what is reported, never who
 /// wins.
@@ -153,7 +152,7 @@ pub struct SeenVersions {
 }
 
 impl SeenVersions {
-    /// `since`: when the subscription was made; what is older counts as seen.
+    /// `since`: when the subscription was created; older versions count as seen.
     pub fn new(since: PgTimestamp) -> SeenVersions {
         SeenVersions {
             since,
@@ -174,8 +173,8 @@ impl SeenVersions {
             .map(|(origin, timestamp)| (*origin, *timestamp))
     }
 
-    /// As [`SeenVersions::covers`], where it must not be wrong: commits that are close to each other may stand in the WAL the
-    /// other way round, see [`surely_before`].
+    /// Like [`VersionVector::covers`], but without false positives: commits with close timestamps may be in the WAL in
+    /// the opposite order, see [`surely_before`].
     pub fn surely_covers(&self, version: Version) -> bool {
         version.timestamp < self.since
             || self
@@ -189,7 +188,7 @@ impl SeenVersions {
         version.timestamp < self.since || self.was_told(version)
     }
 
-    /// The same by the word of its stream alone: of what is older than the subscription nothing is known.
+    /// Like [`VersionVector::covers`], but by the received entries alone, even for versions older than the subscription.
     pub fn was_told(&self, version: Version) -> bool {
         self.newest
             .get(&version.origin)

@@ -1,9 +1,9 @@
-//! Rows of different keys that want the same value of another unique (or exclusion) constraint.
+//! Secondary unique conflicts: rows with different keys that have the same value in a unique or exclusion constraint.
 //!
-//! The rows of a table, each resolved by its own key, are *candidates*. A candidate stands in the table unless a newer
-//! one that stands there holds one of its unique values; then it waits, whole and with its version, until that value is
-//! free. Every set of candidates has exactly one such outcome (take them from the newest to the oldest), so that nodes
-//! which agree about the candidates agree about the table. Changes find a waiting row as they find a standing one.
+//! The rows of a table, each resolved by its own key, are *candidates*. A candidate is in the table unless a newer row
+//! in the table holds one of its unique values. In that case it is parked, whole and with its version, until the value
+//! is free. Every set of candidates has exactly one such outcome (take them from newest to oldest), so nodes that agree
+//! on the candidates agree on the table. Changes apply to a parked row just as to a row in the table.
 
 use std::cmp::Ordering;
 
@@ -15,19 +15,19 @@ use super::{Kind, RowVersion};
 /// Where a candidate belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
-    /// In the table. The holders of its unique values, all older, wait from now on; what they held besides may let
-    /// others return.
+    /// In the table. The holders of its unique values, all older, are parked. Their other unique values become free,
+    /// which may unpark other rows.
     Stands,
-    /// Aside: a newer row holds one of its unique values. What it held before may let others return.
+    /// Parked: a newer row holds one of its unique values. The values that it held before may unpark other rows.
     Waits,
 }
 
-/// Places a candidate among the standing rows that hold one of its unique values. Ranks are (version, key), so that two
-/// rows of one transaction have an order too.
+/// Decides a candidate's placement, given the rows in the table that hold one of its unique values. Ranks are (version,
+/// key), so that two rows of one transaction have an order too.
 ///
-/// After each row that left the table, or gave up a unique value, the waiting rows that want one of those values are
-/// placed again, from the highest rank to the lowest, until nothing moves. That ends: a row that returns moves only
-/// rows of lower rank.
+/// Whenever a row leaves the table or releases a unique value, the parked rows that need one of those values are placed
+/// again, from the highest rank to the lowest, until nothing moves. This terminates, because an unparked row displaces
+/// only rows of lower rank.
 pub fn place<R: Ord>(row: &R, holders: impl IntoIterator<Item = R>) -> Placement {
     let beaten = holders
         .into_iter()
@@ -39,8 +39,8 @@ pub fn place<R: Ord>(row: &R, holders: impl IntoIterator<Item = R>) -> Placement
     }
 }
 
-/// A row's version, to be compared with others of the same table: one that nobody knows any more is older than all that
-/// can still arrive, and newer than what has been waiting for it.
+/// A row's version for ranking. A row whose commit time is no longer known ranks below every change that can still
+/// arrive, and above the rows that are parked behind it.
 pub fn ranked(row: RowVersion) -> Version {
     match row {
         RowVersion::Known(version) => version,
@@ -51,7 +51,7 @@ pub fn ranked(row: RowVersion) -> Version {
     }
 }
 
-/// The type under which a change that met `holders` rows of other keys is reported.
+/// The conflict type to report for a change that conflicts with `holders` rows of other keys.
 pub fn report(kind: Kind, holders: usize) -> Option<ConflictType> {
     match (holders, kind) {
         (0, _) => None,

@@ -1,14 +1,14 @@
-//! Each change once, whichever way brings it first.
+//! Deduplication: applies each change once, from whichever replication path delivers it first.
 //!
-//! A transaction of one origin may come to a node along several ways: from the origin itself, and forwarded by others.
-//! The ways need not bring the same of it: sets, column lists and filters differ, a forwarder may have kept newer rows
-//! of its own, its triggers may have added some. So a position says too little. A node that has several ways to an
-//! origin notes which changes it has applied or set aside, by a digest of each, and leaves out exactly those when the transaction
-//! comes again. What was not noted is applied, however late it is; a change is never left out on a guess.
+//! A transaction may reach a node over several paths: directly from its origin, and forwarded by other nodes. The paths
+//! need not deliver the same changes: sets, column lists and filters differ, a forwarder may have kept newer rows of
+//! its own, and its triggers may have added changes. A position therefore does not identify duplicates. A node with
+//! several paths to an origin records a digest of each change that it has applied or quarantined, and skips exactly
+//! those when the transaction arrives again. A change without a recorded digest is applied, however late it is.
 //!
-//! What comes late may have been overtaken: a later transaction of the same origin that changed the same row may be here
-//! already. [`Verdict::Late`] asks for a look at the row's version first, which is a total order of one origin's
-//! changes of a row.
+//! A late change may be superseded: a later transaction of the same origin may already have changed the row here.
+//! [`DedupAction::Late`] asks the applier to check the row's version first, which totally orders one origin's changes
+//! to a row.
 
 mod row;
 
@@ -19,20 +19,20 @@ use crate::protocol::codec::{Column, OldKind, Tuple};
 
 pub use row::{Doubt, Left, Marks, Part, Passage, Row, moves_key};
 
-/// The most changes of one transaction that are noted; those beyond it are applied again when they come again, late.
-/// 8 bytes each.
+/// The most digests recorded for one transaction, 8 bytes each. Further changes are applied again, as late changes, if
+/// they arrive again.
 pub const MAX_NOTED: usize = 1 << 22;
 
-/// What happens to a row, or to a whole table.
+/// The operation on a row or on a whole table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A row is inserted, updated or deleted.
     Row(Operation),
-    /// A table is emptied.
+    /// A table is truncated.
     Truncate,
 }
 
-/// Recognises one change: the same on all ways that bring it, whatever else they bring of the row.
+/// Identifies one change. The digest is the same on all paths, whichever other columns they deliver.
 #[derive(Debug, Clone, Copy)]
 pub struct Change {
     /// Of the table's name, the operation and the row's key, or of the whole row where there is no key.
@@ -41,47 +41,47 @@ pub struct Change {
     pub relation: u32,
     /// The table has a key, by which rows are found again.
     pub keyed: bool,
-    /// What happens.
+    /// The operation.
     pub kind: Kind,
 }
 
-/// What to do with a change.
+/// The action for one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Apply it as if there were no other way.
+    /// Apply it as if there were no other path.
     Apply,
-    /// Apply it unless [`overtaken`]: it has not come before, but later ones of its origin may have.
+    /// Apply it unless [`is_superseded`]: it is new here, but later changes of its origin may have been applied.
     Late,
-    /// Apply it unless [`overtaken`], without a word: it has come before, and has to be made good.
+    /// Reapply it unless [`is_superseded`], reporting no conflict: it was applied before, but may have been undone.
     Again,
-    /// A delete that has been applied: if the row is here in an older version, delete it, without a word.
+    /// A delete that was applied before. If an older version of the row exists, delete it, reporting no conflict.
     Remains,
     /// It has been applied.
     Skip,
 }
 
-/// One transaction on its way in.
+/// The deduplication state of one incoming transaction.
 #[derive(Debug, Default)]
 pub struct Arrival {
     late: bool,
-    /// How often each change was applied when the transaction came before.
+    /// How often each change was applied in earlier deliveries of the transaction.
     earlier: HashMap<u64, u32>,
-    /// Tables of which this way brings what others did not: from there on nothing of theirs is left out in this
-    /// transaction, since the change that was missing may have undone what follows it.
+    /// Tables for which this path delivered a change that other paths did not. Their remaining changes in this
+    /// transaction are not skipped, because the late change may have undone the changes that follow it.
     mended: HashSet<u32>,
-    /// How often this way has brought the end of a row (by its key's digest), or of a table's rows, in this transaction.
+    /// How many deletes (by key digest) and TRUNCATEs (by table) this path has delivered in this transaction.
     deletes: HashMap<u64, u64>,
     truncates: HashMap<u32, u64>,
     applied: Vec<u64>,
 }
 
 impl Arrival {
-    /// A transaction that no other way can have brought yet.
+    /// The state for a transaction that no other path can have delivered yet.
     pub fn first() -> Arrival {
         Arrival::default()
     }
 
-    /// A transaction that came, or may have come, before: `noted` are the digests of what was applied of it.
+    /// The state for a transaction that may have been delivered before. `recorded`: the digests of its applied changes.
     pub fn late(noted: impl IntoIterator<Item = u64>) -> Arrival {
         let mut earlier: HashMap<u64, u32> = HashMap::new();
         for digest in noted {
@@ -94,12 +94,12 @@ impl Arrival {
         }
     }
 
-    /// Whether it may have come before.
+    /// Whether the transaction may have been delivered before.
     pub fn is_late(&self) -> bool {
         self.late
     }
 
-    /// The next change.
+    /// Checks the transaction's next change.
     pub fn meet(&mut self, change: Change) -> Verdict {
         if change.kind == Kind::Truncate {
             *self.truncates.entry(change.relation).or_default() += 1;
@@ -113,7 +113,7 @@ impl Arrival {
             Some(count) => {
                 *count -= 1;
                 let mended = change.keyed && self.mended.contains(&change.relation);
-                // An insert of an earlier transaction that only this way brought may have put the row here again.
+                // An insert of an earlier transaction that only this path delivered may have restored the row.
                 let delete = change.keyed && change.kind == Kind::Row(Operation::Delete);
                 match (mended, delete) {
                     (true, _) => Verdict::Again,
@@ -131,11 +131,11 @@ impl Arrival {
         }
     }
 
-    /// The next change of one key of a table with merge columns; a changed key is two. `key`: its digest.
+    /// Checks the next change to one key of a table with merge columns; a key change counts as two. `key`: its digest.
     ///
-    /// Such a change must not count twice, and ways differ in what they call it: an insert that met a row on its way is an
-    /// update from there on, and what belonged to a life that was over is missing. Deletes that end a life come by all ways. So it is
-    /// recognised by its key and the deletes before it.
+    /// Such a change must not count twice, but paths differ in its operation: an insert that found an existing row on a
+    /// forwarder is an update from there on, and changes to an ended generation are missing. Deletes that end a
+    /// generation arrive on all paths. The change is therefore identified by its key and the deletes before it.
     fn meet_merged(&mut self, relation: u32, key: u64, deletes: bool) -> Verdict {
         let mut digest = Digest::new();
         digest.number(key);
@@ -157,7 +157,7 @@ impl Arrival {
         })
     }
 
-    /// The digests of what was applied now and not before, to be kept with the transaction.
+    /// The digests of the changes that this delivery applied for the first time, to be stored with the transaction.
     pub fn applied(&self) -> &[u64] {
         &self.applied
     }
@@ -169,14 +169,14 @@ impl Arrival {
     }
 }
 
-/// Whether the row tells that a change which came late is to be left out: later changes of its origin are here. If not, it
-/// is judged as any.
+/// Whether a late change must be skipped because the row already has a later change of the same origin. If not, the
+/// change is resolved like any other.
 pub fn overtaken(verdict: Verdict, remote: Version, local: Local) -> bool {
     match (verdict, local) {
         (Verdict::Late | Verdict::Again, Local::Present(row)) => {
             row.version.origin == remote.origin && row.version.timestamp > remote.timestamp
         }
-        // What the same transaction wrote, it wrote after the delete.
+        // A row with the same transaction's version was written after the delete.
         (Verdict::Remains, Local::Present(row)) => {
             row.version.origin == remote.origin && row.version.timestamp >= remote.timestamp
         }
@@ -185,7 +185,7 @@ pub fn overtaken(verdict: Verdict, remote: Version, local: Local) -> bool {
     }
 }
 
-/// A table, as far as digests of its changes go: made once, when the provider describes it.
+/// A table's name and columns, prepared for computing digests. Built once, when the provider describes the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shape {
     table: u64,
@@ -215,7 +215,7 @@ impl Shape {
         }
     }
 
-    /// The same table where whole rows come, and the columns at these places are known to be a key all the same.
+    /// The same table with these columns as its key, for a provider that sends whole old rows and marks no key.
     fn keyed_by(&self, places: &[usize]) -> Shape {
         let columns = (0..)
             .zip(&self.columns)
@@ -265,16 +265,15 @@ impl Shape {
         self.key_over(kind, row, None)
     }
 
-    /// The same of what an update made of a whole old row: values that did not change and did not come are the old
-    /// row's.
+    /// Like [`Self::key`] for an update's new row: values sent as unchanged are taken from the whole old row.
     pub fn key_over(&self, kind: OldKind, row: &Tuple<'_>, old: Option<&Tuple<'_>>) -> u64 {
         let mut digest = self.begin(b'K');
         digest.number(self.values(kind, row, old));
         digest.finish()
     }
 
-    /// The digest of a row by the columns at these places alone, whatever the provider calls its key. Values that did not
-    /// change and did not come are those of `old`.
+    /// The digest of a row by these columns alone, whatever key the provider declares. Values sent as unchanged are
+    /// taken from `old`.
     fn key_at(
         &self,
         places: &[usize],
@@ -301,13 +300,13 @@ impl Shape {
             .filter(|value| *value != Column::Unchanged)
     }
 
-    /// Whether a row came without a value of its key, which did not change.
+    /// Whether a key column of the row was sent as unchanged.
     pub fn key_is_unchanged(&self, new: &Tuple<'_>) -> bool {
         let mut columns = self.columns.iter().zip(new.columns());
         columns.any(|((_, key), value)| *key && value == Column::Unchanged)
     }
 
-    /// The digest of the emptied table.
+    /// The digest of a TRUNCATE of the table.
     pub fn truncate(&self) -> u64 {
         self.begin(b'T').finish()
     }
@@ -350,7 +349,7 @@ fn named_value(name: u64, value: Column<'_>) -> u64 {
     digest.finish()
 }
 
-/// FNV-1a with a finalizer. Written down here, since digests are kept on disk and must mean the same in later versions.
+/// FNV-1a with a finalizer. Implemented here because digests are stored on disk and must not change between versions.
 struct Digest(u64);
 
 impl Digest {

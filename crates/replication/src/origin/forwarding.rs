@@ -1,4 +1,4 @@
-//! Which of the transactions that a provider applied, rather than wrote, it sends on to a subscriber.
+//! Forwarding: decides which of the transactions that a provider applied from other nodes it sends to a subscriber.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ impl Wanted {
     }
 }
 
-/// Whose changes come by one subscription.
+/// The origins that one subscription delivers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
     /// Its provider's own.
@@ -55,12 +55,12 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Whether changes of this origin come by it.
+    /// Whether the subscription delivers changes of this origin.
     pub fn brings(&self, origin: NodeId) -> bool {
         self.provider == origin || self.wanted.includes(origin)
     }
 
-    /// Whether changes of any origin come by both.
+    /// Whether both subscriptions deliver some origin.
     pub fn overlaps(&self, other: &Sources) -> bool {
         match &self.wanted {
             Wanted::All => true,
@@ -69,27 +69,27 @@ impl Sources {
     }
 }
 
-/// What becomes of a transaction that bears a replication origin.
+/// How a transaction that has a replication origin is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// It is not sent.
     Withheld,
-    /// It is sent as the provider's own: what came by other means of replication is the provider's to everybody else,
-    /// and so is the news that a table was copied.
+    /// It is sent as the provider's own. This applies to changes from other replication systems, and to the message
+    /// that a table was copied.
     AsOwn,
-    /// It is sent as what it is.
+    /// It is sent with its real origin.
     Forwarded {
         /// Where it was first committed.
         origin: NodeId,
-        /// The nodes that it passed before it came to the provider.
+        /// The nodes that it passed through before it reached the provider.
         via: Vec<NodeId>,
     },
 }
 
 /// Decides by the name of the replication origin; none: there is no such origin (any more).
 ///
-/// Nothing goes back to where it has been: the subscriber has it, and whoever it was who passed it on. That alone keeps
-/// changes from circling, and it keeps the number of ways finite.
+/// A transaction is never sent to its origin or to a node that forwarded it, since those have it already. That alone
+/// keeps changes from circling, and it keeps the number of paths finite.
 pub fn route(wanted: &Wanted, subscriber: NodeId, name: Option<&str>) -> Route {
     match name.and_then(OriginName::parse) {
         None if *wanted == Wanted::All => Route::AsOwn,

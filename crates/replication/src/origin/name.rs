@@ -1,30 +1,30 @@
 //! Names of the replication origins that pg_ha makes: `pg_ha_<id>`, `pg_ha_<id>_<n>`, `pg_ha_<id>_copy`,
 //! `pg_ha_<id>_via_<id>.<id>…_<n>`.
 //!
-//! A walsender meets transactions of the node it runs on, and can learn of each nothing but the name of its replication
-//! origin. So the name says everything that deciding over it takes: in which group it was first committed, and over
-//! which nodes it came.
+//! A walsender can learn nothing about a transaction's source but the name of its replication origin. The name
+//! therefore holds everything that forwarding needs: the group that first committed the transaction, and the nodes that
+//! it passed through.
 
 use std::fmt;
 
 use pg_ha_model::NodeId;
 
-/// What a replication origin of pg_ha stands for.
+/// The parsed name of one of pg_ha's replication origins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OriginName {
     /// The group in which its transactions were first committed.
     pub node: NodeId,
-    /// How they came here.
+    /// How they reached this node.
     pub kind: OriginKind,
 }
 
-/// How transactions of an origin came to the node that bears it.
+/// How the transactions of a replication origin reached this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OriginKind {
-    /// From the origin itself. The number tells the nodes apart that have had this id, one after the other.
+    /// Directly from the origin. The number distinguishes successive nodes that had this id.
     Direct(u32),
-    /// Forwarded by these nodes, in the order in which it passed them; the last one is the provider. The number tells
-    /// lanes of one path apart.
+    /// Forwarded by these nodes, in order; the last one is the provider. The number distinguishes replication paths
+    /// through the same nodes.
     Via(Vec<NodeId>, u32),
     /// As rows of a copied table.
     Copy,

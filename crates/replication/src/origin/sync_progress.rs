@@ -1,17 +1,17 @@
-//! What came with the copy of a table. By most rows' versions it is known when it comes again; not where rows have no key to
-//! be known by, nor where they have counters, to which a change that comes twice would be added twice.
+//! Table sync progress: the origin LSNs that a table copy already covers.
 //!
-//! The copy's provider had applied changes of other nodes. These come here a second time, by the stream of the node that
-//! made them or of one that forwards; by the latter its own do too.
+//! The copy includes changes that its provider had applied from other nodes. These arrive here a second time, in the
+//! stream of their origin or of a forwarder; a forwarder also repeats the provider's own changes. For most rows the
+//! version identifies such a repeat. It does not for rows without a key, or for counters, which would be added twice.
 
 use pg_ha_model::{Lsn, NodeId};
 
-/// What a copy holds of each node's changes: everything that it committed up to this position of its WAL.
+/// For each node, the position in its WAL up to which the copy includes its commits.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Came(pub Vec<(NodeId, Lsn)>);
 
 impl Came {
-    /// Whether the changes of a node's transaction that ends at this position came with the copy.
+    /// Whether the copy includes the node's transaction that ends at this position.
     pub fn has(&self, origin: NodeId, position: Lsn) -> bool {
         self.0
             .iter()
@@ -19,21 +19,21 @@ impl Came {
     }
 }
 
-/// A transaction of a node that another one has applied behind a moment.
+/// A remote transaction that the provider applied after the copy's snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppliedAfter {
-    /// It came from the node itself, in order, and not by others that forward.
+    /// It was received directly from its origin, and therefore in order, rather than from a forwarder.
     pub itself: bool,
-    /// Where it ended at that node.
+    /// Its end position at the origin.
     pub position: Lsn,
 }
 
-/// Up to where a node had applied another one at a moment, of which `behind` tells. `before`: up to where it had some time before,
-/// `now`: up to where it has some time after.
+/// How far the provider had applied an origin at the snapshot. `before` and `now`: its progress some time before and
+/// some time after the snapshot. `applied_after`: the transactions that it applied after the snapshot.
 pub fn had_applied(before: Option<Lsn>, now: Lsn, behind: impl IntoIterator<Item = AppliedAfter>) -> Lsn {
     behind
         .into_iter()
-        // What others forward may have come from the node itself long ago.
+        // A forwarded transaction may have been received directly long ago.
         .filter(|applied| applied.itself || before.is_none_or(|before| applied.position > before))
         .map(|applied| Lsn(applied.position.0.saturating_sub(1)))
         .fold(now, Lsn::min)

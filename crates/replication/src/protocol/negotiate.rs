@@ -1,4 +1,4 @@
-//! What a subscriber asks of the provider's output plugin when it starts a stream, and what they agree on.
+//! Negotiation: the options that a subscriber passes to the provider's output plugin, and the choice of protocol version.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -36,7 +36,7 @@ pub enum OptionError {
         name: &'static str,
         /// The value.
         found: String,
-        /// What it should be.
+        /// A description of the valid values.
         wanted: &'static str,
     },
     /// A node name that no node can have.
@@ -78,7 +78,7 @@ pub struct PluginOptions {
     pub node_id: NodeId,
     /// Its node's name.
     pub node_name: String,
-    /// Which node it takes the provider for: the uid that the provider's catalog had when the subscription was made.
+    /// The expected provider: the uid that its catalog had when the subscription was created.
     pub provider_uid: String,
     /// Up to here the provider's changes are applied on it; [`Lsn::INVALID`] before the first one.
     pub applied_lsn: Lsn,
@@ -199,7 +199,7 @@ const NAMES: [&str; 13] = [
     "two_phase",
 ];
 
-/// What the provider speaks.
+/// The versions that the provider supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProviderVersions {
     /// The lowest protocol version.
@@ -221,7 +221,7 @@ impl ProviderVersions {
     }
 }
 
-/// What both ends will do.
+/// The result of the negotiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Agreed {
     /// The protocol version: the highest that both speak.

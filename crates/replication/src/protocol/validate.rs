@@ -1,7 +1,7 @@
-//! Whether the messages of a session come in an order that makes sense.
+//! Stream validation: checks that the messages of a session arrive in a valid order.
 //!
-//! A receiver shows every message to a [`StreamCheck`] before it acts on it; a violation means that the provider and
-//! this server disagree about the protocol, and that going on could apply wrong rows.
+//! The subscriber passes every message to a [`StreamCheck`] before it acts on it. A violation means that the provider
+//! and this server disagree about the protocol, and that continuing could apply wrong rows.
 
 use std::collections::HashMap;
 
@@ -13,13 +13,13 @@ use super::codec::{Begin, Commit, Hello, Message, OldKind, PROTOCOL_MAX, PROTOCO
 /// The most relations of one session: an upper bound on memory (some 16 MiB), far above any real database.
 pub const MAX_RELATIONS: usize = 1 << 20;
 
-/// A message that cannot come at this place.
+/// A message that is invalid at this point of the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum StreamError {
     /// The first message was not Hello.
     #[error("change stream: the session began with {found} instead of Hello")]
     HelloMissing {
-        /// What came instead.
+        /// The message received instead.
         found: &'static str,
     },
     /// A second Hello.
@@ -86,7 +86,7 @@ pub enum StreamError {
     PriorAlone {
         /// The relation of the Prior.
         relation: u32,
-        /// The message that came instead.
+        /// The message received instead.
         found: &'static str,
     },
     /// More relations than [`MAX_RELATIONS`].
@@ -108,11 +108,11 @@ pub enum StreamError {
 
 /// Checks the messages of one session; a new session needs a new one.
 ///
-/// A transaction that comes in chunks is shown at its commit, as it would have come whole; see [`crate::apply::spool`].
+/// A streamed transaction is checked at its commit, as if it had been sent whole; see [`crate::apply::spool`].
 #[derive(Debug, Clone, Default)]
 pub struct StreamCheck {
     greeted: bool,
-    /// What the commit has to repeat.
+    /// The values from Begin that the Commit must repeat.
     transaction: Option<(Lsn, Lsn, PgTimestamp)>,
     last_commit: Lsn,
     relations: HashMap<u32, Shape>,
@@ -134,7 +134,7 @@ impl StreamCheck {
         StreamCheck::default()
     }
 
-    /// For one transaction that was kept of an earlier session.
+    /// For one transaction that was stored by an earlier session: no Hello is expected.
     pub fn greeted() -> StreamCheck {
         StreamCheck {
             greeted: true,
@@ -210,8 +210,8 @@ impl StreamCheck {
         }
     }
 
-    /// The rows of a prepared transaction follow, which does not commit yet; then its [`Commit`] or
-    /// [`Self::give_up`]. It may come long after others that were prepared later, so that its position says nothing.
+    /// Begins a prepared transaction, which ends with its [`Commit`] or [`Self::abandon_transaction`]. It may arrive
+    /// long after transactions that were prepared later, so its position is not checked.
     pub fn begin_prepared(&mut self, begin: &Begin<'_>) -> Result<(), StreamError> {
         match self.transaction {
             Some(_) => Err(StreamError::BeginInTransaction {
@@ -224,7 +224,7 @@ impl StreamCheck {
         }
     }
 
-    /// The transaction that was begun last is not gone on with.
+    /// Abandons the current transaction.
     pub fn give_up(&mut self) {
         self.prior = None;
         self.transaction = None;

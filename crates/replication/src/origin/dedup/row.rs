@@ -1,4 +1,4 @@
-//! What is left of a change of one row, once it is known what other ways have brought.
+//! Deduplication of row changes: decides which part of a change remains to be applied after other paths' deliveries.
 
 use super::{Arrival, Change, Kind, Shape, Verdict};
 use crate::conflict::types::Operation;
@@ -7,22 +7,22 @@ use crate::protocol::codec::{Column, OldKind, Tuple};
 /// An old row: a key, or all of it.
 type Old<'t, 'a> = (OldKind, &'t Tuple<'a>);
 
-/// By what changes of one table are recognised on this node: made once, when it is known what the table is here.
+/// The columns that identify one table's changes on this node. Built once, when the local table is resolved.
 #[derive(Debug, Clone)]
 pub struct Marks {
     shape: Shape,
-    /// The places of the key that rows are found by, if there is one.
+    /// The column indexes of the local lookup key; empty if there is none.
     key: Vec<usize>,
-    /// The places that a key row has.
+    /// The column indexes of the values in a key tuple.
     sent: Vec<usize>,
     merges: bool,
 }
 
 impl Marks {
-    /// `shape`: as the provider describes it, whose key rows have the columns at the places `sent`. Here it has the key `key`, which
-    /// may be empty, and merge columns if it `merges`.
+    /// `shape`: the provider's description, whose key tuples have the columns `sent`. The local table has the key `key`,
+    /// which may be empty, and has merge columns if `merges`.
     pub fn new(shape: &Shape, sent: Vec<usize>, key: Vec<usize>, merges: bool) -> Marks {
-        // Where whole rows come, the old one that a forwarder tells is its own, and need not be the writer's.
+        // With whole old rows, a forwarder sends its own old row, which need not be the writer's.
         let by_local_key = !shape.is_keyed() && !key.is_empty();
         Marks {
             shape: match by_local_key {
@@ -35,7 +35,7 @@ impl Marks {
         }
     }
 
-    /// The table, as far as digests go.
+    /// The shape from which digests are computed.
     pub fn shape(&self) -> &Shape {
         &self.shape
     }
@@ -46,70 +46,70 @@ impl Marks {
     }
 }
 
-/// A change of one row as it comes.
+/// A row change as received.
 #[derive(Debug, Clone, Copy)]
 pub struct Row<'t, 'a> {
     /// The table's number in the stream.
     pub relation: u32,
-    /// What happens to it.
+    /// The operation.
     pub operation: Operation,
-    /// What it was, as far as that came.
+    /// The old row or key, if it was sent.
     pub old: Option<Old<'t, 'a>>,
-    /// What it becomes; none for a delete.
+    /// The new row; none for a delete.
     pub new: Option<&'t Tuple<'a>>,
 }
 
-/// What has happened to a change on its way.
+/// How a change reached this node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Passage {
     /// It does not come from its writer.
     pub forwarded: bool,
-    /// It comes with what its writer knew of the row.
+    /// It has a pre-image.
     pub told: bool,
-    /// Its transaction had been set aside by a forwarder.
+    /// A forwarder had quarantined its transaction.
     pub detained: bool,
 }
 
 impl Passage {
-    /// Whether nobody can tell what the change added to merge columns: a forwarder without the rule for them passes on its own rows.
+    /// Whether the change's deltas are unknown: a forwarder without merge rules sends its own rows, with no pre-image.
     pub fn hides_count(self, operation: Operation) -> bool {
         self.forwarded && !self.told && operation == Operation::Update
     }
 }
 
-/// What is wrong with a forwarded change of a table with merge columns.
+/// Why a forwarded change to a table with merge columns cannot be applied safely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Doubt {
-    /// It had been set aside on its way, and is not recognised: nobody can tell whether it has come.
+    /// It was quarantined upstream and has no recorded digest, so another path may or may not have delivered it.
     MayCountTwice,
-    /// It is an update that does not tell what it added.
+    /// It is an update without the old values of its delta columns.
     NotMerged,
 }
 
-/// Of a changed key another way may have brought one half.
+/// The part of a change to apply. Another path may have delivered one half of a key change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The change as it came.
+    /// The change as received.
     Whole,
-    /// The row comes to its new key.
+    /// Only the insert at the new key.
     Arrival,
-    /// The row leaves its old key.
+    /// Only the delete of the old key.
     Departure,
 }
 
-/// What is left of one change.
+/// The result of deduplicating one row change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Left {
-    /// What to do with it.
+    /// The action.
     pub verdict: Verdict,
-    /// With how much of it.
+    /// The part to which the action applies.
     pub part: Part,
-    /// What this way brings of it is of no use: it is not noted, so that the others bring theirs.
+    /// This path's copy of the change is unusable. Its digest is not recorded, so that another path can deliver it.
     pub doubt: Option<Doubt>,
 }
 
 impl Left {
-    /// One verdict on all of a change.
+    /// One action for the whole change.
     pub fn whole(verdict: Verdict) -> Left {
         Left {
             verdict,
@@ -120,7 +120,7 @@ impl Left {
 }
 
 impl Arrival {
-    /// The next change of a row. `era` tells the table's changes from those before it was copied last.
+    /// Checks the next row change. `copy_salt` distinguishes the table's changes from those before its last copy.
     pub fn meet_row(&mut self, table: &Marks, era: u64, row: Row<'_, '_>, passage: Passage) -> Left {
         let noted = self.applied.len();
         let mut left = if table.merges && !table.key.is_empty() {
@@ -145,7 +145,7 @@ impl Arrival {
         left
     }
 
-    /// Ways differ in whether they call a changed key an update, or a delete and an insert: each half is met by itself.
+    /// Checks each half of a key change separately: one path may send it as an update, another as delete and insert.
     fn by_halves(&mut self, table: &Marks, era: u64, row: Row<'_, '_>) -> Left {
         let mut meet = |half, deletes| {
             let key = table.shape.key_at(&table.key, half, row.old) ^ era;
@@ -169,7 +169,7 @@ impl Arrival {
     }
 }
 
-/// Whether an update changes any of the columns at the places of `key`. `sent`: those that a key row has.
+/// Whether an update changes any of the columns in `key`. `sent`: the columns of a key tuple.
 pub fn moves_key<'a>(key: &[usize], sent: &[usize], (kind, old): Old<'_, 'a>, new: &Tuple<'a>) -> bool {
     let differs = |place: usize, value: Column<'a>| {
         let now = new.columns().nth(place).unwrap_or(Column::Unchanged);

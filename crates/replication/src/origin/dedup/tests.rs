@@ -86,7 +86,7 @@ fn what_was_noted_is_left_out_as_often_as_it_was() {
 
 #[test]
 fn what_follows_a_gap_is_made_good() {
-    // A way without deletes brought the insert alone; this one deletes first and inserts anew.
+    // A path without deletes delivered only the insert; this one deletes first and inserts again.
     let mut arrival = Arrival::late([2]);
     assert_eq!(arrival.meet(change(1, true, Operation::Delete)), Verdict::Late);
     assert_eq!(arrival.meet(change(2, true, Operation::Insert)), Verdict::Again);
@@ -137,7 +137,7 @@ const KNOWN: Knowledge = Knowledge {
     left_out: PgTimestamp::BEGIN,
 };
 
-/// What an origin does to one of a few rows of a keyed table: the new value, or none to delete it.
+/// A change to one of a few rows of a keyed table: the new value, or none to delete it.
 type Step = (u8, Option<u8>);
 
 /// A table here: for each row the value and its version.
@@ -146,7 +146,7 @@ type Table = BTreeMap<u8, (u8, i64)>;
 /// When each row was deleted last.
 type Deaths = BTreeMap<u8, i64>;
 
-/// Applies what one way brings of a transaction; returns how many rows it wrote.
+/// Applies one path's delivery of a transaction; returns how many rows it wrote.
 fn bring(
     (table, deaths): (&mut Table, &mut Deaths),
     noted: &mut BTreeMap<i64, Vec<u64>>,
@@ -257,8 +257,8 @@ fn steps() -> impl Strategy<Value = Vec<Vec<Step>>> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Two ways, one of which brings only some rows (whole rows, as a filter by key does), in any interleaving: in the
-    /// end everything is here as at the origin, and where both bring everything each change was written once.
+    /// Two paths, one of which delivers only some rows (as a filter by key does), in any interleaving: the table ends up
+    /// as at the origin, and if both deliver everything, each change is written once.
     #[test]
     fn two_ways_make_one_history(raw in steps(), choices in prop::collection::vec(any::<bool>(), 30), rows in 0..5u8) {
         let (transactions, wanted) = history(&raw);
@@ -290,7 +290,7 @@ proptest! {
 
 #[test]
 fn a_count_that_one_way_left_out_is_not_taken_for_one_of_the_next_life() {
-    // UPDATE, DELETE, INSERT of one key; the forwarder knew that the first row's life was over.
+    // UPDATE, DELETE, INSERT of one key; the forwarder knew that the first generation had ended.
     let mut forwarded = Arrival::first();
     for deletes in [true, false] {
         assert_eq!(forwarded.meet_merged(1, 42, deletes), Verdict::Apply);

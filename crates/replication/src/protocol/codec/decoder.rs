@@ -1,4 +1,4 @@
-//! Frame to messages.
+//! Decoder: parses a frame into messages.
 
 use pg_ha_model::PgTimestamp;
 
@@ -39,8 +39,8 @@ impl<'a> Decoder<'a> {
         self.frame_len - self.reader.rest().len()
     }
 
-    /// The next message, fully checked; none at the end of the frame. After an error the same error again: what
-    /// follows cannot be told from garbage.
+    /// The next message, fully checked; none at the end of the frame. After an error it returns the same error again,
+    /// because the rest of the frame cannot be trusted.
     #[allow(
         clippy::should_implement_trait,
         reason = "Result<Option<_>> lets callers write `while let Some(m) = d.next()?`"

@@ -1,4 +1,4 @@
-//! Messages to frame.
+//! Encoder: writes messages into a frame.
 
 use super::error::EncodeError;
 use super::message::{
@@ -15,7 +15,7 @@ use crate::conflict::Death;
 /// Row messages are written column by column, without allocation:
 ///
 /// ```
-/// use pg_ha_replication::codec::{EncodeError, Encoder, OldKind};
+/// use pg_ha_replication::protocol::codec::{EncodeError, Encoder, OldKind};
 ///
 /// let mut encoder = Encoder::new();
 /// encoder.start_update(16384, Some((OldKind::Key, 1)));
@@ -293,7 +293,7 @@ impl Encoder {
         self.start_tuple(columns);
     }
 
-    /// Begins what is told before an insert or update. With old values, all `old` columns of the relation follow; then
+    /// Begins the pre-image of an insert or update. With old values, all `old` columns of the relation follow; then
     /// [`Self::finish_message`].
     pub fn start_prior(&mut self, relation: u32, after: Option<Death>, old: Option<u16>) {
         self.start(tag::PRIOR, relation, Stage::LastTuple);
@@ -509,7 +509,7 @@ impl Encoder {
         self.frame.extend_from_slice(bytes);
     }
 
-    /// Remembers the first thing that went wrong, for `finish_message`.
+    /// Stores the first error, for `finish_message`.
     #[cold]
     fn blame(&mut self, wrong: EncodeError) {
         self.open.wrong.get_or_insert(wrong);

@@ -1,4 +1,4 @@
-//! What can be wrong with a frame, and with the use of the encoder.
+//! Errors of the decoder and the encoder.
 
 use pg_ha_model::NodeIdError;
 use thiserror::Error;
@@ -9,7 +9,7 @@ use super::{MAX_BODY_BYTES, MAX_COLUMNS};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("change stream: {fault} in {message} at byte {offset} of the frame")]
 pub struct CodecError {
-    /// What is wrong.
+    /// The defect.
     pub fault: Fault,
     /// The kind of message, e.g. `Insert`.
     pub message: &'static str,
@@ -17,7 +17,7 @@ pub struct CodecError {
     pub offset: usize,
 }
 
-/// What is wrong in a message.
+/// A defect in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Fault {
     /// A length or count reaches beyond the end.
@@ -35,7 +35,7 @@ pub enum Fault {
         /// The tag.
         tag: u8,
     },
-    /// The body goes on behind the message's last field.
+    /// The body continues after the message's last field.
     #[error("{count} left-over bytes")]
     LeftOver {
         /// How many bytes.

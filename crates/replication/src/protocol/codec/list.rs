@@ -8,7 +8,7 @@ use super::error::{EncodeError, Fault};
 use super::message::Seen;
 use super::wire::{Reader, put_count};
 
-/// What a [`List`] can hold: relation ids, nodes, positions of origins, relation columns.
+/// An item of a [`List`]: a relation id, node, version vector entry or relation column.
 pub trait ListItem<'a>: Copy + PartialEq + fmt::Debug {
     #[doc(hidden)]
     fn read(reader: &mut Reader<'a>) -> Result<Self, Fault>;

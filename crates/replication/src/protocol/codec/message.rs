@@ -11,35 +11,35 @@ use crate::conflict::Death;
 /// One message, borrowed from its frame.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Message<'a> {
-    /// Who speaks; the first of every session.
+    /// Identifies the provider; the first message of every session.
     Hello(Hello<'a>),
     /// A transaction begins.
     Begin(Begin<'a>),
     /// A transaction is complete.
     Commit(Commit),
-    /// What a relation id in the following messages means.
+    /// Describes a relation id for the following messages.
     Relation(Relation<'a>),
     /// A new row.
     Insert(Insert<'a>),
-    /// What the writer of the insert or update that follows knew.
+    /// The pre-image of the insert or update that follows.
     Prior(Prior<'a>),
     /// A changed row.
     Update(Update<'a>),
     /// A deleted row.
     Delete(Delete<'a>),
-    /// Emptied tables.
+    /// Truncated tables.
     Truncate(Truncate<'a>),
-    /// What somebody passed to pg_logical_emit_message().
+    /// A message from pg_logical_emit_message().
     Logical(Logical<'a>),
-    /// What follows belongs to a transaction in progress.
+    /// The following messages belong to a transaction in progress.
     StreamStart(StreamStart),
-    /// A transaction that came in chunks has committed.
+    /// A streamed transaction has committed.
     StreamCommit(StreamCommit<'a>),
-    /// A transaction that came in chunks was rolled back.
+    /// A streamed transaction was rolled back.
     StreamAbort(StreamAbort),
-    /// A subtransaction of a transaction that comes in chunks was rolled back.
+    /// A subtransaction of a streamed transaction was rolled back.
     StreamAbortSub(StreamAbortSub),
-    /// A transaction that came in chunks was prepared.
+    /// A streamed transaction was prepared.
     Prepare(Prepare<'a>),
     /// A prepared transaction has committed.
     CommitPrepared(CommitPrepared<'a>),
@@ -72,7 +72,7 @@ impl Message<'_> {
     }
 }
 
-/// Who speaks: the first message of every session.
+/// The provider's identity: the first message of every session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello<'a> {
     /// The agreed protocol version.
@@ -108,17 +108,17 @@ pub struct Begin<'a> {
     pub origin: NodeId,
     /// Its commit position at its origin; the same as `end_lsn` where the provider is the origin.
     pub origin_lsn: Lsn,
-    /// The provider's number for the way on which it came there: 0 for its own transactions. Those of one lane come in
-    /// the order of their positions at their origin; a number means one lane for good.
+    /// The path id: the provider's number for the replication path on which it received the transaction, 0 for its own.
+    /// Transactions of one path arrive in the order of their positions at their origin. Path ids are never reused.
     pub lane: u16,
     /// The nodes between the origin and the provider that it passed, in that order.
     pub via: List<'a, NodeId>,
-    /// How far the writer's node had applied each other origin: only entries that changed since they were last sent in
-    /// this session.
+    /// The version vector: how far the writer's node had applied each other origin. Only entries that changed since they
+    /// were last sent in this session.
     pub seen: List<'a, Seen>,
 }
 
-/// How far the writer's node had applied an origin when it committed a transaction.
+/// A version vector entry: how far the writer's node had applied an origin when it committed a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// The origin.
@@ -142,7 +142,7 @@ pub struct Commit {
     pub wal_end: Lsn,
 }
 
-/// What identifies the old row in updates and deletes of a relation (pg_class.relreplident).
+/// The identity of the old row in updates and deletes of a relation (pg_class.relreplident).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaIdentity {
     /// `d`: the primary key, if there is one.
@@ -188,7 +188,7 @@ pub struct Relation<'a> {
     pub namespace: &'a str,
     /// Its name.
     pub name: &'a str,
-    /// What identifies old rows.
+    /// The identity of old rows.
     pub replica_identity: ReplicaIdentity,
     /// The columns of every new and every [`OldKind::Full`] tuple.
     pub columns: List<'a, RelationColumn<'a>>,
@@ -216,7 +216,7 @@ impl RelationColumn<'_> {
     pub const KEY: u8 = 1;
     /// The column is generated on the provider.
     pub const GENERATED: u8 = 2;
-    /// The provider tells what updates found in the column: it has the rule `delta` there.
+    /// The column has the rule `delta` on the provider, which sends its old value with updates.
     pub const COUNTED: u8 = 4;
 
     /// Whether the column belongs to the replica identity.
@@ -261,15 +261,15 @@ pub struct Insert<'a> {
     pub new: Tuple<'a>,
 }
 
-/// What the writer of the next change knew: for tables with merge columns. See [`crate::conflict::Change`].
+/// The pre-image of the next change, for tables with merge columns. See [`crate::conflict::RemoteChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prior<'a> {
     /// The relation's id.
     pub relation: u32,
     /// The newest delete of the row's key that its writer knew; none if it knew of none.
     pub after: Option<Death>,
-    /// For an update: the columns that are merged by difference and that it changed, as they were before; all others
-    /// are [`super::Column::Unchanged`]. None: it changed none of them.
+    /// For an update: the old values of the delta columns that it changed; all other columns are
+    /// [`super::Column::Unchanged`]. None: it changed no delta column.
     pub old: Option<Tuple<'a>>,
 }
 
@@ -302,7 +302,7 @@ pub struct Delete<'a> {
     pub old: (OldKind, Tuple<'a>),
 }
 
-/// Tables emptied by one TRUNCATE.
+/// The tables of one TRUNCATE.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Truncate<'a> {
     /// [`Self::CASCADE`], [`Self::RESTART_SEQS`], [`Self::PARTIAL`].
@@ -323,18 +323,18 @@ impl Truncate<'_> {
 /// A logical message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Logical<'a> {
-    /// Whether it is part of a transaction (and then stands between its begin and commit).
+    /// Whether it is part of a transaction (and then appears between its begin and commit).
     pub transactional: bool,
     /// Its position on the provider.
     pub lsn: Lsn,
-    /// The prefix that tells users of messages apart.
+    /// The prefix that identifies the message's consumer.
     pub prefix: &'a str,
     /// Its content.
     pub content: &'a [u8],
 }
 
-/// What follows in the frame belongs to a transaction in progress: the first message of each of its frames, and again
-/// where the subtransaction changes.
+/// Assigns the following messages to a transaction in progress. It is the first message of each of the transaction's
+/// frames, and is repeated where the subtransaction changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamStart {
     /// The transaction's id on the provider.
@@ -343,17 +343,17 @@ pub struct StreamStart {
     pub subxid: u32,
 }
 
-/// A transaction that came in chunks has committed: everything of it that was not aborted counts, in the order in
-/// which it came.
+/// A streamed transaction has committed: its changes are applied in the order received, except for aborted
+/// subtransactions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct StreamCommit<'a> {
-    /// What [`Begin`] says of a transaction that comes whole.
+    /// The same fields as in the [`Begin`] of a transaction that is not streamed.
     pub begin: Begin<'a>,
     /// As in [`Commit`].
     pub wal_end: Lsn,
 }
 
-/// A transaction that came in chunks was prepared: it is complete, and its fate open.
+/// A streamed transaction was prepared: it is complete, but may still commit or roll back.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Prepare<'a> {
     /// Its name on the provider, for messages to people.
@@ -367,7 +367,7 @@ pub struct Prepare<'a> {
 pub struct CommitPrepared<'a> {
     /// As in [`Prepare`].
     pub gid: &'a str,
-    /// What [`Begin`] says of a transaction that comes whole.
+    /// The same fields as in the [`Begin`] of a transaction that is not streamed.
     pub begin: Begin<'a>,
     /// As in [`Commit`].
     pub wal_end: Lsn,
@@ -396,15 +396,15 @@ impl Begin<'_> {
     }
 }
 
-/// A transaction that came in chunks was rolled back.
+/// A streamed transaction was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamAbort {
     /// The transaction's id on the provider.
     pub xid: u32,
 }
 
-/// A subtransaction was rolled back: nothing of it counts but the relations that it described. Those inside it are
-/// told one by one.
+/// A subtransaction was rolled back: only its [`Relation`] messages stay valid. Each nested subtransaction gets its own
+/// message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamAbortSub {
     /// The transaction's id on the provider.

@@ -21,7 +21,7 @@
 //! | `I` | [`Insert`] | relation u32, tuple |
 //! | `U` | [`Update`] | relation u32, old kind u8 (0 none, 1 key, 2 full), old tuple unless none, new tuple |
 //! | `D` | [`Delete`] | relation u32, old kind u8 (1 key, 2 full), old tuple |
-//! | `O` | [`Prior`] | relation u32, after u8 (0 none, 1 told), if told: timestamp i64, origin u16, step u32; old u8 (0 none, 1 told), if told: tuple |
+//! | `O` | [`Prior`] | relation u32, after u8 (0, 1), if 1: timestamp i64, origin u16, step u32; old u8 (0, 1), if 1: tuple |
 //! | `T` | [`Truncate`] | flags u8, list of relation u32 |
 //! | `M` | [`Logical`] | transactional u8 (0, 1), lsn u64, string prefix, byte string content |
 //! | `S` | [`StreamStart`] | xid u32, subxid u32 |
@@ -37,28 +37,27 @@
 //!
 //! # Merged columns
 //!
-//! A [`Prior`] stands directly before the insert or update that it is about, in the same frame, and only where there is
-//! something to tell: the columns that count, as they were before an update that changed them, and the newest delete of
-//! the row's key that the writer knew. Its tuple has all of the relation's columns; those that are not told are
-//! *unchanged*.
+//! A pre-image ([`Prior`]) directly precedes its insert or update, in the same frame. It is sent only if it has content:
+//! the old values of the delta columns that an update changed, or the newest delete of the row's key that the writer
+//! knew. Its tuple has all of the relation's columns; those without an old value are *unchanged*.
 //!
 //! # Transactions in progress
 //!
 //! A large transaction may come before it commits, to subscribers that asked for it: in *chunks*, with whole
 //! transactions and chunks of others in between, and then either `c` or `A`. A chunk is a frame that begins with `S`,
 //! holds messages of one transaction and no `B` or `C`; what follows an `S` belongs to that subtransaction until the
-//! next `S` of the frame. Frames that begin with `c`, `A` or `a` hold nothing else. So the first byte of a frame tells
-//! whether it is about transactions in progress ([`is_streamed`]), and chunks can be kept as they are.
+//! next `S` of the frame. Frames that begin with `c`, `A` or `a` hold nothing else. So the first byte of a frame shows
+//! whether it is about transactions in progress ([`is_streamed`]), and chunks can be spooled as they are.
 //!
-//! Rows in chunks refer to relations that the same transaction described, in its chunks: what others described in
-//! between counts for the others. A [`Relation`] counts for what follows it even where its subtransaction is aborted.
-//! After `c`, `P` and `K` every relation is described anew before others use it.
+//! Rows in chunks refer to relations that the same transaction described in its chunks; other transactions'
+//! descriptions do not affect them. A [`Relation`] stays valid even if its subtransaction is aborted. After `c`, `P` and
+//! `K` every relation is described again before other transactions use it.
 //!
 //! # Prepared transactions
 //!
 //! To subscribers that asked for it a prepared transaction comes in chunks whatever its size, and ends in `P`; then,
-//! perhaps in another session, `K` or `r` tells what became of it. Frames that begin with `P`, `K` or `r` hold nothing
-//! else. One of which nothing is wanted has no chunks, and a `P` all the same.
+//! perhaps in another session, `K` or `r` reports its outcome. Frames that begin with `P`, `K` or `r` hold nothing
+//! else. A transaction with no changes for the subscriber has no chunks, but still has a `P`.
 //!
 //! # Versions
 //!
@@ -104,7 +103,7 @@ pub const MAX_COLUMNS: u16 = 1664;
 pub const MAX_BODY_BYTES: usize = 0x3FFF_FFFF;
 /// Bytes before each body: tag and length.
 pub const HEADER_BYTES: usize = 5;
-/// Messages whose tag has this bit may be skipped by those who do not know them.
+/// A decoder may skip an unknown message whose tag has this bit.
 pub const OPTIONAL_TAG: u8 = 0x80;
 
 /// The tags of version 1.

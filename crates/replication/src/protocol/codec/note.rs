@@ -1,5 +1,5 @@
-//! What a table's trigger writes into the WAL before a change, for the output plugin of the same server: the content of
-//! a logical message of the same transaction. The plugin makes a [`super::Prior`] of it.
+//! Pre-image message: a transactional logical message that a table's trigger writes to the WAL before a change. The
+//! output plugin of the same server turns it into a [`super::Prior`].
 //!
 //! `kind u8 (b'I' insert, b'U' update), relation u32, after u8 (0, 1), if 1: timestamp i64, origin u16, step u32; varint
 //! count, and for each old value: column u16, null u8 (0, 1), unless null: byte string`. Numbers are little-endian.
@@ -23,10 +23,10 @@ pub enum NoteKind {
     Update,
 }
 
-/// A note, borrowed from the message.
+/// A pre-image, borrowed from the WAL message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note<'a> {
-    /// Which change follows. A note that another change follows means nothing: the row was not written after all.
+    /// Which change follows. If a different change follows, the pre-image is ignored: the row was not written after all.
     pub kind: NoteKind,
     /// The table that has the row, by oid.
     pub relation: u32,

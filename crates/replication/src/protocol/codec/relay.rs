@@ -1,9 +1,10 @@
-//! What an applier writes into the WAL for the output plugin of the same server, where what it does to a table does not
-//! tell what had come: subscribers to whom the transaction is forwarded need the change, not its effect here.
+//! Relay: a WAL message with the original change, which an applier writes for the output plugin of the same server when
+//! its local write differs from the change. Downstream subscribers need the change, not its effect here.
 //!
-//! `origin u16, tag u8`, then by the tag: `N` a [`Note`]; `I`, `U`, `D` relation u32 and two byte strings, the old and the
-//! new row, empty where there is none; `T` subtransaction u32, partial u8, varint count and the relations u32; `E` nothing; `R` position u64. Numbers are
-//! little-endian. Rows are as the server has them in memory, without values out of line.
+//! `origin u16, tag u8`, then by the tag: `N` a [`PreImageMessage`]; `I`, `U`, `D` relation u32 and two byte strings,
+//! the old and the new row, empty where there is none; `T` subtransaction u32, partial u8, varint count and the
+//! relations u32; `E` nothing; `R` position u64. Numbers are little-endian. Rows are as the server has them in memory,
+//! without values out of line.
 
 use super::Note;
 use super::error::{EncodeError, Fault};
@@ -13,9 +14,9 @@ use crate::conflict::types::Operation;
 /// One such message, borrowed from its bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Relay<'a> {
-    /// Belongs to the next change of its table, as a trigger's does.
+    /// The pre-image of the next change to its table, like one that a trigger writes.
     Note(Note<'a>),
-    /// A change that is not written to its table: a delete that found no row, a row that waits.
+    /// A change that is not written to its table: a delete that found no row, or a parked row.
     Row {
         /// What it does.
         operation: Operation,
@@ -26,7 +27,7 @@ pub enum Relay<'a> {
         /// The row after; empty for a delete.
         new: &'a [u8],
     },
-    /// A TRUNCATE that is carried out row by row: the deletes of these tables that follow stand for it.
+    /// A TRUNCATE that is executed row by row: it replaces the following deletes from these tables.
     Emptying {
         /// The subtransaction that does it, or the transaction.
         subtransaction: u32,
@@ -37,7 +38,7 @@ pub enum Relay<'a> {
     },
     /// The end of these deletes.
     Emptied,
-    /// The transaction had been set aside here, and is out of its origin's order.
+    /// The transaction was quarantined here, and is out of its origin's order.
     Retried {
         /// Where it ends at its origin; the position that it commits with may have been raised.
         position: u64,
@@ -45,7 +46,7 @@ pub enum Relay<'a> {
 }
 
 impl<'a> Relay<'a> {
-    /// Appends it. `origin`: the server's number for the replication origin that the transaction's changes bear.
+    /// Appends it. `origin`: the server's number for the replication origin of the transaction's changes.
     pub fn write(&self, origin: u16, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         out.extend_from_slice(&origin.to_le_bytes());
         match self {

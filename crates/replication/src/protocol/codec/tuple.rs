@@ -24,9 +24,9 @@ pub enum Column<'a> {
     Unchanged,
     /// pg_ha's own portable form, see [`super::plain`]: the same on every server version.
     Plain(&'a [u8]),
-    /// What the type's send function gives: between servers of one major version only.
+    /// The output of the type's send function: between servers of one major version only.
     Binary(&'a [u8]),
-    /// What the type's output function gives under pg_ha's fixed session settings.
+    /// The result of the type's output function under pg_ha's fixed session settings.
     Text(&'a [u8]),
 }
 

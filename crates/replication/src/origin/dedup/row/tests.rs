@@ -6,7 +6,7 @@ use crate::protocol::codec::{Decoder, Encoder, Message};
 /// A change of a table `(v, id)`: the key that it leaves and the one that it comes to.
 type Step = (Option<u8>, Option<u8>);
 
-/// One way's view of that table, which has merge columns.
+/// One path's view of that table, which has merge columns.
 #[derive(Debug, Clone, Copy)]
 struct Way {
     whole_rows: bool,
@@ -66,7 +66,7 @@ impl Way {
         arrival.meet_row(&self.marks(merges), 0, row, passage)
     }
 
-    /// Brings changes; the halves that are left to apply, each a key and whether it is deleted.
+    /// Delivers changes; returns the halves that remain to be applied, each a key and whether it is deleted.
     fn bring(self, arrival: &mut Arrival, steps: &[Step]) -> Vec<(u8, bool)> {
         let mut applied = Vec::new();
         for &(from, to) in steps {
@@ -109,7 +109,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The first way has a filter by key, by which a changed key may be a delete or an insert; the second brings everything.
+    /// The first path filters by key, which may turn a key change into a delete or insert. The second has no filter.
     #[test]
     fn each_half_counts_once(steps in prop::collection::vec(step(), 1..10), first in way(), second in way(), keys in 0..5u8) {
         let passes = |key: Option<u8>| key.filter(|key| *key < keys);
@@ -168,7 +168,7 @@ fn what_is_in_doubt_is_left_to_other_ways() {
             "{case}"
         );
         assert_eq!(arrival.applied().is_empty(), doubt.is_some(), "{case}");
-        // Once another way has brought it there is nothing to doubt.
+        // Once another path has delivered the change, there is no hazard.
         DIRECT.meet(&mut arrival, merges, step, Passage::default());
         let mut late = Arrival::late(arrival.applied().iter().copied());
         assert_eq!(
