@@ -32,14 +32,14 @@ pub(crate) fn area() -> Option<&'static Area> {
     AREA.get()
 }
 
-/// Who this server is, or None before `ha.node_create`.
+/// This server's identity, or None before `ha.node_create`.
 pub(crate) fn local_node() -> Option<LocalNode> {
     area()
         .map(|area| area.local.read(|local| *local))
         .filter(LocalNode::is_node)
 }
 
-/// Tells the supervisor, and the controller, that a committed transaction changed the ha.* catalogs.
+/// Notifies the supervisor and the controller that a committed transaction changed the ha.* catalogs.
 pub(crate) fn catalog_changed() {
     if let Some(area) = area() {
         tombstone_hints::want_all_for_now();
@@ -49,7 +49,7 @@ pub(crate) fn catalog_changed() {
     }
 }
 
-/// Tells the supervisor that there is something to do.
+/// Wakes the supervisor.
 pub(crate) fn wake_supervisor() {
     if let Some(area) = area() {
         latch::wake(area.supervisor_pid.load(Ordering::Acquire));
@@ -79,7 +79,7 @@ pub(crate) fn stop_all(timeout: Duration) -> bool {
         .all(|id| stop_subscription(id, deadline.saturating_duration_since(Instant::now())))
 }
 
-/// Publishes the known nodes; what a handshake taught about a node that stays known is kept.
+/// Publishes the known nodes, keeping the handshake results of nodes that stay known.
 pub(crate) fn publish_nodes(known: &[NodeView]) {
     let Some(area) = area() else { return };
     let before = nodes();
@@ -133,12 +133,13 @@ fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
 }
 
 impl LocalNode {
-    /// The origin of what is written here.
+    /// The origin of local writes.
     pub(crate) fn origin(&self) -> Result<NodeId, NodeIdError> {
         NodeId::new(self.origin_id)
     }
 
-    /// An identity was found and confirmed. The supervisor writes an impossible id for one that is nobody's.
+    /// An identity was found and confirmed. The supervisor writes an impossible id for one that the catalog does not
+    /// know.
     fn is_node(&self) -> bool {
         self.node_id != 0 && self.node_id != u32::MAX
     }

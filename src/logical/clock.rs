@@ -1,8 +1,9 @@
-//! The clock floor: no commit of this node bears a time that is not past every version that the node has met.
+//! The clock floor: ensures that a local commit's timestamp is greater than every version that this node has seen.
 //!
-//! Local commits look before they commit, wait until the clock has passed the floor, and raise it to their own time;
-//! what is applied raises it before it can be seen. The floor is in shared memory. The first commit after a start builds
-//! it again: from the state directory, and from the commit times of the newest transactions, which standbys have too.
+//! A local transaction waits before its commit until the clock has passed the floor, and then raises the floor to its
+//! own time. An applied transaction raises it before its rows become visible. The floor is in shared memory. The first
+//! commit after a start rebuilds it from the state directory and from the commit times of the newest transactions,
+//! which standbys have too.
 #![allow(unsafe_code)]
 
 pub(crate) mod file;
@@ -23,23 +24,23 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::{latch, now, time_text, xact};
 use crate::shmem::{self, layout};
 
-/// How many of the newest transactions are looked at after a start.
+/// How many of the newest transactions are scanned after a start.
 const LOOK_BACK: u32 = 100_000;
 
 /// Waits shorter than this are not left to the latch, which counts milliseconds.
 const SHORT: Duration = Duration::from_millis(2);
 
-/// Longest time without a look at the clock, which may be set.
+/// Longest wait without reading the clock, which may be adjusted.
 const LOOK: Duration = Duration::from_millis(50);
 
 thread_local! {
-    /// This process is one of pg_ha's workers: what it writes on its own account is no change of a user's.
+    /// This process is one of pg_ha's workers, whose own writes are not user changes.
     static WORKER: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The transaction that is committing is a local one, whose time is the clock's.
 static COMMITTING: AtomicBool = AtomicBool::new(false);
-/// The transaction around it commits a prepared one.
+/// The current transaction runs COMMIT PREPARED.
 static FINISHING: AtomicBool = AtomicBool::new(false);
 
 static mut PREVIOUS_ANALYZE: pg_sys::post_parse_analyze_hook_type = None;
@@ -63,7 +64,7 @@ pub(crate) fn floor() -> i64 {
     shmem::area().map_or(0, |area| area.clock_floor.load(Acquire))
 }
 
-/// A version of this time was met, or told of.
+/// Raises the floor to a time that this node has seen or announced.
 pub(crate) fn raise(time: i64) {
     // It only grows; mostly it was raised before, and reading costs others less than writing.
     if let Some(area) = shmem::area()
@@ -73,15 +74,15 @@ pub(crate) fn raise(time: i64) {
     }
 }
 
-/// Whether there are other groups whose changes may meet this node's. Where there are none no version is compared, and a
-/// clock that was set right, or the clock of the next primary, must not keep anybody from writing.
+/// Sets whether other groups exist whose changes may conflict with this node's. Without them no version is compared, so
+/// a corrected clock, or the slower clock of the next primary, must not block writes.
 pub(crate) fn meets_others(others: bool) {
     if let Some(area) = shmem::area() {
         area.clock_alone.store(u32::from(!others), Release);
     }
 }
 
-/// Before a transaction commits: whether it commits whatever the clock says, since it wrote nothing or is another node's.
+/// Before a transaction commits: whether it may ignore the clock, because it wrote nothing or is another node's.
 /// Raises nothing and cannot panic.
 pub(crate) fn need_not_wait() -> bool {
     COMMITTING.store(false, Relaxed);
@@ -97,7 +98,7 @@ pub(crate) fn need_not_wait() -> bool {
     };
     let applied = origin != 0 && u32::from(origin) != pg_sys::DoNotReplicateId && time != 0;
     if applied {
-        // Before it can be seen.
+        // Raise the floor before the rows become visible.
         raise(time);
     }
     applied
@@ -130,7 +131,7 @@ pub(crate) fn after_commit() {
     }
 }
 
-/// Waits until the clock has passed the floor; refuses where that takes too long.
+/// Waits until the clock has passed the floor; fails if that takes too long.
 fn pass() -> Answer<()> {
     let Some(area) = shmem::area() else {
         return Ok(());
@@ -139,14 +140,14 @@ fn pass() -> Answer<()> {
         build(area);
     }
     let mut since = None;
-    // All that this transaction can have met. What is applied while it waits is concurrent with it, and a busy node whose
-    // clock is ahead would keep it waiting for ever.
+    // This covers every version that the transaction can have seen. Changes applied while it waits are concurrent with
+    // it. If they counted, a busy node whose clock is ahead would keep it waiting for ever.
     let mut floor = area.clock_floor.load(Acquire);
     let mut last = i64::MIN;
     loop {
         let time = now();
         if time < last {
-            // The clock was set back: local commits may be ahead of it now.
+            // The clock stepped backwards: local commits may be ahead of it now.
             floor = area.clock_floor.load(Acquire);
         }
         last = time;
@@ -160,7 +161,7 @@ fn pass() -> Answer<()> {
         };
         match verdict {
             Verdict::Go => {
-                // Whoever sees what this commits may look before it has raised the floor to its own time.
+                // Another backend may see these rows and check the floor before `after_commit` has raised it.
                 area.clock_floor.fetch_max(time, AcqRel);
                 return Ok(());
             }
@@ -185,7 +186,7 @@ fn pass() -> Answer<()> {
     }
 }
 
-/// Sessions of users wait, and background workers of others; not the server's own processes.
+/// Client backends and background workers wait; the server's own processes do not.
 fn waits() -> bool {
     // SAFETY: a variable set when the process started.
     let kind = unsafe { pg_sys::MyBackendType };
@@ -213,10 +214,10 @@ fn too_far(floor: i64, behind: Duration, most: Duration) -> Report {
 /// Values of `clock_built`.
 const NOT_BUILT: u32 = 0;
 const BUILT: u32 = 1;
-/// This server is no node: it has met nobody.
+/// This server is not a node, so it has seen no remote versions.
 const NO_NODE: u32 = 2;
 
-/// The server has become a node, or none any more.
+/// Makes the next commit rebuild the floor, after the server became a node or ceased to be one.
 pub(crate) fn rebuild() {
     if let Some(area) = shmem::area() {
         area.clock_built.store(NOT_BUILT, Release);
@@ -229,7 +230,7 @@ fn build(area: &layout::Area) {
         area.clock_built.store(NO_NODE, Release);
         return;
     }
-    // What cannot be read is what the commit times tell, too, but for what came from clocks that are ahead.
+    // If the file cannot be read, the commit times give the same floor, except for times from clocks that are ahead.
     if let Ok(Some(time)) = file::load() {
         raise(time);
     }
@@ -255,15 +256,15 @@ fn newest_commit_time() -> i64 {
     }
 }
 
-/// COMMIT PREPARED commits without a word to the transaction's callbacks: it is known by its statement. (A hook around its
-/// execution would stand around all other statements too, and take the context from their errors.)
+/// Recognizes COMMIT PREPARED by its statement, because it fires no transaction callback. (A hook around its execution
+/// would wrap all other statements too, and remove the context from their errors.)
 #[pg_guard]
 unsafe extern "C-unwind" fn analyzed(
     state: *mut pg_sys::ParseState,
     query: *mut pg_sys::Query,
     jumble: *mut pg_sys::JumbleState,
 ) {
-    // SAFETY: the server's arguments; a node's tag tells what it is.
+    // SAFETY: the server's arguments; a node's tag identifies its type.
     unsafe {
         if let Some(previous) = PREVIOUS_ANALYZE {
             pg_sys::ffi::pg_guard_ffi_boundary(|| previous(state, query, jumble));

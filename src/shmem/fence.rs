@@ -17,9 +17,9 @@ pub(crate) enum Reason {
     Deposed,
     /// A planned change of primary is under way.
     Switchover,
-    /// The postmaster is gone: nobody supervises this process any more.
+    /// The postmaster is gone, so this process is no longer supervised.
     PostmasterGone,
-    /// What was recovered is not yet on enough standbys.
+    /// The recovered WAL is not yet on enough standbys.
     SynchronizationPending,
     /// The server is a clone, or its state directory does not belong to it.
     NotAMember,
@@ -49,7 +49,7 @@ impl Reason {
             .unwrap_or_default()
     }
 
-    /// A sentence for the DETAIL of refusals.
+    /// The DETAIL of the error for a fenced commit.
     pub(crate) fn sentence(self) -> &'static str {
         match self {
             Reason::Starting => {
@@ -71,7 +71,7 @@ impl Reason {
     }
 }
 
-/// `writable_until` of a server that needs nobody's permission.
+/// `writable_until` of a server that needs no lease.
 const OPEN: u64 = 0;
 /// `writable_until` of a closed fence. CLOCK_BOOTTIME has passed it before any server can run.
 const CLOSED: u64 = 1;
@@ -86,12 +86,12 @@ pub(crate) fn closed(fence: &layout::Fence) -> Option<Reason> {
     }
 }
 
-/// Commits need nobody's permission: a server without a group of several.
+/// Lets commits proceed without a lease: for a server without a group of several.
 pub(crate) fn open(fence: &layout::Fence) {
     fence.writable_until.store(OPEN, Release);
 }
 
-/// Whether commits need nobody's permission.
+/// Whether commits need no lease.
 pub(crate) fn is_open(fence: &layout::Fence) -> bool {
     fence.writable_until.load(Acquire) == OPEN
 }

@@ -1,4 +1,5 @@
-//! What logical subscribers wait for: the controller writes it, walsenders read it ([`crate::logical::output::holdback`]).
+//! Holdback rules: the standbys that logical walsenders must wait for. The controller writes them and walsenders read
+//! them ([`crate::logical::output::holdback`]).
 
 use std::sync::atomic::Ordering::Acquire;
 
@@ -9,14 +10,14 @@ use super::fence;
 use super::layout::{Area, HoldsView, MAX_HOLDS, MAX_MEMBERS};
 use crate::pg::wal;
 
-/// Up to where subscribers may be told.
+/// How far WAL may be sent to subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Released {
     All,
     UpTo(Lsn),
 }
 
-/// Replaces what is waited for.
+/// Replaces the rules.
 pub(crate) fn publish(area: &Area, holds: &[Hold]) {
     let mut view = HoldsView {
         known: 1,
@@ -32,7 +33,7 @@ pub(crate) fn publish(area: &Area, holds: &[Hold]) {
     area.holds.write(|holds| *holds = view);
 }
 
-/// None: the controller of a group of several has not said yet.
+/// None: the controller of a group of several has not published them yet.
 fn holds(area: &Area) -> Option<Vec<Hold>> {
     let view = area.holds.read(|view| *view);
     if view.known == 0 && fence::closed(&area.fence).is_some() {
@@ -53,8 +54,8 @@ fn nodes(numbers: &[u32; MAX_MEMBERS]) -> impl Iterator<Item = NodeId> {
     numbers.iter().filter_map(|number| NodeId::new(*number).ok())
 }
 
-/// How far a standby that streams from here has flushed. The last that is known of one that has just left counts while
-/// this server ends: it has got everything then.
+/// How far a standby that streams from here has flushed. During shutdown the slot position of a standby that has just
+/// disconnected counts, since it has received everything by then.
 fn flushed(area: &Area, senders: &[wal::Sender], node: NodeId) -> Lsn {
     let slot = slot_name::of_standby(node);
     let reader = wal::slot_reader(&slot).unwrap_or(0);

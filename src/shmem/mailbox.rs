@@ -1,14 +1,14 @@
-//! Asking the controller: a session takes a mailbox, writes its message, wakes the controller and waits for the
-//! answer. The controller never waits for a session.
+//! Mailboxes for requests to the controller: a session takes a mailbox, writes its message, wakes the controller and
+//! waits for the response. The controller never waits for a session.
 //!
 //! ```text
 //! free -> filling (session) -> sent -> taken (controller) -> answered -> free (session)
 //!                                        the session went away: -> free (controller)
 //! ```
 //!
-//! A session that gives up waiting leaves its mailbox *abandoned*: the controller frees it when it answers. One that is
-//! ended by the server leaves it as it is, and the controller finds it answered and without a session. One that is killed
-//! takes the whole server's shared memory with it.
+//! A session that stops waiting marks its mailbox *abandoned*, and the controller frees it when it responds. A
+//! terminated session leaves the mailbox unchanged; the controller later finds it answered and without a session. If a
+//! session is killed, the server re-creates all shared memory.
 
 pub(crate) mod request;
 
@@ -105,7 +105,7 @@ pub(crate) fn ask(message: &[u8], timeout: Duration) -> Result<Vec<u8>, Error> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Taken(usize);
 
-/// Takes all messages that wait, and frees what nobody reads any more. For the controller.
+/// Takes all waiting messages, and frees the mailboxes of sessions that are gone. For the controller.
 pub(crate) fn take() -> Vec<(Taken, Vec<u8>)> {
     let Some(area) = super::area() else {
         return Vec::new();
@@ -163,11 +163,11 @@ pub(crate) fn answer(taken: Taken, answer: &[u8]) {
     }
 }
 
-/// Frees what a controller that ended had taken. For the controller, as it starts.
+/// Frees the mailboxes that the previous controller had taken. For the controller, as it starts.
 pub(crate) fn reset() {
     let Some(area) = super::area() else { return };
     for mailbox in &area.mailboxes {
-        // Its session gets an empty answer, which tells it to ask again.
+        // Its session gets an empty response, which means that it must ask again.
         mailbox.length.store(0, Relaxed);
         if mailbox
             .state

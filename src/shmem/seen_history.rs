@@ -1,8 +1,8 @@
-//! What a node had applied of another one when it wrote: whether the writer of a row that stands here had seen a change
-//! that arrives only now. [`pg_ha_replication::conflict::SeenHistory`], for all appliers of this server.
+//! Version vector history: decides whether the writer of a local row had seen a change that arrives only now. This is
+//! [`pg_ha_replication::conflict::SeenHistory`], shared by all appliers of this server.
 //!
-//! One applier writes what its provider's stream tells, all read. An entry that has fallen out counts as not seen: then a
-//! change made in turn may be reported as a conflict, and no conflict is ever left out.
+//! One applier writes the vectors from its provider's stream, and all read them. An overwritten entry counts as not
+//! seen: a change made in turn may then be reported as a conflict, but no conflict is ever missed.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
@@ -32,7 +32,7 @@ fn find(node: NodeId, origin: NodeId, take: bool) -> Option<&'static SeenHistory
     None
 }
 
-/// The node's transaction that committed at `at` was the first to tell that it had applied the origin up to `reached`.
+/// Records that the node's commit at `at` was the first to report the origin as applied up to `reached`.
 pub(crate) fn told(node: NodeId, origin: NodeId, at: PgTimestamp, reached: PgTimestamp) {
     let Some(history) = find(node, origin, true) else {
         return;
@@ -59,7 +59,7 @@ pub(crate) fn saw(node: NodeId, at: PgTimestamp, origin: NodeId, change: PgTimes
         let entry = &history.entries[number as usize % SEEN_ENTRIES];
         let reached = entry.reached.load(Acquire);
         let told_at = entry.at.load(Acquire);
-        // It went round meanwhile.
+        // The ring buffer wrapped around meanwhile.
         if reached == 0 || entry.reached.load(Acquire) != reached {
             return false;
         }
@@ -73,7 +73,7 @@ pub(crate) fn saw(node: NodeId, at: PgTimestamp, origin: NodeId, change: PgTimes
     false
 }
 
-/// How far a node had applied others, as it told last: an applier that starts again goes on from there.
+/// The node's last reported version vector, from which a restarted applier continues.
 pub(crate) fn last(node: NodeId) -> Vec<(NodeId, PgTimestamp)> {
     let Some(area) = super::area() else {
         return Vec::new();

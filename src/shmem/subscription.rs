@@ -1,4 +1,4 @@
-//! The shared place of one subscription.
+//! A subscription's entry in shared memory.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
@@ -6,7 +6,7 @@ use super::layout::Subscription;
 use super::tablesync;
 use crate::pg::latch;
 
-/// The words of `ha.sub_show_status`.
+/// The status values of `ha.sub_show_status`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Status {
     /// Being set up: connecting for the first time.
@@ -17,7 +17,7 @@ pub(crate) enum Status {
     Disabled,
     /// The provider cannot be reached; the workers go on trying.
     Down,
-    /// A change cannot be applied, or the provider refuses; somebody has to look.
+    /// A change cannot be applied, or the provider rejects the stream; an operator must intervene.
     Failed,
 }
 
@@ -48,7 +48,7 @@ impl Status {
     }
 }
 
-/// The place of a subscription, if it has one.
+/// The entry of a subscription, if it has one.
 pub(crate) fn find(id: i32) -> Option<&'static Subscription> {
     super::area()?
         .subscriptions
@@ -56,7 +56,7 @@ pub(crate) fn find(id: i32) -> Option<&'static Subscription> {
         .find(|place| place.id.load(Acquire) == id)
 }
 
-/// Finds or takes a place. None when all are taken.
+/// Finds or claims an entry. None when all are taken.
 pub(crate) fn claim(
     id: i32,
     provider_node: u32,
@@ -86,8 +86,8 @@ pub(crate) fn claim(
     Some(index)
 }
 
-/// Gives a place back; the supervisor does, once the workers are gone. What waits in quarantine of its subscription can be
-/// applied by nobody any more, and holds nothing back.
+/// Releases an entry; the supervisor calls this once the workers are gone. The subscription's quarantined changes can
+/// no longer be applied, so they stop holding back the watermarks.
 pub(crate) fn release(index: usize) {
     super::watermarks::hold_back(index, None, None);
     if let Some(place) = super::area().and_then(|area| area.subscriptions.get(index)) {

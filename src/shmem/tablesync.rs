@@ -1,20 +1,21 @@
-//! The running copies of tables, and how a copier hands its table over to the applier.
+//! Table sync state in shared memory: the running copies, and the rendezvous of a tablesync worker with the applier.
 //!
-//! A copier reads the table as of a position S of the provider. The applier leaves the table's changes out all that
-//! time, and is at some other position when the copy is done. So the copier catches up: it streams and applies the
-//! changes of its table alone, from S to where the applier is, and for the last stretch the applier waits:
+//! A worker reads the table as of a position S of the provider. Meanwhile the applier skips the table's changes, and it
+//! is at some other position when the copy is done. So the worker catches up: it streams and applies the changes of its
+//! table alone, from S to the applier's position, and for the last stretch the applier waits:
 //!
 //! - `Starting`, `Copying`, `Indexing`, `CatchingUp`: the applier takes no notice.
-//! - `Waiting`: the copier is about as far as the applier and asks it to stop between two transactions. The applier
-//!   writes its position to `target`, sets `Handing` and waits.
-//! - `Handing`: the copier applies what is left up to `target` and commits everything, with the position that it
-//!   reached. Then it gives its place back, the applier looks at the catalog and goes on: changes of the table up to
-//!   that position are the copier's, later ones its own.
+//! - `Waiting`: the worker has nearly reached the applier and asks it to stop between two transactions. The applier
+//!   writes its position to `target`, sets `Finishing` and waits.
+//! - `Finishing`: the worker applies the rest up to `target` and commits everything, with the position that it reached.
+//!   Then it releases its entry, and the applier rereads the catalog and continues: the table's changes up to that
+//!   position were the worker's, and later ones are the applier's.
 //!
-//! A copier that brings several small tables together does this once for all of them, in the place of the first.
+//! A worker that copies several small tables together does this once for all of them, in the entry of the first.
 //!
-//! An applier that starts finds a copier in `Handing` and waits too, so that nobody passes a copier's final position
-//! before it is committed. When the copier ends without a commit, the table stays closed and is copied anew.
+//! An applier that starts and finds a worker in `Finishing` waits too, so that it cannot pass the worker's final
+//! position before that is committed. If the worker exits without a commit, the table's changes are still skipped and
+//! it is copied again.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
@@ -42,7 +43,7 @@ impl Phase {
         Phase::Handing,
     ];
 
-    /// The word of `ha.copy_states()`.
+    /// The name in `ha.copy_states()`.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Phase::Starting => "starting",
@@ -53,7 +54,7 @@ impl Phase {
     }
 }
 
-/// All places that are taken.
+/// All entries in use.
 pub(crate) fn all() -> impl Iterator<Item = &'static RunningCopy> {
     super::area()
         .map(|area| &area.copies)
@@ -62,18 +63,18 @@ pub(crate) fn all() -> impl Iterator<Item = &'static RunningCopy> {
         .filter(|copy| copy.key.load(Acquire) != 0)
 }
 
-/// The places of one subscription's copies.
+/// The entries of one subscription's copies.
 pub(crate) fn of(subscription_id: i32) -> impl Iterator<Item = &'static RunningCopy> {
     all().filter(move |copy| copy.subscription_id() == subscription_id)
 }
 
-/// The place of a table's copy, if it is running.
+/// The entry of a table's copy, if it is running.
 pub(crate) fn find(subscription_id: i32, table_id: i32) -> Option<&'static RunningCopy> {
     let key = key(subscription_id, table_id);
     all().find(|copy| copy.key.load(Acquire) == key)
 }
 
-/// The places of one process's tables, that for which it was started first.
+/// The entries of one worker's tables, beginning with the table for which it was started.
 pub(crate) fn led_by(index: usize) -> Vec<&'static RunningCopy> {
     let leader = super::area().and_then(|area| area.copies.get(index));
     let others = all().filter(|copy| {
@@ -83,8 +84,8 @@ pub(crate) fn led_by(index: usize) -> Vec<&'static RunningCopy> {
     leader.into_iter().chain(others).collect()
 }
 
-/// Takes a place; None when all are taken. `leader`: the place of the table whose process brings this one too. Only
-/// the supervisor does.
+/// Claims an entry; None when all are taken. `leader`: the entry of the table whose worker copies this one too. Only
+/// the supervisor calls this.
 pub(crate) fn claim(subscription_id: i32, table_id: i32, leader: Option<usize>) -> Option<usize> {
     let places = &super::area()?.copies;
     let index = places.iter().position(|copy| copy.key.load(Acquire) == 0)?;
@@ -119,7 +120,7 @@ impl RunningCopy {
         self.phase.store(phase as u32, Release);
     }
 
-    /// The applier's answer to a copier that waits: where it stands, and that it stays there.
+    /// The applier's response to a waiting worker: it has stopped at `position`.
     pub(crate) fn hand_over_at(&self, position: u64) -> bool {
         self.target.store(position, Release);
         self.phase
@@ -127,12 +128,12 @@ impl RunningCopy {
             .is_ok()
     }
 
-    /// Whether a process was started for this table, rather than for another one that it comes with.
+    /// Whether a worker was started for this table, rather than for another one with which it is copied.
     pub(crate) fn leads(&self) -> bool {
         self.leader.load(Acquire) == 0
     }
 
-    /// Gives the place back.
+    /// Releases the entry.
     pub(crate) fn release(&self) {
         self.pid.store(0, Release);
         self.leader.store(0, Release);

@@ -1,11 +1,11 @@
-//! Whether anything is remembered of a table's rows: deletes, and true versions. Changes that meet nothing remembered are
-//! spared a look.
+//! Tombstone hints: counters that show whether a table may have tombstones, row versions or parked rows. Changes to a
+//! table without them skip the lookup.
 //!
-//! Once everybody has had everything that was remembered by some time, what has not grown since counts as nothing, though
-//! the entries may stay for others to copy.
+//! Once the cluster watermark has passed everything that a counter covers, it is reset unless it has grown since. The
+//! entries themselves may stay, for other nodes to copy.
 //!
-//! A counter grows before the entry that it counts is committed. So whoever finds it unchanged *after* he has written a
-//! row, and 0 before, has overlooked nothing: what was deleted before its key was free again had been counted.
+//! A counter grows before the entry that it counts is committed. A process that reads 0 before it writes a row, and 0
+//! again *afterwards*, has therefore missed nothing: a delete is counted before its key becomes free.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
@@ -14,15 +14,15 @@ use pg_ha_model::PgTimestamp;
 
 use super::layout::{MEMORY_PLACES, Memory};
 
-/// Which deletes have to be remembered.
+/// Which deletes need tombstones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub(crate) enum Wanted {
-    /// None: nobody's changes come here.
+    /// None: this node receives no changes.
     Nothing = 1,
-    /// Those made here: one other node's changes come here, in the order in which it made them.
+    /// Local deletes: this node receives only one other node's changes, and those arrive in order.
     Local = 2,
-    /// All: what one node deleted may be older than what comes of another.
+    /// All: one node's delete may arrive before an older change of another node.
     All = 3,
 }
 
@@ -38,7 +38,7 @@ fn count(places: &[AtomicU64], relation: u32) -> u64 {
     places.get(place(relation)).map_or(0, |place| place.load(Acquire))
 }
 
-/// Something that is not 0 where deletes of rows of the table may be remembered, and another thing once one more is.
+/// A value that is nonzero if the table may have tombstones, and that changes when one is added.
 pub(crate) fn deaths(relation: u32) -> u64 {
     let Some(memory) = memory() else { return u64::MAX };
     // Before the count, which may be made in between.
@@ -49,36 +49,36 @@ pub(crate) fn deaths(relation: u32) -> u64 {
     }
 }
 
-/// Whether deletes of rows of any table may be remembered.
+/// Whether any table may have tombstones.
 pub(crate) fn any_death() -> bool {
     memory().is_none_or(|memory| {
         memory.counted.load(Acquire) == 0 || memory.deaths.iter().any(|place| place.load(Acquire) != 0)
     })
 }
 
-/// Whether true versions of rows of the table may have been noted.
+/// Whether the table may have entries in `ha.row_versions`.
 pub(crate) fn has_versions(relation: u32) -> bool {
     let Some(memory) = memory() else { return true };
-    // Rows that wait are older than what everybody has had, and are compared with others that are. (First: it says also
-    // whether the rest has been counted.)
+    // Parked rows may be older than the cluster watermark, and are compared with other rows that are. (`any_parked`
+    // comes first because it also covers counters that are not initialized yet.)
     any_waiting() || count(&memory.versions, relation) != 0
 }
 
-/// A delete is about to be remembered.
+/// Counts a tombstone that is about to be recorded.
 pub(crate) fn count_death(relation: u32) {
     if let Some(place) = memory().and_then(|memory| memory.deaths.get(place(relation))) {
         place.fetch_add(1, AcqRel);
     }
 }
 
-/// A version is about to be noted.
+/// Counts a row version that is about to be recorded.
 pub(crate) fn count_version(relation: u32) {
     if let Some(place) = memory().and_then(|memory| memory.versions.get(place(relation))) {
         place.fetch_add(1, AcqRel);
     }
 }
 
-/// A row of the table is left out, since its provider had deleted it by this time.
+/// Records that a row of the table was skipped, since its provider had deleted it by this time.
 pub(crate) fn leave_out(relation: u32, deleted_by: PgTimestamp) {
     if let Some(place) = memory().and_then(|memory| memory.left_out.get(place(relation))) {
         place.fetch_max(deleted_by.0, AcqRel);
@@ -91,7 +91,7 @@ pub(crate) fn left_out(relation: u32) -> PgTimestamp {
     PgTimestamp(place.map_or(0, |place| place.load(Acquire)))
 }
 
-/// Whether rows of the table may be waiting for a unique value. Rows of partitions are those of the table above them all.
+/// Whether the table may have parked rows. Rows of partitions count for their root table.
 pub(crate) fn has_waiting(relation: u32) -> bool {
     memory().is_none_or(|memory| {
         memory.counted.load(Acquire) == 0
@@ -99,7 +99,7 @@ pub(crate) fn has_waiting(relation: u32) -> bool {
     })
 }
 
-/// A row is about to wait.
+/// Counts a row that is about to be parked.
 pub(crate) fn count_waiting(relation: u32) {
     let Some(memory) = memory() else { return };
     if let Some(place) = memory.waiting.get(place(relation)) {
@@ -108,12 +108,12 @@ pub(crate) fn count_waiting(relation: u32) {
     memory.any_waiting.store(1, Release);
 }
 
-/// Whether rows of any table may be waiting.
+/// Whether any table may have parked rows.
 pub(crate) fn any_waiting() -> bool {
     memory().is_some_and(|memory| memory.counted.load(Acquire) == 0 || memory.any_waiting.load(Acquire) != 0)
 }
 
-/// No row waits, and nobody can be about to let one wait.
+/// Resets the counters of parked rows. No row may be parked, or about to be.
 pub(crate) fn none_waits() {
     if let Some(memory) = memory() {
         memory.any_waiting.store(0, Release);
@@ -121,7 +121,7 @@ pub(crate) fn none_waits() {
     }
 }
 
-/// Something may have become free that rows wait for.
+/// Wakes the unpark worker: a unique value that parked rows need may have become free.
 pub(crate) fn wake_returner() {
     if let Some(memory) = memory() {
         match memory.returner_pid.load(Acquire) {
@@ -131,7 +131,7 @@ pub(crate) fn wake_returner() {
     }
 }
 
-/// This process is the one that lets rows return; false if there is another one. `process`: 0, when it ends.
+/// Registers this process as the unpark worker; false if there is another one. `process` 0 unregisters it.
 pub(crate) fn set_returner(process: i32) -> bool {
     memory().is_some_and(|memory| {
         if process == 0 {
@@ -145,12 +145,12 @@ pub(crate) fn set_returner(process: i32) -> bool {
     })
 }
 
-/// Whether somebody lets rows return.
+/// Whether the unpark worker runs.
 pub(crate) fn has_returner() -> bool {
     memory().is_some_and(|memory| memory.returner_pid.load(Acquire) != 0)
 }
 
-/// Something is remembered of these tables since before the server started.
+/// Initializes the counters from the tables that have metadata from before the server started.
 pub(crate) fn counted(deaths: &[u32], versions: &[u32], waiting: &[u32]) {
     let Some(memory) = memory() else { return };
     deaths.iter().for_each(|relation| count_death(*relation));
@@ -159,20 +159,20 @@ pub(crate) fn counted(deaths: &[u32], versions: &[u32], waiting: &[u32]) {
     memory.counted.store(1, Release);
 }
 
-/// All counts at one time, when nobody was about to remember anything.
+/// A snapshot of all counters, taken while no process was about to record metadata.
 pub(crate) struct Counts(Vec<u64>);
 
 fn all(memory: &'static Memory) -> impl Iterator<Item = &'static AtomicU64> {
     memory.deaths.iter().chain(&memory.versions)
 }
 
-/// Takes all counts; None if they are all 0. Nobody may be about to remember anything.
+/// Reads all counters; None if they are all 0. No process may be about to record metadata.
 pub(crate) fn counts() -> Option<Counts> {
     let counts: Vec<u64> = all(memory()?).map(|count| count.load(Acquire)).collect();
     counts.iter().any(|count| *count != 0).then_some(Counts(counts))
 }
 
-/// What was counted by then makes no difference any more: tables for which nothing was counted since count as new.
+/// Resets the counters that have not grown since this snapshot, whose metadata no longer matters.
 pub(crate) fn clear(counts: &Counts) {
     let Some(memory) = memory() else { return };
     for (place, count) in all(memory).zip(&counts.0) {
@@ -183,47 +183,47 @@ pub(crate) fn clear(counts: &Counts) {
     }
 }
 
-/// Sets which deletes have to be remembered from now on.
+/// Sets which deletes need tombstones from now on.
 pub(crate) fn want(wanted: Wanted) {
     if let Some(memory) = memory() {
         memory.wanted.store(wanted as u32, Release);
     }
 }
 
-/// Lets all be remembered until somebody has looked who sends changes here.
+/// Records all deletes until the supervisor has determined which origins send changes here.
 pub(crate) fn want_all_for_now() {
     if let Some(memory) = memory() {
         memory.wanted.store(0, Release);
     }
 }
 
-/// A subscription is being made, whose changes may meet what is deleted from now on.
+/// A subscription is being created, whose changes may conflict with deletes from now on.
 pub(crate) fn subscription_begins() {
     if let Some(memory) = memory() {
         memory.beginning.fetch_add(1, AcqRel);
     }
 }
 
-/// It is made, or was given up.
+/// Its creation has committed or aborted.
 pub(crate) fn subscription_has_begun() {
     if let Some(memory) = memory() {
         memory.beginning.fetch_sub(1, AcqRel);
     }
 }
 
-/// Whether one is being made.
+/// Whether a subscription is being created.
 pub(crate) fn subscription_is_beginning() -> bool {
     memory().is_some_and(|memory| memory.beginning.load(Acquire) != 0)
 }
 
-/// Whether deletes made here have to be remembered.
+/// Whether local deletes need tombstones.
 pub(crate) fn wants_local() -> bool {
     memory().is_some_and(|memory| {
         memory.wanted.load(Acquire) != Wanted::Nothing as u32 || memory.beginning.load(Acquire) != 0
     })
 }
 
-/// Whether deletes that come from other nodes have to be remembered.
+/// Whether deletes from other nodes need tombstones.
 pub(crate) fn wants_remote() -> bool {
     memory().is_some_and(|memory| {
         let wanted = memory.wanted.load(Acquire);

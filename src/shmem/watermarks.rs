@@ -1,7 +1,7 @@
-//! How far changes are applied, by their commit times: those of each origin here, and what others told of themselves.
+//! Watermarks: the commit times up to which each origin is applied here, and the watermarks that other nodes reported.
 //!
-//! Zero is "nobody knows" in shared memory, and older than every commit: none is as old as the year 2000. All that is here
-//! starts at zero with the server, which is always safe, and grows.
+//! Zero means "unknown" in shared memory, and is older than every commit: none is as old as the year 2000. All values
+//! start at zero with the server, which is always safe, and grow.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
@@ -25,7 +25,7 @@ fn of_node(
     super::area().and_then(|area| places(area).get(usize::from(node.get())))
 }
 
-/// Up to here everything of an origin is applied; [`PgTimestamp::BEGIN`] while nobody knows.
+/// The commit time up to which an origin is applied; [`PgTimestamp::BEGIN`] while unknown.
 pub(crate) fn reached(origin: NodeId) -> PgTimestamp {
     let reached = read(of_node(|area| &area.reached, origin));
     match held_back(origin) {
@@ -40,8 +40,8 @@ pub(crate) fn surely_reached(origin: NodeId, time: PgTimestamp) -> bool {
     surely_before(time, reached(origin)) || time <= floor && time <= reached(origin)
 }
 
-/// Up to here everything of an origin is applied for certain, though commits that are close to each other may stand in its
-/// WAL the other way round.
+/// The time up to which an origin is certainly applied, allowing for commits with close timestamps that are in its WAL
+/// in the opposite order.
 pub(crate) fn settled_of(origin: NodeId) -> PgTimestamp {
     let reached = reached(origin);
     if reached == PgTimestamp::BEGIN {
@@ -51,14 +51,14 @@ pub(crate) fn settled_of(origin: NodeId) -> PgTimestamp {
     floor.max(PgTimestamp(reached.0.saturating_sub(COMMITS_APART)))
 }
 
-/// Whether a commit of an origin is applied for certain. What the origin told as settled it had sent before, and that is known
-/// also where it has not been heard of since the server started.
+/// Whether a commit of an origin is certainly applied. An origin has sent all its commits up to the watermark that it
+/// reported, and that watermark is known even if the origin has been silent since the server started.
 pub(crate) fn has_applied(origin: NodeId, time: PgTimestamp) -> bool {
     time <= settled_of(origin).max(told_settled(origin))
         && held_back(origin).is_none_or(|oldest| time < oldest)
 }
 
-/// The commit time of the oldest transaction of an origin in quarantine, whoever brought it.
+/// The commit time of an origin's oldest quarantined transaction, in any subscription.
 pub(crate) fn held_back(origin: NodeId) -> Option<PgTimestamp> {
     let area = super::area()?;
     let oldest = area
@@ -75,8 +75,8 @@ pub(crate) fn any_held() -> Option<PgTimestamp> {
     (0..super::area()?.held_back.len()).filter_map(held_by).max()
 }
 
-/// The oldest transaction in quarantine of the subscription with this place; None: there is none. Before what comes after
-/// it counts as applied. `origin`: whose it can be, None where the subscription brings those of several.
+/// Sets the oldest quarantined transaction of the subscription with this entry; None: there is none. Call it before
+/// later transactions count as applied. `origin`: its origin, or None if the subscription delivers several.
 pub(crate) fn hold_back(place: usize, oldest: Option<PgTimestamp>, origin: Option<NodeId>) {
     let Some(area) = super::area() else { return };
     if let (Some(time), Some(of)) = (area.held_back.get(place), area.held_origins.get(place)) {
@@ -85,20 +85,20 @@ pub(crate) fn hold_back(place: usize, oldest: Option<PgTimestamp>, origin: Optio
     }
 }
 
-/// The commit time of the oldest transaction in quarantine of the subscription with this place, as was said last.
+/// The commit time of the oldest quarantined transaction of the subscription with this entry, as last published.
 pub(crate) fn held_by(place: usize) -> Option<PgTimestamp> {
     let time = super::area()?.held_back.get(place)?.load(Acquire);
     (time != 0).then_some(PgTimestamp(time))
 }
 
-/// Says so for an applier that does not run, unless one has said something else since it was `held`.
+/// Updates the hold on behalf of an applier that is not running, unless an applier has changed it from `held`.
 pub(crate) fn hold_less(place: usize, held: PgTimestamp, oldest: Option<PgTimestamp>) {
     if let Some(time) = super::area().and_then(|area| area.held_back.get(place)) {
         let _ = time.compare_exchange(held.0, oldest.map_or(0, |time| time.0), AcqRel, Acquire);
     }
 }
 
-/// The newest that is applied of anybody.
+/// The newest applied commit time of any origin.
 pub(crate) fn newest_reached() -> PgTimestamp {
     let newest = super::area().and_then(|area| area.reached.iter().map(|place| place.load(Acquire)).max());
     PgTimestamp(newest.unwrap_or_default())
@@ -111,7 +111,7 @@ pub(crate) fn reach(origin: NodeId, time: PgTimestamp) {
     }
 }
 
-/// An origin told that all of its commits up to here came before.
+/// Records an origin's report that it has sent all its commits up to this time.
 pub(crate) fn tell_floor(origin: NodeId, time: PgTimestamp) {
     reach(origin, time);
     if let Some(place) = of_node(|area| &area.floors, origin) {
@@ -119,61 +119,63 @@ pub(crate) fn tell_floor(origin: NodeId, time: PgTimestamp) {
     }
 }
 
-/// Up to here a node had everything of everybody, as it told.
+/// The applied watermark that a node has reported.
 pub(crate) fn told_settled(node: NodeId) -> PgTimestamp {
     read(of_node(|area| &area.told_settled, node))
 }
 
-/// A node told that.
+/// Raises [`reported_watermark`].
 pub(crate) fn tell_settled(node: NodeId, time: PgTimestamp) {
     if let Some(place) = of_node(|area| &area.told_settled, node) {
         place.fetch_max(time.0, AcqRel);
     }
 }
 
-/// What a node writes may rest on rows that it asked for: as new as this, with no word of what else it had applied.
+/// The newest version that a node reported to have fetched. Its writes may depend on rows as new as this, which its
+/// version vector does not cover.
 pub(crate) fn told_ahead(node: NodeId) -> PgTimestamp {
     read(of_node(|area| &area.told_ahead, node))
 }
 
-/// A node told that.
+/// Raises [`reported_ahead`].
 pub(crate) fn tell_ahead(node: NodeId, time: PgTimestamp) {
     if let Some(place) = of_node(|area| &area.told_ahead, node) {
         place.fetch_max(time.0, AcqRel);
     }
 }
 
-/// A node has set aside a transaction of this time, and may lack it until it has settled as far.
+/// The time of a transaction that a node has quarantined. The node may lack it until its watermark reaches this time.
 pub(crate) fn told_gap(node: NodeId) -> PgTimestamp {
     read(of_node(|area| &area.told_gap, node))
 }
 
-/// A node told that.
+/// Raises [`reported_gap`].
 pub(crate) fn tell_gap(node: NodeId, time: PgTimestamp) {
     if let Some(place) = of_node(|area| &area.told_gap, node) {
         place.fetch_max(time.0, AcqRel);
     }
 }
 
-/// An answer brought a row of this version. What is written here after that has seen it, and has to be newer: it belongs to
-/// the clock floor.
+/// Records the version of a fetched row. Later local writes have seen it and must be newer: it belongs to the clock
+/// floor.
 pub(crate) fn learn(time: PgTimestamp) {
     if let Some(area) = super::area() {
         area.learned.fetch_max(time.0, AcqRel);
     }
 }
 
-/// Up to here everything of everybody is applied here: whatever still arrives is newer.
+/// The applied watermark: all origins are applied here up to this time, so every change still to arrive is newer.
 pub(crate) fn settled() -> PgTimestamp {
     read(super::area().map(|area| &area.settled))
 }
 
-/// Up to here everybody had everything: whatever still arrives was written by who knew it.
+/// The cluster watermark: all nodes had everything up to this time, so the writer of any change still to arrive knew
+/// it.
 pub(crate) fn acknowledged() -> PgTimestamp {
     read(super::area().map(|area| &area.acknowledged))
 }
 
-/// The supervisor has looked: up to when everything is applied, and up to when everybody had it.
+/// Publishes both watermarks, for the supervisor.
 pub(crate) fn settle(settled: PgTimestamp, acknowledged: PgTimestamp) {
     if let Some(area) = super::area() {
         area.settled.store(settled.0.max(0), Release);
@@ -181,13 +183,13 @@ pub(crate) fn settle(settled: PgTimestamp, acknowledged: PgTimestamp) {
     }
 }
 
-/// Up to here deletes were forgotten though something older may still arrive; [`PgTimestamp::BEGIN`]: never.
+/// Tombstones up to this time were pruned although older changes may still arrive; [`PgTimestamp::BEGIN`]: never.
 pub(crate) fn forgotten() -> PgTimestamp {
     read(super::area().map(|area| &area.forgotten))
 }
 
-/// The newest delete that was forgotten so, of those that `knew` does not know: `None` is an origin that nobody could tell
-/// any more.
+/// The newest force-pruned tombstone among those for which `knew` returns false. Its argument `None` is an unknown
+/// origin.
 pub(crate) fn forgotten_unless(knew: impl Fn(Option<NodeId>, PgTimestamp) -> bool) -> PgTimestamp {
     let Some(area) = super::area().filter(|area| area.forgotten.load(Acquire) != 0) else {
         return PgTimestamp::BEGIN;
@@ -199,16 +201,16 @@ pub(crate) fn forgotten_unless(knew: impl Fn(Option<NodeId>, PgTimestamp) -> boo
     unknown.max().unwrap_or(PgTimestamp::BEGIN)
 }
 
-/// Whether a delete was applied here, and may have been forgotten since: others of its origin that are not older were.
+/// Whether a delete was applied here and its tombstone may have been force-pruned since.
 pub(crate) fn may_be_forgotten(origin: NodeId, time: PgTimestamp) -> bool {
     let forgotten = read(of_node(|area| &area.forgotten_of, origin));
-    // A copy brings what its provider has forgotten, which may not have come here yet.
+    // A table copy includes its provider's force-pruned times, which may cover deletes that have not arrived here yet.
     let reached = read(of_node(|area| &area.reached, origin));
     time <= forgotten && (reached == PgTimestamp::BEGIN || time <= reached)
 }
 
-/// Deletes of an origin up to here are about to be forgotten so, or were before the server started. `origin`: 0 where nobody
-/// can tell any more whose they were.
+/// Records that an origin's tombstones up to this time are about to be force-pruned, or were before the server started.
+/// `origin`: 0 if it is unknown.
 pub(crate) fn forget(origin: u16, time: PgTimestamp) {
     let Some(area) = super::area() else { return };
     if let Some(place) = area.forgotten_of.get(usize::from(origin)) {

@@ -1,7 +1,7 @@
 //! Sequence replication: when a provider announces a sequence's value, and how subscribers apply it.
 //!
-//! Individual values are not in the change stream. The provider announces a value that is a buffer ahead of its own, and
-//! announces again before the buffer is used up. A subscriber sets its sequence to at least that value. When the
+//! Individual values are not in the change stream. The provider announces a value that is a buffer ahead of its own,
+//! and announces again before the buffer is used up. A subscriber sets its sequence to at least that value. When the
 //! subscriber takes over, its sequence therefore returns values that the provider has not returned, unless the provider
 //! used half a buffer or more since its last check.
 
@@ -55,7 +55,8 @@ impl Shape {
     }
 }
 
-/// The value to announce, if any. With `now` a used sequence is always announced; otherwise only if the buffer needs it.
+/// The value to announce, if any. With `now` a used sequence is always announced; otherwise only if the buffer needs
+/// it.
 ///
 /// `last`: the value returned last, if any. `received`: the value that another node set this sequence to; nothing is
 /// announced until the sequence has advanced from there. `buffer`: the smallest buffer, at least 1.

@@ -1,4 +1,4 @@
-//! Numbers from a seed.
+//! A seeded random number generator.
 
 /// SplitMix64: small, fast, and the same everywhere.
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ impl Random {
         self.below(100) < parts
     }
 
-    /// One of these; none of none.
+    /// A random element; None if the slice is empty.
     pub fn choose<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         from.get(self.below(from.len()))
     }

@@ -1,4 +1,4 @@
-//! Histories by the thousand.
+//! Convergence tests over thousands of random histories.
 //!
 //! `PG_HA_SEED=N` replays one, `PG_HA_HISTORIES=N` says how many.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
@@ -64,7 +64,7 @@ fn everything_happens() {
     }
     for (place, kind) in ConflictType::ALL.into_iter().enumerate() {
         let count: usize = found.iter().map(|summary| summary.types[place]).sum();
-        // Rows of several keys meet in `place`, which reports nothing here.
+        // Conflicts between rows of several keys are decided by `placement`, which reports nothing here.
         let never = kind == ConflictType::MultipleUniqueConflicts;
         assert_eq!(count == 0, never, "{} {count} times", kind.as_str());
     }
@@ -74,7 +74,7 @@ fn everything_happens() {
 fn broken_rules_are_found_out() {
     let mut unnoticed = Vec::new();
     for broken in Breakage::ALL {
-        // These take a rare meeting of three nodes: a known history instead of a long search.
+        // These need a rare interleaving of three nodes: use a known history instead of a long search.
         let seeds = match broken {
             Breakage::ForgetsBeforeTelling => 1_010_342..1_010_343,
             Breakage::AnswerNotTold => 128248..128249,

@@ -1,11 +1,11 @@
-//! `ha.applied_changes`: what was applied of transactions that may come again by another way.
+//! `ha.applied_changes`: digests of the applied changes of transactions that may arrive again by another path.
 
 use pg_ha_model::{NodeId, PgTimestamp};
 
 use crate::pg::spi::{Error, execute, read};
 
-/// Which transaction: its origin, its commit position and its commit time there. The time tells it from one of an
-/// earlier node with the same id.
+/// Identifies a transaction: its origin, and its commit position and time there. The time distinguishes it from a
+/// transaction of an earlier node with the same id.
 #[derive(Clone, Copy)]
 pub(crate) struct TransactionId {
     pub(crate) origin: NodeId,
@@ -34,7 +34,7 @@ pub(crate) fn noted(id: TransactionId) -> Result<Vec<u64>, Error> {
         .collect())
 }
 
-/// Notes, with the transaction that applied them, what was applied.
+/// Records the digests, in the transaction that applied their changes.
 pub(crate) fn note(id: TransactionId, digests: &[u64]) -> Result<(), Error> {
     let bytes: Vec<u8> = digests.iter().flat_map(|digest| digest.to_le_bytes()).collect();
     execute(
@@ -50,9 +50,9 @@ pub(crate) fn note(id: TransactionId, digests: &[u64]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The origins of which something is noted.
+/// The origins that have recorded digests.
 pub(crate) fn origins() -> Result<Vec<NodeId>, Error> {
-    // From one to the next by the index, however much is noted of each.
+    // A loose index scan, whose cost does not depend on the number of rows per origin.
     let found: Vec<i32> = read(
         "WITH RECURSIVE o (id) AS ( \
              SELECT min(origin_id) FROM ha.applied_changes \
@@ -68,11 +68,11 @@ pub(crate) fn origins() -> Result<Vec<NodeId>, Error> {
         .collect())
 }
 
-/// How many transactions are forgotten at a time: the stream waits meanwhile.
+/// How many transactions are pruned at a time: the stream waits meanwhile.
 const AT_ONCE: i32 = 10_000;
 
-/// Forgets the transactions of an origin up to a position and a time, by which every way has brought them, and those that
-/// committed before `oldest`. Leaves alone what others are at. True if there may be more.
+/// Prunes an origin's transactions up to a position and a time that every path has passed, and those that committed
+/// before `oldest`. The former are skipped if they are locked. True if there may be more.
 pub(crate) fn forget(
     origin: NodeId,
     (position, time): (u64, PgTimestamp),

@@ -1,12 +1,12 @@
-//! `ha.conflict_history`: its bounds. It is written by [`crate::logical::apply::conflict::history`].
+//! `ha.conflict_history`: pruning. It is written by [`crate::logical::apply::conflict::history`].
 
 use crate::pg::spi::{Error, execute};
 
-/// Forgets the oldest conflicts: those beyond so many rows, and those that are older than so many milliseconds. Looks at
-/// `batch` rows at most; returns how many it forgot.
+/// Prunes the oldest conflicts: those beyond `max_rows`, and those older than `retention_ms`. Examines at most `batch`
+/// rows; returns how many it pruned.
 pub(crate) fn purge(most: i64, retention_ms: i64, batch: usize) -> Result<usize, Error> {
-    // Numbers grow with time, so that the oldest are found at the beginning of the index. Some numbers are missing: those
-    // of transactions that failed. So there may be fewer rows than are allowed, and never more.
+    // Numbers grow with time, so that the oldest are found at the beginning of the index. Some numbers are missing:
+    // those of transactions that failed. So there may be fewer rows than are allowed, and never more.
     execute(
         "DELETE FROM ha.conflict_history WHERE ctid = ANY (ARRAY( \
              SELECT o.ctid \

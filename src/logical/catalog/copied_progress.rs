@@ -1,4 +1,4 @@
-//! How far a provider had applied third nodes when it was copied from, `ha.copied_progress`.
+//! `ha.copied_progress`: how far a provider had applied third nodes when a table was copied from it.
 
 use pg_ha_model::{Lsn, NodeId};
 use pg_ha_replication::origin::sync_progress::Came;
@@ -20,7 +20,7 @@ pub(crate) const QUERY: &str = "SELECT p.node_id::text, p.node_uid::text, p.lsn:
       FROM ha.applied_progress() p JOIN ha.nodes n USING (node_id) \
       LEFT JOIN ha.subscriptions s ON s.provider_node = n.node_name";
 
-/// What this node has applied of others to which it has a subscription.
+/// This node's progress for each node that it subscribes to.
 pub(crate) fn here() -> Result<Vec<NodeProgress>, Error> {
     read(
         "SELECT p.node_id, p.node_uid::text, (p.lsn - '0/0'::pg_lsn)::bigint, s.replication_sets::text \
@@ -38,7 +38,7 @@ pub(crate) fn here() -> Result<Vec<NodeProgress>, Error> {
     )
 }
 
-/// Notes, in the transaction that brings the rows of a table, what its copy contains of other nodes.
+/// Records, in the transaction that copies a table, how far the copy includes other nodes' changes.
 pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.copied_progress WHERE table_id = $1",
@@ -65,7 +65,7 @@ pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error
     Ok(())
 }
 
-/// Before a subscription is dropped: what came with its copies stays known for the other subscriptions that there are.
+/// Before a subscription is dropped: keeps the progress of its copies for the remaining subscriptions.
 pub(crate) fn outlive(subscription_id: i32) -> Result<(), Error> {
     execute(
         "WITH kept AS ( \
@@ -86,9 +86,9 @@ pub(crate) fn outlive(subscription_id: i32) -> Result<(), Error> {
     Ok(())
 }
 
-/// What the last copy of a table, by another subscription, holds of the changes that this one may bring: of the copy's
-/// provider, and of third nodes unless that did not get all sets of them that this subscription gets. Nothing if this one's
-/// slot is younger and brings no more than what its provider writes.
+/// How far a table's last copy, made by another subscription, covers the changes that this one may deliver. That
+/// includes the copy's provider, and third nodes if the provider received all the sets that this subscription does.
+/// Empty if this subscription's slot is younger than the copy and delivers only its provider's own writes.
 pub(crate) fn came(subscription_id: i32, schema: &str, name: &str) -> Result<Came, Error> {
     let found = read(
         "SELECT held.node_id, (held.lsn - '0/0'::pg_lsn)::bigint \

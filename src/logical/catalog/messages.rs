@@ -10,8 +10,8 @@ use crate::pg::spi::Error;
 /// The logical message by which a subscriber learns whether the provider's commits wait for it; `on` or `off`.
 pub(crate) const SYNCHRONOUS_MESSAGE: &str = "pg_ha.synchronous";
 
-/// The logical message that begins a forwarded transaction which had been set aside on its way; its true position,
-/// in eight bytes with the least first.
+/// The logical message that begins a forwarded transaction which was quarantined upstream. It holds the true position,
+/// in eight little-endian bytes.
 pub(crate) const RETRIED_MESSAGE: &str = "pg_ha.retried";
 
 /// The prefix of relay messages. Only the output plugin of this server reads them.
@@ -20,44 +20,44 @@ pub(crate) const RELAY_MESSAGE: &core::ffi::CStr = c"pg_ha.relay";
 /// The prefix of pre-image messages. Only the output plugin of this server reads them.
 pub(crate) const NOTE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
 
-/// How the names of all transactions begin that are prepared here for a provider's.
+/// The prefix of the GIDs of transactions that are prepared here on behalf of a provider.
 pub(crate) const GID_PREFIX: &str = "pg_ha_";
 
-/// The prefix of the watermark message, which carries [`Settled`].
+/// The prefix of the watermark message, which carries [`WatermarkMessage`].
 pub(crate) const MESSAGE: &str = "pg_ha.settled";
 
-/// The prefix of the message by which a node tells that what it writes from here on may rest on a row that it asked for, as
-/// new as the message's text says (microseconds since 2000).
+/// The prefix of the message by which a node reports that its later writes may depend on a fetched row. The text is
+/// that row's commit time (microseconds since 2000).
 pub(crate) const AHEAD_MESSAGE: &str = "pg_ha.ahead";
 
-/// Writes that message, before what was learned can be seen by anybody. It counts whatever becomes of the transaction.
+/// Writes that message, before the fetched row becomes visible. It is not transactional.
 pub(crate) fn tell_ahead(time: i64) {
     origin::log_message(AHEAD_MESSAGE, &time.to_string(), false);
 }
 
-/// The prefix of the message by which a node tells that it has set aside a transaction of the time that the text says, and
-/// applies later ones.
+/// The prefix of the message by which a node reports that it has quarantined a transaction and applies later ones. The
+/// text is that transaction's commit time.
 pub(crate) const GAP_MESSAGE: &str = "pg_ha.gap";
 
-/// Writes that message, as [`tell_ahead`] does.
+/// Writes that message, as [`emit_ahead`] does.
 pub(crate) fn tell_gap(time: i64) {
     origin::log_message(GAP_MESSAGE, &time.to_string(), false);
 }
 
-/// What [`MESSAGE`] says. Times are microseconds since 2000.
+/// The contents of [`WATERMARK_MESSAGE`]. Times are microseconds since 2000.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Settled {
     /// When it was written: `applied` was true then.
     pub(crate) at: i64,
     /// All commits of the node up to this time come before the message.
     pub(crate) floor: i64,
-    /// Up to here the node has everything of everybody whose changes come to it.
+    /// The node's applied watermark.
     pub(crate) settled: i64,
-    /// The same of each of them, by number; without a time: not known yet.
+    /// How far it has applied each origin, by node id; without a time: not known yet.
     pub(crate) applied: BTreeMap<u16, Option<i64>>,
 }
 
-/// Writes it, beside any transaction. Nobody waits for it to be durable.
+/// Writes the watermark message. It is not transactional, and the caller does not wait for it to be durable.
 pub(crate) fn tell(settled: &Settled) -> Result<(), Error> {
     let content = serde_json::to_string(settled).map_err(|error| Error::Content {
         table: "the message of what is settled",

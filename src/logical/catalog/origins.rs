@@ -1,13 +1,13 @@
-//! `ha.origin_ids`: which of this server's replication origins stands for which origin group, and for which way.
+//! `ha.origin_ids`: maps this server's replication origins to origin groups and replication paths.
 //!
 //! Rows keep the number of the origin under which they were written, and PostgreSQL gives the number of a dropped
 //! origin to the next one. So a mapped origin is never dropped, whatever happens to its subscription. A node that was
-//! made anew under an id used before gets an origin of its own: positions of another server's WAL say nothing about
-//! how much of its changes is applied. Both stand for the same id, by which rows are compared.
+//! re-created under an id used before gets an origin of its own: positions of another server's WAL say nothing about
+//! how much of its changes is applied. Both map to the same node id, by which rows are compared.
 //!
-//! Transactions that a provider forwards have origins of their own too, one for each of the provider's lanes: a lane
-//! brings its transactions in the order of their positions, two lanes together need not. And an origin can be set up by
-//! one process at a time: here it is always the applier of that provider.
+//! Transactions that a provider forwards have origins of their own too, one for each of the provider's paths: one path
+//! delivers its transactions in the order of their positions, two paths together need not. Also, only one process at a
+//! time can set up an origin: here it is always the applier of that provider.
 
 use pg_ha_model::NodeId;
 use pg_ha_replication::origin::name::{OriginKind, OriginName};
@@ -20,23 +20,23 @@ pub(crate) fn node_of_name(name: &str) -> Option<NodeId> {
     OriginName::parse(name).map(|name| name.node)
 }
 
-/// A way on which transactions of an origin come here.
+/// A path over which an origin's transactions reach this node.
 pub(crate) struct Way<'a> {
     /// The origin.
     pub(crate) node: NodeId,
-    /// The provider, and its number for the way there; 0: its own transactions.
+    /// The provider, and its id for the path; 0: its own transactions.
     pub(crate) provider_uid: &'a str,
     pub(crate) lane: i32,
-    /// The nodes that forward, in the order in which transactions pass them; the provider is the last. Empty for lane 0.
+    /// The nodes that forward, in the order in which transactions pass them; the provider is the last. Empty for id 0.
     pub(crate) path: Vec<NodeId>,
 }
 
-/// What is retried of a lane has a lane of its own: it comes out of order.
+/// The path id for a path's retried transactions. They need their own, because they commit out of order.
 pub(crate) fn retries_of(lane: u16) -> i32 {
     RETRIES + i32::from(lane)
 }
 
-/// The lanes of providers have smaller numbers.
+/// Providers' path ids are smaller than this.
 const RETRIES: i32 = 1 << 16;
 
 /// The origin that stands for the own transactions of this very node, made and mapped if this is the first time. In a
@@ -50,7 +50,7 @@ pub(crate) fn ensure(node: NodeId, node_uid: &str) -> Result<Option<Origin>, spi
     })
 }
 
-/// The origin of a way, made and mapped if this is the first time. In a transaction.
+/// The origin of a path, created and mapped if this is the first time. In a transaction.
 pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
     let (node, lane) = (i32::from(way.node.get()), way.lane);
     let known = Spi::connect(|client| {
@@ -116,8 +116,8 @@ fn stands_for(origin: Origin, node_id: i32) -> bool {
     node.is_some_and(|node| i32::from(node.get()) == node_id)
 }
 
-/// Keeps others from mapping origins, and forgets those that somebody has dropped: the progress under such a number is none, or
-/// another origin's. One that is made anew has none, so that a provider refuses to go on behind the gap.
+/// Locks the mapping, and removes origins that were dropped: their number has no progress, or another origin's. A
+/// re-created origin has no progress, so that the provider rejects the gap.
 fn lock_to_map() -> Result<(), spi::Error> {
     Spi::connect_mut(|client| {
         client.update("LOCK TABLE ha.origin_ids IN SHARE ROW EXCLUSIVE MODE", None, &[])?;
@@ -142,8 +142,8 @@ fn lock_to_map() -> Result<(), spi::Error> {
     })
 }
 
-/// All ways on which transactions of an origin have come here: the provider's uid, and the origin that keeps the
-/// progress. Without those of what was retried, which says nothing of how far anything is.
+/// All paths over which an origin's transactions have reached this node: the provider's uid, and the replication origin
+/// that tracks the progress. Excludes the paths for retried transactions, whose positions do not indicate progress.
 pub(crate) fn ways_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error> {
     Spi::connect(|client| {
         let rows = client.select(
@@ -162,8 +162,8 @@ pub(crate) fn ways_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error>
     })
 }
 
-/// The origin that rows copied from a node bear, made and mapped if this is the first time. It says whom they come from
-/// and nothing of how far that node has been applied, so that there is one for all nodes of this id. In a transaction.
+/// The origin of rows copied from a node, created and mapped if this is the first time. It identifies their source but
+/// tracks no progress, so one serves all nodes with this id. In a transaction.
 pub(crate) fn ensure_for_copies(node: NodeId, node_uid: &str) -> Result<Option<Origin>, spi::Error> {
     lock_to_map()?;
     let kind = OriginKind::Copy;
@@ -178,8 +178,8 @@ pub(crate) fn ensure_for_copies(node: NodeId, node_uid: &str) -> Result<Option<O
     Ok(Some(origin))
 }
 
-/// A node was restored to an earlier state: what it writes anew ends at positions that have been applied already, by the
-/// progress of its origin, which is therefore set back to where its new slot begins. True if that was so.
+/// Rewinds a node's origin to the start of its new slot. If the node was restored to an earlier state, its new commits
+/// have positions that would otherwise count as applied. True if the origin was ahead.
 pub(crate) fn set_back(node_uid: &str, slot_lsn: u64) -> Result<bool, crate::pg::spi::Error> {
     let set_back = crate::pg::spi::read(
         "SELECT pg_catalog.pg_replication_origin_advance(o.roname, '0/0'::pg_lsn + $2::numeric)::text \
@@ -192,7 +192,7 @@ pub(crate) fn set_back(node_uid: &str, slot_lsn: u64) -> Result<bool, crate::pg:
     Ok(!set_back.is_empty())
 }
 
-/// How many of the server's replication origins are mapped. Each takes a place in its shared memory once it has been used.
+/// How many of the server's replication origins are mapped. Each takes a shared memory entry once it has been used.
 pub(crate) fn count() -> Result<usize, crate::pg::spi::Error> {
     let count = crate::pg::spi::read_one("SELECT count(*) FROM ha.origin_ids", &[], |row| row.get::<i64>(1))?;
     Ok(count

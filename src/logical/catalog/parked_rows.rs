@@ -1,4 +1,4 @@
-//! `ha.waiting_row_entries`: rows that wait for a unique value, as a whole. Single ones are written and read by
+//! `ha.waiting_row_entries`: bulk operations on parked rows. Single rows are written and read by
 //! [`crate::logical::apply::conflict::parked_rows`].
 
 use pgrx::pg_sys::Oid;
@@ -6,7 +6,7 @@ use pgrx::pg_sys::Oid;
 use super::tombstones::{LaterLives, time};
 use crate::pg::spi::{Error, execute, read, read_one};
 
-/// A table of which rows wait, and the columns of its key.
+/// A table with parked rows, and the columns of its key.
 pub(crate) struct WaitingTable {
     pub(crate) relation: Oid,
     pub(crate) namespace: String,
@@ -29,7 +29,7 @@ pub(crate) fn table() -> Result<Oid, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
-/// Whether any row waits.
+/// Whether any row is parked.
 pub(crate) fn any() -> Result<bool, Error> {
     Ok(
         read_one("SELECT EXISTS (SELECT FROM ha.waiting_row_entries)", &[], |row| {
@@ -39,7 +39,7 @@ pub(crate) fn any() -> Result<bool, Error> {
     )
 }
 
-/// The tables of which rows wait. One without a key any more is left out.
+/// The tables with parked rows, except those that no longer have a key.
 pub(crate) fn tables() -> Result<Vec<WaitingTable>, Error> {
     let found = read(
         "SELECT c.oid, n.nspname::text, c.relname::text, k.names, k.types, k.modifiers \
@@ -78,7 +78,7 @@ pub(crate) fn tables() -> Result<Vec<WaitingTable>, Error> {
     Ok(found)
 }
 
-/// The keys of a table's rows that wait, from the newest row to the oldest: the values of the columns, as text in the
+/// The keys of a table's parked rows, from the newest row to the oldest: the values of the columns, as text in the
 /// server's encoding.
 pub(crate) fn keys(table: &WaitingTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
     let names: Vec<String> = table.columns.iter().map(|column| column.name.clone()).collect();
@@ -100,8 +100,8 @@ pub(crate) fn keys(table: &WaitingTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
     Ok(rows.iter().map(|row| row.iter().map(bytes).collect()).collect())
 }
 
-/// Notes, with a table's rows that a copy has brought, the partitions whose TRUNCATE ends them, where those of that name are here
-/// too.
+/// Assigns copied parked rows to the partitions whose TRUNCATE removes them, where a partition of that name exists
+/// here.
 pub(crate) fn assign(relation: Oid, (keys, partitions): (Vec<String>, Vec<String>)) -> Result<(), Error> {
     execute(
         "UPDATE ha.waiting_row_entries w SET held_by = pg_catalog.to_regclass(p.name) \
@@ -113,8 +113,8 @@ pub(crate) fn assign(relation: Oid, (keys, partitions): (Vec<String>, Vec<String
     Ok(())
 }
 
-/// Notes, with a table's rows that a copy has brought, which numbers their columns have here: those of another node would not
-/// do, and without any they would not follow a column that is renamed.
+/// Records the local column numbers in copied parked rows. The provider's numbers would be wrong, and without numbers
+/// the rows would not follow a column that is renamed.
 pub(crate) fn number_columns(relation: Oid) -> Result<(), Error> {
     execute(
         "UPDATE ha.waiting_row_entries w \
@@ -128,8 +128,8 @@ pub(crate) fn number_columns(relation: Oid) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets no row of a table, or of a partition, wait any longer that a TRUNCATE ends: those up to its time (None: all), but
-/// for those of later lives.
+/// Removes the parked rows of a table or partition that a TRUNCATE deletes: those up to its time (None: all), except
+/// for those of later generations.
 pub(crate) fn truncated(relation: Oid, up_to: Option<i64>, later: Option<&LaterLives>) -> Result<(), Error> {
     let (keys, tables) = later.map_or_else(Default::default, |later| {
         (later.keys.clone(), later.tables.clone())
@@ -146,7 +146,7 @@ pub(crate) fn truncated(relation: Oid, up_to: Option<i64>, later: Option<&LaterL
     Ok(())
 }
 
-/// Lets no row of a table wait any longer.
+/// Removes all parked rows of a table.
 pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.waiting_row_entries WHERE relation = $1",

@@ -1,9 +1,9 @@
-//! What has to be undone on other nodes: slots that a subscription made there, and nodes that became known there.
+//! Pending cleanup: a state file that lists slots and node entries which must still be removed from other nodes.
 //!
-//! Noted before anything is done on the provider, taken out once the subscription is committed or what was done is
-//! undone. So a server that dies in between, or a provider that does not answer, leaves a note instead of a slot that
-//! nobody knows of; the cleaner works the notes off (`network::leftovers`). The connection strings in it have
-//! their passwords, as the catalog's have: the file is readable by the server's own user alone.
+//! An entry is written before anything is done on the provider, and removed once the subscription is committed or the
+//! work is undone. If this server dies in between, or the provider does not respond, an entry remains instead of an
+//! unknown slot, and the cleanup worker processes it. The connection strings include their passwords, as the catalog's
+//! do: the file is readable by the server's own user alone.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::node::state_dir::{Error, directory, ensure_directory, lock, read_seal
 use crate::pg::error::Report;
 use crate::pg::server;
 
-/// Older notes give way to newer ones above this number.
+/// Above this number the oldest entries are evicted.
 const MAX_NOTES: usize = 256;
 
 /// One thing to undo.
@@ -22,12 +22,12 @@ const MAX_NOTES: usize = 256;
 pub(crate) struct Leftover {
     pub(crate) dsn: String,
     pub(crate) slot: String,
-    /// The uid of the node that has the slot; notes of earlier versions do not tell.
+    /// The uid of the node that has the slot; absent in entries of earlier versions.
     #[serde(default)]
     pub(crate) provider: Option<String>,
-    /// Whether a slot of that name, if there is one, is the one to drop. Before, it would be somebody else's.
+    /// Whether this subscription may have created the slot. Before that, a slot of this name belongs to another one.
     pub(crate) slot_made: bool,
-    /// Uids of the nodes that the provider should forget.
+    /// Uids of the nodes that the provider should remove from its catalog.
     pub(crate) forget: Vec<String>,
     /// The session that may still commit what this undoes; none once it is known that it will not.
     owner: Option<Owner>,
@@ -40,7 +40,7 @@ struct Owner {
 }
 
 impl Leftover {
-    /// Whether the transaction that made the note may still be open.
+    /// Whether the transaction that wrote the entry may still be open.
     fn is_owned(&self) -> bool {
         self.owner.is_some_and(|owner| {
             owner.server_started == server::started_at() && server::is_backend(owner.process_id)
@@ -53,7 +53,7 @@ impl Leftover {
     }
 }
 
-/// Names a slot in use for [`due`] and the others, with the node that has it: a subscription that is made anew with
+/// Names a slot in use for [`due`] and the others, with the node that has it: a subscription that is re-created with
 /// another provider has a slot of the same name there.
 pub(crate) fn in_use(slot: &str, provider_uid: &str) -> String {
     format!("{slot}@{provider_uid}")
@@ -70,7 +70,7 @@ fn path() -> PathBuf {
     directory().join("leftovers")
 }
 
-/// Notes what this session's transaction is about to do. In place of an older note about the same slot.
+/// Records what this session's transaction is about to do, replacing an older entry for the same slot.
 pub(crate) fn begin(dsn: &str, slot: &str, provider_uid: &str, forget: &[String]) -> Result<(), Error> {
     add(Leftover {
         dsn: dsn.to_owned(),
@@ -85,7 +85,7 @@ pub(crate) fn begin(dsn: &str, slot: &str, provider_uid: &str, forget: &[String]
     })
 }
 
-/// Notes, between [`begin`] and the end of the transaction, whether the slot has been, or is being, made.
+/// Records, between [`begin`] and the end of the transaction, whether the slot has been, or is being, created.
 pub(crate) fn set_slot_made(dsn: &str, slot: &str, made: bool) -> Result<(), Error> {
     change(|notes| {
         if let Some(note) = notes.iter_mut().find(|note| note.dsn == dsn && note.slot == slot) {
@@ -94,19 +94,19 @@ pub(crate) fn set_slot_made(dsn: &str, slot: &str, made: bool) -> Result<(), Err
     })
 }
 
-/// The note about a slot.
+/// The entry for a slot.
 pub(crate) fn find(dsn: &str, slot: &str) -> Option<Leftover> {
     read()
         .into_iter()
         .find(|note| note.dsn == dsn && note.slot == slot)
 }
 
-/// Notes that this could not be undone and is to be tried again.
+/// Records that this entry failed and is to be retried.
 pub(crate) fn try_later(note: Leftover) {
     log(add(Leftover { owner: None, ..note }));
 }
 
-/// Notes that a slot whose subscription is gone could not be dropped and is to be tried again.
+/// Records that a slot whose subscription is gone could not be dropped and is to be retried.
 pub(crate) fn try_slot_later(dsn: &str, slot: &str, provider_uid: Option<&str>) {
     log(add(Leftover {
         dsn: dsn.to_owned(),
@@ -130,16 +130,16 @@ pub(crate) fn done(dsn: &str, slot: &str) {
     }));
 }
 
-/// What may be undone now. Notes about slots that are in use are out of date, or about another node's: see
-/// [`elsewhere`].
+/// The entries that may be executed now. Entries for slots that are in use are out of date, or concern another node's
+/// slot: see [`elsewhere`].
 pub(crate) fn due(in_use: &[String]) -> Vec<Leftover> {
     let mut notes = free();
     notes.retain(|note| user(in_use, &note.slot).is_none());
     notes
 }
 
-/// Notes about slots of which another node has one of the same name that is in use, with the uid of that node. The
-/// connection string may lead to it all the same by now.
+/// Entries whose slot name is in use on another node, with the uid of that node. The entry's connection string may
+/// lead to that node by now.
 pub(crate) fn elsewhere(in_use: &[String]) -> Vec<(Leftover, String)> {
     let with_user = |note: Leftover| {
         let user = user(in_use, &note.slot)?.to_owned();
@@ -148,7 +148,7 @@ pub(crate) fn elsewhere(in_use: &[String]) -> Vec<(Leftover, String)> {
     free().into_iter().filter_map(with_user).collect()
 }
 
-/// All notes but those about slots that an open transaction is making, which have to wait.
+/// All entries except those for slots that an open transaction is creating, which have to wait.
 fn free() -> Vec<Leftover> {
     let notes = read();
     let owned: Vec<String> = notes
@@ -162,7 +162,7 @@ fn free() -> Vec<Leftover> {
         .collect()
 }
 
-/// Takes out the notes about slots that are in use, since their subscriptions were committed after all.
+/// Removes the entries for slots that are in use, since their subscriptions were committed after all.
 pub(crate) fn forget_used(in_use: &[String]) {
     if read().iter().any(|note| note.is_outdated(in_use)) {
         log(change(|notes| {

@@ -1,21 +1,22 @@
-//! `ha.kept_transactions` and `ha.kept_changes`: what is prepared on a provider and could not be prepared here; and
-//! what could, in PostgreSQL's own view.
+//! `ha.kept_transactions` and `ha.kept_changes`: deferred transactions, which are prepared on a provider and could not
+//! be prepared here. Those that could are found in `pg_prepared_xacts`.
 
 use pgrx::datum::TimestampWithTimeZone;
 
 use crate::pg::spi::{Error, execute, read, read_one};
 
-/// What there is of a transaction that a provider has prepared.
+/// The local state of a transaction that a provider has prepared.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Found {
     Nothing,
     /// It is prepared here too.
     Prepared,
-    /// Its changes are kept; these subtransactions of it were rolled back.
+    /// Its changes are stored until it commits; these subtransactions of it were rolled back.
     Kept(Vec<u32>),
 }
 
-/// Looks for it: by its name here, and by its number on the provider. Anybody may prepare one of that name: it does not count.
+/// Looks it up by its xid on the provider and by its local GID. Another role's transaction with that GID does not
+/// count.
 pub(crate) fn find(subscription_id: i32, xid: u32, local_gid: &str) -> Result<Found, Error> {
     let kept = read_one(
         "SELECT aborted FROM ha.kept_transactions WHERE subscription_id = $1 AND xid = $2",
@@ -36,7 +37,7 @@ pub(crate) fn find(subscription_id: i32, xid: u32, local_gid: &str) -> Result<Fo
     Ok(prepared.map_or(Found::Nothing, |_| Found::Prepared))
 }
 
-/// A transaction whose changes are kept; they follow, by [`keep_frame`].
+/// Stores a deferred transaction; its changes follow, by [`store_frame`].
 pub(crate) fn keep(
     subscription_id: i32,
     xid: u32,
@@ -74,7 +75,7 @@ pub(crate) fn keep_frame(subscription_id: i32, xid: u32, number: i32, frame: &[u
     Ok(())
 }
 
-/// One frame; none behind the last.
+/// One frame; none after the last.
 pub(crate) fn frame(subscription_id: i32, xid: u32, number: i32) -> Result<Option<Vec<u8>>, Error> {
     read_one(
         "SELECT frame FROM ha.kept_changes WHERE subscription_id = $1 AND xid = $2 AND number = $3",
@@ -83,7 +84,7 @@ pub(crate) fn frame(subscription_id: i32, xid: u32, number: i32) -> Result<Optio
     )
 }
 
-/// Forgets a transaction and its changes. Foreign keys do not work where changes are applied.
+/// Removes a transaction and its changes. Foreign keys do not cascade where changes are applied.
 pub(crate) fn forget(subscription_id: i32, xid: u32) -> Result<(), Error> {
     for table in ["ha.kept_changes", "ha.kept_transactions"] {
         execute(
@@ -94,7 +95,7 @@ pub(crate) fn forget(subscription_id: i32, xid: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// The names, on the provider, of what is kept for a subscription.
+/// The provider's GIDs of a subscription's deferred transactions.
 pub(crate) fn kept_gids(subscription_id: i32) -> Result<Vec<String>, Error> {
     read(
         "SELECT gid FROM ha.kept_transactions WHERE subscription_id = $1 ORDER BY prepared_at",
@@ -103,7 +104,7 @@ pub(crate) fn kept_gids(subscription_id: i32) -> Result<Vec<String>, Error> {
     )
 }
 
-/// The names of what is prepared here for a subscription.
+/// The GIDs of the transactions that are prepared here for a subscription.
 pub(crate) fn local_gids(prefix: &str) -> Result<Vec<String>, Error> {
     read(
         "SELECT gid FROM pg_catalog.pg_prepared_xacts \

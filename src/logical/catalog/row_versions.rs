@@ -1,4 +1,5 @@
-//! `ha.row_versions`: the true versions of rows whose last local writer is not who wrote them.
+//! `ha.row_versions`: the true versions of rows whose version is not that of the last local transaction that wrote
+//! them.
 
 use pg_ha_model::PgTimestamp;
 use pgrx::pg_sys::Oid;
@@ -12,7 +13,7 @@ pub(crate) fn table() -> Result<Oid, Error> {
         .ok_or(Error::Null { column: 1 })
 }
 
-/// Forgets what is known of a table's rows.
+/// Removes all entries of a table.
 pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.row_versions WHERE relation = $1",
@@ -21,13 +22,12 @@ pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
     Ok(())
 }
 
-/// As many versions [`purge`] forgets at a time.
+/// How many entries [`purge`] removes at a time.
 pub(crate) const PURGED_AT_ONCE: usize = 50_000;
 
-/// Forgets versions where both they and what the commit-timestamp store says of the writing transaction are not later
-/// than `settled`: whatever still arrives is newer than both; unless another row waits for that one. Never for their age
-/// alone: without them rows would count as older than they are, and nobody would be told. A bounded number at once; returns
-/// how many.
+/// Prunes entries whose version and writing transaction are both not later than the applied `watermark`, since every
+/// change still to arrive is newer than both. Keeps the entries of rows that block a parked row. Never prunes by age
+/// alone: rows would silently count as older than they are. Removes a bounded number at once and returns it.
 pub(crate) fn purge(settled: PgTimestamp) -> Result<usize, Error> {
     let settled = time(settled.0);
     execute(

@@ -1,10 +1,11 @@
-//! `ha.seen_origins`: what a subscription's provider had applied of other origins, as its stream told.
+//! `ha.seen_origins`: the version vector and applied watermark that a subscription's provider last reported.
 //!
-//! The provider learns it from the WAL as it goes and does not tell twice, so that a stream that starts again would
-//! begin knowing nothing, and changes made in turn would be reported as conflicts. In a table, so that standbys have it.
-//! Older knowledge is still true, so it may be seconds behind; it decides what is reported, never which row wins. Beside
-//! it stands up to when the provider had everything, which it tells every few seconds. That decides, in tables with merge
-//! columns, whether a writer knew a delete, so it is written before anything that follows it is applied.
+//! The provider learns its vector from the WAL as it decodes and does not resend it. A restarted stream would begin
+//! with none, and changes made in turn would be reported as conflicts. It is in a table so that standbys have it. An
+//! older vector is still true, so it may be seconds behind; it decides what is reported, never which row wins.
+//!
+//! The provider reports its applied watermark every few seconds. In tables with merge columns that decides whether a
+//! writer knew a delete, so it is stored before any later change is applied.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ fn unreadable(error: &serde_json::Error) -> Error {
     }
 }
 
-/// What was known last, and up to when the provider had everything.
+/// The provider's last version vector and applied watermark.
 pub(crate) fn load(subscription_id: i32) -> Result<(Vec<(NodeId, PgTimestamp)>, PgTimestamp), Error> {
     let known: Option<(JsonB, i64)> = read_one(
         "SELECT known, settled FROM ha.seen_origins WHERE subscription_id = $1",
@@ -38,7 +39,7 @@ pub(crate) fn load(subscription_id: i32) -> Result<(Vec<(NodeId, PgTimestamp)>, 
     Ok((known, PgTimestamp(settled)))
 }
 
-/// Up to when each provider had everything.
+/// The applied watermark that each provider last reported.
 pub(crate) fn settled() -> Result<Vec<(NodeId, PgTimestamp)>, Error> {
     let told = read(
         "SELECT s.provider_node_id, o.settled FROM ha.seen_origins o JOIN ha.subscription_catalog s USING (subscription_id)",
@@ -52,7 +53,7 @@ pub(crate) fn settled() -> Result<Vec<(NodeId, PgTimestamp)>, Error> {
     Ok(told.into_iter().flatten().collect())
 }
 
-/// Replaces what is known.
+/// Replaces the stored vector and watermark.
 pub(crate) fn save(
     subscription_id: i32,
     known: impl Iterator<Item = (NodeId, PgTimestamp)>,

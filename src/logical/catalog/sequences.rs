@@ -1,5 +1,5 @@
-//! Sequences in replication sets, `ha.replication_set_sequences`, and what has been told of them,
-//! `ha.sequence_states`.
+//! `ha.replication_set_sequences` and `ha.sequence_states`: the sequences in replication sets, and their announced
+//! values.
 
 use pg_ha_replication::sequence::{self, OtherDirection, Shape, Told};
 use pgrx::pg_sys::Oid;
@@ -8,10 +8,10 @@ use crate::guc;
 use crate::pg::origin;
 use crate::pg::spi::{Error, execute, read, read_one};
 
-/// Prefix of the message in the provider's stream that tells of a sequence.
+/// Prefix of the message in the provider's stream that announces a sequence's value.
 pub(crate) const MESSAGE: &str = "pg_ha.sequence";
 
-/// What that message says.
+/// The contents of that message.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub(crate) struct SequenceMessage {
     pub(crate) set_names: Vec<String>,
@@ -96,7 +96,7 @@ pub(crate) fn sets_of(relation: Oid) -> Result<Vec<String>, Error> {
     )
 }
 
-/// A sequence as it stands.
+/// A sequence's current state.
 struct Standing {
     schema: String,
     name: String,
@@ -126,8 +126,8 @@ fn standing(relation: Oid) -> Result<Option<Standing>, Error> {
     )
 }
 
-/// Tells subscribers, with the current transaction, how far a sequence of this node is, if that is due or asked for now.
-/// True if they are told.
+/// Announces a sequence's value to subscribers in the current transaction, if that is due or `now` is set. True if it
+/// was announced.
 pub(crate) fn tell(relation: Oid, now: bool) -> Result<bool, Error> {
     let Some(standing) = standing(relation)? else {
         return Ok(false);
@@ -170,8 +170,8 @@ pub(crate) fn tell(relation: Oid, now: bool) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Sets the sequence of this name here to at least what the provider told. (Sequences know no transactions: an abort does
-/// not set it back, and what comes twice does no harm.)
+/// Sets the local sequence of this name to at least the announced value. (Sequences are not transactional: an abort
+/// does not undo this, and a repeated announcement does no harm.)
 pub(crate) fn set(told: &SequenceValue) -> Result<(), SetError> {
     let name = pgrx::spi::quote_qualified_identifier(&told.schema, &told.name);
     let relation = read_one(

@@ -20,7 +20,7 @@ pub(crate) fn list() -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Notes that a subscription was created.
+/// Records that a subscription was created.
 pub(crate) fn add(name: &str) {
     change(|names| {
         if !names.iter().any(|known| known == name) {
@@ -29,12 +29,12 @@ pub(crate) fn add(name: &str) {
     });
 }
 
-/// Notes that a subscription was dropped.
+/// Records that a subscription was dropped.
 pub(crate) fn remove(name: &str) {
     change(|names| names.retain(|known| known != name));
 }
 
-/// Notes that there are none.
+/// Records that there are none.
 pub(crate) fn clear() {
     change(Vec::clear);
 }

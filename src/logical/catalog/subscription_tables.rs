@@ -6,7 +6,7 @@ use crate::pg::relation::with_partitions;
 use crate::pg::spi::{Error, Row, execute, read, read_one, write};
 use crate::pg::{origin, server};
 
-/// What becomes of the rows that a table holds already when its copy begins.
+/// How a copy treats the rows that the table already holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExistingRows {
     /// There must be none.
@@ -45,9 +45,9 @@ pub(crate) struct PendingTable {
     pub(crate) schema: String,
     pub(crate) name: String,
     pub(crate) existing_rows: ExistingRows,
-    /// What the provider said that it holds when the copy was asked for.
+    /// The table's size on the provider when the copy was requested.
     pub(crate) expected_bytes: i64,
-    /// The last attempt failed, and somebody has to look.
+    /// The last attempt failed with a permanent error.
     pub(crate) failed: bool,
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn pending_among(table_ids: &[i32]) -> Result<Vec<PendingTable>, Erro
     )
 }
 
-/// A table that the stream must not change like any other: schema, name, and the position from which on it may; None
+/// A table whose changes the applier must filter: schema, name, and the position from which it applies them; None
 /// while that is not known.
 pub(crate) struct GatedTable {
     pub(crate) table_id: i32,
@@ -101,7 +101,7 @@ pub(crate) struct GatedTable {
     pub(crate) from: Option<u64>,
 }
 
-/// The tables of a subscription that are not like any other.
+/// The tables of a subscription that are not ready yet.
 pub(crate) fn gated(subscription_id: i32) -> Result<Vec<GatedTable>, Error> {
     read(
         "SELECT table_id, nspname::text, relname::text, \
@@ -112,8 +112,8 @@ pub(crate) fn gated(subscription_id: i32) -> Result<Vec<GatedTable>, Error> {
     )
 }
 
-/// All tables of a subscription whose copy is due or whose rows came by one, and up to where these have everything. Not
-/// those whose copy was given up: the stream has left changes of them out that are nowhere here.
+/// All tables of a subscription whose copy is due or done, and the position that each copy covers. Excludes tables
+/// whose copy was cancelled: the applier has skipped changes to them that this node does not have.
 pub(crate) fn copied_until(subscription_id: i32) -> Result<Vec<GatedTable>, Error> {
     read(
         "SELECT table_id, nspname::text, relname::text, \
@@ -142,8 +142,8 @@ pub(crate) fn set_ready(table_ids: &[i32]) -> Result<usize, Error> {
     )
 }
 
-/// The table is copied, with everything up to `lsn`. In the transaction that brings its rows. False if nobody waits
-/// for the copy any more.
+/// Marks the table as copied up to `lsn`, in the transaction that copies its rows. False if the copy is no longer
+/// wanted.
 pub(crate) fn set_copied(table_id: i32, lsn: u64, rows: u64, bytes: u64) -> Result<bool, Error> {
     let touched = execute(
         "UPDATE ha.subscription_tables \
@@ -161,7 +161,7 @@ pub(crate) fn set_copied(table_id: i32, lsn: u64, rows: u64, bytes: u64) -> Resu
     Ok(touched == 1)
 }
 
-/// A copy did not work out. `failed`: somebody has to look, as opposed to a provider that cannot be reached. True if
+/// Records a failed copy. `failed`: the error is permanent, as opposed to a provider that cannot be reached. True if
 /// the error is not the one that is shown already.
 pub(crate) fn set_error(table_id: i32, error: &str, failed: bool) -> Result<bool, Error> {
     let changed = write(
@@ -179,7 +179,7 @@ pub(crate) fn set_error(table_id: i32, error: &str, failed: bool) -> Result<bool
 /// Prefix of the message in the provider's stream that asks subscribers to copy a table.
 pub(crate) const COPY_MESSAGE: &str = "pg_ha.copy";
 
-/// What that message says: a table is sent through this set from here on, and subscribers are to copy what it holds.
+/// The contents of that message: a table is sent through this set from here on, and subscribers must copy its rows.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub(crate) struct CopyMessage {
     pub(crate) set_name: String,
@@ -189,7 +189,7 @@ pub(crate) struct CopyMessage {
     pub(crate) expected_bytes: i64,
 }
 
-/// Tells subscribers, with the current transaction, to copy a table of this node.
+/// Asks subscribers, in the current transaction, to copy a table of this node.
 pub(crate) fn tell_to_copy(relation: Oid, set_name: &str) -> Result<(), Error> {
     let message = read_one(
         "SELECT n.nspname::text, c.relname::text, \
@@ -242,7 +242,7 @@ pub(crate) fn copied() -> Result<Vec<(String, String, i64)>, Error> {
 /// Prefix of the message that a table was copied, for those to whom changes of its provider are forwarded.
 pub(crate) const COPIED_MESSAGE: &str = "pg_ha.copied";
 
-/// What that message says: the rows of a table, and what changed while they were copied, were not sent on.
+/// The contents of that message: a table's rows, and the changes made during their copy, were not forwarded.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub(crate) struct CopiedMessage {
     pub(crate) set_names: Vec<String>,
@@ -250,8 +250,8 @@ pub(crate) struct CopiedMessage {
     pub(crate) name: String,
 }
 
-/// Tells, with the current transaction, that it copied a table, which other nodes may get from here. A partition is sent
-/// under the names of the tables above it too.
+/// Announces that the current transaction copied a table which other nodes may receive from here. A partition is
+/// announced under the names of its ancestors too.
 pub(crate) fn tell_of_copy(table: &PendingTable) -> Result<(), Error> {
     let messages = read(
         "SELECT n.nspname::text, c.relname::text, pg_catalog.array_agg(s.set_name::text) \
@@ -288,8 +288,9 @@ pub(crate) struct NewTable {
     pub(crate) expected_bytes: i64,
 }
 
-/// Asks for the copy of a table, for the first time or again. When the last one was stays known: its rows are here yet.
-/// `since`: only if there was none since this position of the provider's, nor is one due; whether it is asked for now.
+/// Requests the copy of a table, for the first time or again. The time of the last copy is kept, since its rows are
+/// still here. With `since`: only if no copy was made since this position of the provider and none is due. True if
+/// requested.
 pub(crate) fn ask(
     subscription_id: i32,
     table: &NewTable,
@@ -321,9 +322,9 @@ pub(crate) fn ask(
     Ok(!asked.is_empty())
 }
 
-/// No position behind `fork` counts any more, where the history of the provider's next primary begins: what it writes there would
-/// be taken for copied. Tables whose last copy holds changes from behind it are copied again, but for those where the rows that
-/// were here before were kept. Returns the names of both, and whether they are copied again.
+/// Invalidates positions after `fork`, where the timeline of the provider's next primary begins: its new changes would
+/// otherwise count as copied. Tables whose last copy includes changes after the fork are copied again, unless that copy
+/// kept the existing rows. Returns the names of both kinds, and whether they are copied again.
 pub(crate) fn copy_again_beyond(subscription_id: i32, fork: u64) -> Result<Vec<(String, bool)>, Error> {
     write(
         "UPDATE ha.subscription_tables t \
@@ -370,8 +371,8 @@ pub(crate) fn named(subscription_id: i32, name: &str) -> Result<Vec<(i32, String
     )
 }
 
-/// The copy of a table is not wanted any more: beyond this position of the provider it is like any other. None if it is
-/// done; else whether the copy was one of rows that may be here already, and now lack what was left to it.
+/// Cancels a table's copy: after this position of the provider its changes are applied normally. None if the copy is
+/// done; else whether the table may hold rows, which now lack the changes skipped during the copy.
 pub(crate) fn give_up(table_id: i32, lsn: u64) -> Result<Option<bool>, Error> {
     let given_up = write(
         "UPDATE ha.subscription_tables \
@@ -474,7 +475,7 @@ pub(crate) fn tables_above(schema: &str, name: &str) -> Result<Vec<(String, Stri
     )
 }
 
-/// For queries on a provider: the beginning of a WITH that names the places of tables in these sets `wanted`.
+/// For queries on a provider: a WITH item named `wanted` with the table memberships of these sets.
 pub(crate) fn wanted(sets: &[String]) -> String {
     let sets: Vec<String> = sets.iter().map(pgrx::spi::quote_literal).collect();
     format!(

@@ -1,4 +1,4 @@
-//! `ha.subscription_catalog`: the flows from other nodes to this one.
+//! `ha.subscription_catalog`: this node's subscriptions to other nodes.
 
 use pg_ha_model::Epoch;
 use pg_ha_replication::subscription_options::SubscriptionOptions;
@@ -113,7 +113,7 @@ pub(crate) fn delete(id: i32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives a subscription a new connection string; `present` as in [`Present::dsn`].
+/// Gives a subscription a new connection string; `present` as in [`CurrentProvider::dsn`].
 pub(crate) fn set_dsn(id: i32, dsn: &str, present: Option<String>) -> Result<(), Error> {
     execute(
         "UPDATE ha.subscription_catalog SET provider_dsn = $2, present_dsn = $3 WHERE subscription_id = $1",
@@ -122,18 +122,18 @@ pub(crate) fn set_dsn(id: i32, dsn: &str, present: Option<String>) -> Result<(),
     Ok(())
 }
 
-/// Where a subscription's changes come from now.
+/// The member from which a subscription currently receives changes.
 pub(crate) struct Present {
     pub(crate) node: String,
     /// None: the string that it was made with leads there.
     pub(crate) dsn: Option<String>,
     pub(crate) reign: Epoch,
-    /// [`pg_ha_replication::apply::timeline_history::Lineage`] of the WAL there.
+    /// [`pg_ha_replication::apply::timeline_history::TimelineHistory`] of the WAL there.
     pub(crate) lineage: String,
 }
 
-/// Notes it; false if it was noted already. Its string is left out if the subscription's is not `given_dsn` any more: it has the
-/// old password.
+/// Records the current provider; false if it is unchanged. Its connection string is not stored if the subscription's is
+/// no longer `given_dsn`, because it has the old password.
 pub(crate) fn set_present(id: i32, given_dsn: &str, present: &Present) -> Result<bool, Error> {
     let arguments = [
         id.into(),
@@ -183,7 +183,7 @@ pub(crate) fn set_replication_sets(id: i32, sets: &[String]) -> Result<(), Error
     Ok(())
 }
 
-/// Notes that a subscription was made to copy what the tables held.
+/// Records that a subscription was created with an initial copy.
 pub(crate) fn set_synchronizes_data(id: i32) -> Result<(), Error> {
     execute(
         "UPDATE ha.subscription_catalog SET synchronize_data = true WHERE subscription_id = $1",
@@ -237,7 +237,7 @@ pub(crate) fn progress(id: i32) -> Result<u64, Error> {
     Ok(progress.flatten().unwrap_or_default().cast_unsigned())
 }
 
-/// Notes which transaction is to be passed over, by its end; None: none. False if that was so already.
+/// Sets or clears the end LSN of the transaction to skip. False if it is unchanged.
 pub(crate) fn set_skip(id: i32, lsn: Option<u64>) -> Result<bool, Error> {
     let changed = execute(
         "UPDATE ha.subscription_catalog SET skip_lsn = '0/0'::pg_lsn + $2::numeric \
@@ -247,7 +247,7 @@ pub(crate) fn set_skip(id: i32, lsn: Option<u64>) -> Result<bool, Error> {
     Ok(changed > 0)
 }
 
-/// Takes out that this transaction is to be passed over, unless another one has been named by now.
+/// Clears this skip LSN, unless another one has been set meanwhile.
 pub(crate) fn forget_skip(id: i32, lsn: u64) -> Result<(), Error> {
     execute(
         "UPDATE ha.subscription_catalog SET skip_lsn = NULL \

@@ -1,5 +1,5 @@
-//! What is remembered of rows: `ha.dead_row_entries` and `ha.row_versions`, as a whole. Single entries are written and read
-//! by [`crate::logical::apply::conflict::tombstones`].
+//! `ha.dead_row_entries`: bulk operations on tombstones. Single entries are written and read by
+//! [`crate::logical::apply::conflict::tombstones`].
 
 use std::collections::BTreeMap;
 
@@ -11,18 +11,18 @@ use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 use crate::shmem::{tombstone_hints, watermarks};
 
-/// What deletes had to be forgotten although older changes may still arrive.
+/// The result of [`purge`].
 pub(crate) struct Purged {
-    /// How many deletes were forgotten.
+    /// How many tombstones were pruned.
     pub(crate) count: usize,
-    /// Of those that were forgotten too early, the newest of each node.
+    /// For each origin, the newest tombstone that was pruned although older changes may still arrive.
     pub(crate) too_early: Vec<Forgotten>,
 }
 
-/// Deletes of a node were forgotten too early.
+/// An origin's tombstones were pruned early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Forgotten {
-    /// Who made them, 0 where nobody can tell any more.
+    /// The origin; 0 if it is no longer known.
     pub(crate) node: u16,
     /// Up to when (TimestampTz).
     pub(crate) up_to: i64,
@@ -54,8 +54,8 @@ pub(crate) fn micros(expression: &str) -> String {
     format!("((extract(epoch FROM {expression}) * 1000000)::bigint - 946684800000000)")
 }
 
-/// Forgets deletes up to `settled`, unless they are newer than `kept`, those older than `expired`, and the oldest of more
-/// than `most`. Looks at `batch` entries, the oldest ones more or less.
+/// Prunes the tombstones up to `watermark` that are not newer than `keep_after`, those older than `expired`, and the
+/// oldest if there are more than `max_rows`. Examines `batch` entries, roughly the oldest ones.
 pub(crate) fn purge(
     here: NodeId,
     (settled, kept): (i64, i64),
@@ -65,7 +65,7 @@ pub(crate) fn purge(
 ) -> Result<Purged, Error> {
     let batch = i64::try_from(batch).unwrap_or(i64::MAX);
     let count: i64 = read_one(
-        // Counted only where there is room for so many.
+        // Count only if the table is large enough to hold that many rows.
         "SELECT CASE WHEN pg_catalog.pg_relation_size('ha.dead_row_entries') / 80 <= $1 THEN 0 \
                      ELSE (SELECT count(*) FROM ha.dead_row_entries) END",
         &[most.into()],
@@ -74,14 +74,14 @@ pub(crate) fn purge(
     .unwrap_or_default();
     let (settled_text, expired_text) = (time(settled), time(expired));
     let forgettable = time(settled.min(kept));
-    // Where there are too many, those that are settled are not enough: the oldest of what is looked at.
+    // If there are too many, the watermark is not enough: also prune the oldest of the examined entries.
     let crowded = if count > most {
         format!("OR o.place <= greatest({count} - $2, {batch} / 10)")
     } else {
         "AND $2 IS NOT NULL".to_owned()
     };
-    // Looked for without a lock on them: most are to stay, and the transaction gets a number only where some are not. What the
-    // snapshot around all of this shows keeps its place.
+    // Select without locking: most entries stay, and the transaction should get an xid only if some are deleted. The
+    // enclosing snapshot keeps their ctids valid.
     let chosen: Vec<String> = read(
         &format!(
             "SELECT o.ctid::text \
@@ -133,7 +133,7 @@ pub(crate) fn purge(
     })
 }
 
-/// Whether any delete is remembered.
+/// Whether any tombstone exists.
 pub(crate) fn any() -> Result<bool, Error> {
     Ok(
         read_one("SELECT EXISTS (SELECT FROM ha.dead_row_entries)", &[], |row| {
@@ -143,20 +143,20 @@ pub(crate) fn any() -> Result<bool, Error> {
     )
 }
 
-/// All counts of what is remembered, at a moment at which nobody is about to remember anything; None: there is none, or
-/// somebody is.
+/// A snapshot of the hint counters, taken while no process is about to record metadata. None if they are all 0, or if a
+/// process is writing.
 pub(crate) fn counts() -> Result<Option<tombstone_hints::Counts>, Error> {
     let tables = read(
         "SELECT pg_catalog.unnest(ARRAY['ha.dead_row_entries', 'ha.row_versions']::regclass[])::oid",
         &[],
         |row| row.get(1),
     )?;
-    // Without waiting: whoever came later would wait behind.
+    // Do not wait for the lock: later writers would queue behind this process.
     let quiet = tables.into_iter().all(server::try_lock_against_writers);
     Ok(if quiet { tombstone_hints::counts() } else { None })
 }
 
-/// Notes durably up to where deletes were forgotten too early.
+/// Stores the times of force-pruned tombstones durably.
 pub(crate) fn note_forgotten(forgotten: &[Forgotten]) -> Result<(), Error> {
     for Forgotten { node, up_to } in forgotten {
         execute(
@@ -171,14 +171,14 @@ pub(crate) fn note_forgotten(forgotten: &[Forgotten]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets changes be judged by it from now on.
+/// Publishes them in shared memory, where conflict resolution reads them.
 pub(crate) fn heed_forgotten(forgotten: &[Forgotten]) {
     for Forgotten { node, up_to } in forgotten {
         watermarks::forget(*node, PgTimestamp(*up_to));
     }
 }
 
-/// Up to where deletes were forgotten too early; none: never.
+/// The stored times of force-pruned tombstones; empty if that never happened.
 pub(crate) fn forgotten() -> Result<Vec<Forgotten>, Error> {
     read(
         &format!("SELECT node_id, {} FROM ha.forgotten_deletes", micros("up_to")),
@@ -192,11 +192,11 @@ pub(crate) fn forgotten() -> Result<Vec<Forgotten>, Error> {
     )
 }
 
-/// What of a table belongs to a later life than that which ended at some time.
+/// The parts of a table that belong to a later generation than the one that a given delete ended.
 pub(crate) struct LaterLives {
     /// The keys (digests) of rows that were deleted later.
     pub(crate) keys: Vec<Vec<u8>>,
-    /// The table or its partitions, where they were emptied later.
+    /// The table or its partitions, where they were truncated later.
     pub(crate) tables: Vec<Oid>,
 }
 
@@ -206,7 +206,7 @@ impl LaterLives {
     }
 }
 
-/// What stands in a table, whose rows are named by `root`, since deletes that are later than this.
+/// Finds the keys and partitions of the table `root` that have tombstones at or after this version and step.
 pub(crate) fn later_lives(root: Oid, version: Version, step: u32) -> Result<LaterLives, Error> {
     let at = time(version.timestamp.0);
     let later = format!("{AT} >= {at} AND ({AT} > {at} OR (coalesce(d.origin, $2), d.step) >= ($2, {step}))");
@@ -231,7 +231,7 @@ pub(crate) fn later_lives(root: Oid, version: Version, step: u32) -> Result<Late
     Ok(LaterLives { keys, tables })
 }
 
-/// Counts of which tables anything is remembered since before the server started.
+/// Initializes the tombstone hints from the metadata that existed before the server started.
 pub(crate) fn count() -> Result<(), Error> {
     // The server has no way to skip to the next distinct key of an index but this.
     let of = |table: &str| {

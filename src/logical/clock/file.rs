@@ -1,7 +1,7 @@
-//! The clock floor, as of a moment ago: what a server that starts again with another clock must not fall behind.
+//! The clock floor file: a recent floor, which a server must not fall behind if it restarts with a different clock.
 //!
-//! It is written before subscribers are told that all commits up to a time have been made, and with it whatever was
-//! applied of others until then.
+//! It is written before a watermark message announces that all commits up to a time have been made. It also covers the
+//! remote transactions applied until then.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ fn path() -> PathBuf {
     directory().join("clock-floor")
 }
 
-/// What was written last, in microseconds since 2000; none if there is no such file.
+/// The stored floor, in microseconds since 2000; none if there is no such file.
 pub(crate) fn load() -> Result<Option<i64>, Error> {
     let path = path();
     let Some(payload) = read_sealed(&path)? else {

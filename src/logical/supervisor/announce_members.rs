@@ -1,5 +1,5 @@
-//! What those have to know who subscribe to this group: who its members are, so that they find the next primary, and when
-//! this server is none any more.
+//! Member announcements: sends the group's members to its subscribers, so that they can find the next primary, and
+//! disconnects them when this server is no longer the primary.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use crate::pg::slot::view;
 use crate::pg::{latch, origin};
 use crate::shmem::{self, fence};
 
-/// A server that has been fenced for so long is one that another primary may have taken the place of.
+/// After a server has been fenced for this long, another primary may have replaced it.
 const FENCED: Duration = Duration::from_secs(2);
 
-/// What the supervisor remembers of it.
+/// The members last announced, and since when this server has been fenced.
 #[derive(Default)]
 pub(super) struct Subscribers {
     told: Option<Vec<Node>>,
@@ -23,7 +23,7 @@ pub(super) struct Subscribers {
 }
 
 impl Subscribers {
-    /// The catalogs have changed. A subscriber asks for the members when it connects, and is told of changes only.
+    /// Called when the catalogs have changed. A subscriber fetches the members when it connects; only changes are sent.
     pub(super) fn tell_members(&mut self, group: &str) -> Result<(), String> {
         let members: Vec<Node> = read(catalog::all)?
             .into_iter()
@@ -38,7 +38,7 @@ impl Subscribers {
         Ok(())
     }
 
-    /// Ends the streams of a fenced server, so that their readers look for the primary. Returns when to look again.
+    /// Ends the streams of a fenced server, so that their readers look for the primary. Returns when to check again.
     pub(super) fn tend(&mut self) -> Option<Duration> {
         let area = shmem::area()?;
         if !shmem::is_group_of_several() {

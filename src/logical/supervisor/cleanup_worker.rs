@@ -1,14 +1,14 @@
-//! The cleaner: started by the supervisor while there are notes of things to undo on other nodes, gone when it has
-//! tried each of them once.
+//! The cleanup worker: started by the supervisor while cleanup on other nodes is pending. It exits after one attempt at
+//! each entry.
 //!
 //! It is a process of its own because it waits for other nodes, each for a few times `ha.connect_timeout` at worst,
-//! and the supervisor must not. What it could not undo stays noted in the state directory for the next one, so that
-//! nothing depends on its end.
+//! and the supervisor must not. Entries that fail stay in the state directory for the next worker, so that nothing
+//! depends on how this one ends.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
 use super::remote_cleanup;
-use crate::logical::catalog::{pending_cleanup as notes, worker_config};
+use crate::logical::catalog::{pending_cleanup, worker_config};
 use crate::node::catalog::{self, Node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{self, Request};
@@ -34,19 +34,19 @@ pub(crate) fn run() {
     bgworker::connect(local.database_oid);
     if let Some(in_use) = slots_in_use() {
         remote_cleanup::clean_up(&in_use, members_of);
-        for (note, user) in notes::elsewhere(&in_use) {
+        for (note, user) in pending_cleanup::elsewhere(&in_use) {
             match founder_at(&note.dsn) {
                 // Another connection string of the node whose slot is in use.
-                Some(uid) if uid == user => notes::done(&note.dsn, &note.slot),
+                Some(uid) if uid == user => pending_cleanup::done(&note.dsn, &note.slot),
                 // Asking others takes time: the subscription may be this provider's again.
                 Some(_)
                     if slots_in_use().is_some_and(|now| {
-                        notes::elsewhere(&now)
+                        pending_cleanup::elsewhere(&now)
                             .iter()
                             .any(|(other, _)| other.slot == note.slot && other.dsn == note.dsn)
                     }) =>
                 {
-                    // What fails stays noted.
+                    // An entry that fails stays pending.
                     let _ = remote_cleanup::undo(&note, &members_of(&note));
                 }
                 _ => {}
@@ -61,17 +61,17 @@ fn slots_in_use() -> Option<Vec<String>> {
     let subscriptions = bgworker::read(|| worker_config::subscriptions(None)).ok()?;
     let slots = subscriptions
         .iter()
-        .map(|subscription| notes::in_use(&subscription.slot_name, &subscription.provider_uid));
+        .map(|subscription| pending_cleanup::in_use(&subscription.slot_name, &subscription.provider_uid));
     Some(slots.collect())
 }
 
-/// Who may have the slot now that a note is about.
-fn members_of(note: &notes::Leftover) -> Vec<Node> {
+/// The members of the entry's group, any of which may have the slot now.
+fn members_of(note: &pending_cleanup::Leftover) -> Vec<Node> {
     bgworker::read(|| catalog::group_of(|node| Some(&node.node_uid) == note.provider.as_ref()))
         .unwrap_or_default()
 }
 
-/// The uid of the node by which the group is known that a connection string leads to; None if that does not say.
+/// The uid that identifies the group to which a connection string leads; None if it cannot be determined.
 fn founder_at(dsn: &str) -> Option<String> {
     let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Held).ok()?;
     let answer = handshake::ask(&mut peer, &Request::default()).ok()?;

@@ -1,4 +1,4 @@
-//! Keeps `ha.conflicts` within its bounds, and forgets finished exceptions, a batch at a time.
+//! History pruning: keeps `ha.conflicts` within its bounds and removes finished exceptions, a batch at a time.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +8,17 @@ use crate::logical::catalog::{conflict_history, exceptions};
 use crate::pg::{bgworker, spi};
 use crate::{guc, shmem};
 
-/// Time between two looks,
+/// Time between two checks,
 const LOOK: Duration = Duration::from_secs(10);
-/// and while there is more to forget than one batch.
+/// and while more than one batch is left to prune.
 const MORE: Duration = Duration::from_millis(200);
 
-/// How many rows are looked at, as long as none of them has to go,
+/// How many rows are examined as long as none is pruned,
 const GLANCE: usize = 100;
-/// and once one had to.
+/// and once one was.
 const BATCH: usize = 20_000;
 
-/// What the supervisor remembers of it.
+/// The supervisor's state for history pruning.
 pub(super) struct History {
     next: Instant,
     batch: usize,
@@ -34,21 +34,21 @@ impl History {
         }
     }
 
-    /// Forgets what is beyond the bounds, if it is time to; returns how long nothing will have to be done.
+    /// Prunes a batch if that is due; returns the time until the next check.
     pub(super) fn tend(&mut self) -> Duration {
         let now = Instant::now();
         if now < self.next {
             return self.next - now;
         }
         if shmem::area().is_some_and(|area| shmem::fence::closed(&area.fence).is_some()) {
-            // As for a moment after each promotion: nothing to complain of.
+            // The fence is closed for a moment after each promotion; that is not worth a log line.
             return LOOK;
         }
         let most = guc::max_conflicts();
         let milliseconds = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let retention = milliseconds(guc::conflict_retention());
         let of_exceptions = milliseconds(guc::exception_retention());
-        // Somebody may have locked the table, or no standby may be there to confirm: the supervisor must not wait.
+        // The table may be locked, or no standby may be there to confirm: the supervisor must not wait.
         let purged = bgworker::with_setting(c"lock_timeout", c"100ms", || {
             bgworker::with_setting(c"synchronous_commit", c"off", || {
                 bgworker::read(|| -> Result<usize, spi::Error> {

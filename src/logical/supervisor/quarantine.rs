@@ -1,4 +1,5 @@
-//! What waits in quarantine of subscriptions whose applier does not run: nobody else says that it has not been applied.
+//! Quarantine maintenance: holds back the watermarks for subscriptions without a running applier, and retries
+//! quarantined transactions when their table is altered.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Acquire;
@@ -15,8 +16,8 @@ use crate::pg::bgworker::{self, Running};
 use crate::pg::server;
 use crate::shmem::{layout, watermarks};
 
-/// After a start, before any stream can tell how far this node is. `oldest`: of each subscription the commit time of the
-/// oldest transaction that waits.
+/// Holds back the watermarks after a start, before any stream can report this node's progress. `oldest`: for each
+/// subscription, the commit time of its oldest quarantined transaction.
 pub(super) fn hold_back(place: usize, subscription: &PlannedSubscription, oldest: &[(i32, i64)]) {
     if let Some((_, oldest)) = oldest.iter().find(|(id, _)| *id == subscription.id) {
         let provider = NodeId::new(subscription.provider_node.cast_unsigned()).ok();
@@ -25,28 +26,28 @@ pub(super) fn hold_back(place: usize, subscription: &PlannedSubscription, oldest
     }
 }
 
-/// Between two looks whether anything was mended.
+/// Time between two checks for altered tables.
 const MENDING: Duration = Duration::from_secs(1);
-/// At least this part of the time passes without looking whether anything was mended.
+/// The pause after a check is at least this many times as long as the check took.
 const REST: u32 = 20;
-/// The longest pause between retries for the same table. After twice as long without any they begin anew.
+/// The longest pause between retries for the same table. After twice as long without a retry the back-off resets.
 const LONGEST: Duration = Duration::from_secs(300);
 
-/// Retries what was set aside once a table that it failed at was changed here.
+/// Retries quarantined transactions after a table with quarantined changes was altered here.
 #[derive(Default)]
 pub(super) struct Mended {
     next: Option<Instant>,
-    /// The retrier that was started last; it is ended with this.
+    /// The quarantine retry worker that was started last; it is terminated when this is dropped.
     running: Option<Running>,
     /// For which table that was, and when.
     last: Option<(String, Instant)>,
-    /// Doubles while it is the same one: somebody may truncate it every minute, which is no reason.
+    /// Doubles while the table stays the same: a job may truncate it every minute, which is no reason to retry.
     pause: Duration,
     complained: bool,
 }
 
 impl Mended {
-    /// Does what is due; returns how long nothing will have to be done.
+    /// Checks for altered tables if that is due; returns the time until the next check.
     pub(super) fn tend(&mut self, kept: &HashMap<i32, Kept>) -> Duration {
         let left = self.next.map_or(Duration::ZERO, |next| {
             next.saturating_duration_since(Instant::now())
@@ -64,7 +65,7 @@ impl Mended {
         } else if runs || !guc::exception_auto_retry() || server::in_recovery() {
             MENDING
         } else {
-            // Many may wait, and each look reads them.
+            // Many changes may be quarantined, and each check reads them.
             self.look().max(began.elapsed() * REST)
         };
         self.next = Some(Instant::now() + pause);
@@ -103,7 +104,7 @@ impl Mended {
     }
 }
 
-/// Lets go of what has been retried or discarded since.
+/// Releases the watermarks from transactions that have since been retried or discarded.
 #[derive(Default)]
 pub(super) struct Holds {
     looked: Option<Instant>,
@@ -111,7 +112,7 @@ pub(super) struct Holds {
 }
 
 impl Holds {
-    /// Does what is due; returns how long nothing will have to be done.
+    /// Updates the holds if that is due; returns the time until the next check.
     pub(super) fn tend(&mut self, area: &layout::Area, kept: &HashMap<i32, Kept>) -> Duration {
         if let Some(left) = self.looked.and_then(|at| LOOK.checked_sub(at.elapsed())) {
             return left;

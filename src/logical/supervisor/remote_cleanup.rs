@@ -1,4 +1,4 @@
-//! Undoing on other nodes what is left there of subscriptions that ended or never came to be.
+//! Remote cleanup: removes the slots and node entries that dropped or aborted subscriptions left on other nodes.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use crate::node::peer::connection::{Peer, PeerError, Purpose};
 use crate::node::peer::find_primary::{self, NotFound};
 use crate::pg::libpq::Patience;
 
-/// Works off the notes of [`durable::leftovers`](crate::durable::leftovers); `slots_in_use` are the slots of the
-/// subscriptions that exist. Returns how many notes remain for a later try. For the cleaner, outside of a
-/// transaction: each note takes a few times `ha.connect_timeout` at worst.
+/// Processes the entries of [`pending_cleanup`]; `slots_in_use` are the slots of the subscriptions that exist. Returns
+/// how many entries remain for a later attempt. For the cleanup worker, outside of a transaction: each entry takes a
+/// few times `ha.connect_timeout` at worst.
 pub(crate) fn clean_up(slots_in_use: &[String], members_of: impl Fn(&Leftover) -> Vec<Node>) -> usize {
     pending_cleanup::forget_used(slots_in_use);
     let due = pending_cleanup::due(slots_in_use);
@@ -26,8 +26,8 @@ pub(crate) fn clean_up(slots_in_use: &[String], members_of: impl Fn(&Leftover) -
     total - undone
 }
 
-/// Undoes one note and takes it out. For the end of a transaction too: raises nothing. `members`: those that are known of the
-/// group that the note is about.
+/// Executes one entry and removes it. Raises nothing, so it is also safe at the end of a transaction. `members`: the
+/// known members of the entry's group.
 pub(crate) fn undo(note: &Leftover, members: &[Node]) -> Result<(), PeerError> {
     if note.slot_made {
         drop_slot(&note.dsn, members, &note.slot)?;
@@ -40,7 +40,7 @@ pub(crate) fn undo(note: &Leftover, members: &[Node]) -> Result<(), PeerError> {
     Ok(())
 }
 
-/// Drops a slot of ours if it exists, whoever reads from it: on the member of that group which is primary now, which may be
+/// Drops a pg_ha slot if it exists, terminating its reader. It connects to the group's current primary, which may be
 /// one of `members` that the connection string does not name. Raises nothing.
 pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), PeerError> {
     let mut peer = match find_primary::primary(dsn, members, Epoch::default(), Patience::Held, timeout()) {
@@ -52,7 +52,7 @@ pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), P
                 message: error.to_string(),
             });
         }
-        // What cannot be asked who it is, is asked for its slot all the same.
+        // Even if the handshake fails, try to drop the slot.
         Err(NotFound::Unreachable(_)) => connect(dsn)?,
     };
     let deadline = Instant::now() + timeout();

@@ -1,4 +1,5 @@
-//! Ends the slots of subscribers that hold back more WAL than `ha.max_slot_retained`, before the disk fills.
+//! Slot retention: invalidates subscribers' slots that retain more WAL than `ha.max_slot_retained`, before the disk
+//! fills.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +14,11 @@ use crate::pg::latch;
 use crate::pg::slot::view::{self, Retaining};
 use crate::pg::slot::{self};
 
-/// Time between two looks while there is a limit, and while a reader is ending.
+/// Time between two checks while there is a limit, and while a reader is terminating.
 const LOOK: Duration = Duration::from_secs(1);
 const ENDING: Duration = Duration::from_millis(50);
 
-/// What the supervisor remembers of it.
+/// The supervisor's state for slot retention.
 #[derive(Default)]
 pub(super) struct Retention {
     looked: Option<Instant>,
@@ -25,8 +26,8 @@ pub(super) struct Retention {
 }
 
 impl Retention {
-    /// Looks at the slots, if it is time to, and ends those that have to; returns how long nothing will have to be
-    /// done, None as long as there is no limit.
+    /// Checks the slots if that is due, and invalidates those over the limit. Returns the time until the next check, or
+    /// None if there is no limit.
     pub(super) fn tend(&mut self) -> Option<Duration> {
         let limit = guc::max_slot_retained()?;
         let since = self.looked.map_or(LOOK, |at| at.elapsed());
@@ -60,7 +61,7 @@ impl Retention {
                 }
                 Verdict::End => match slot::end(&slot.name) {
                     Ok(()) => tell(slot, limit),
-                    // Its reader is back already, or somebody has dropped it: the next look tells.
+                    // Its reader has reconnected, or the slot was dropped: the next check shows which.
                     Err(error) => {
                         self.complain(format!(
                             "pg_ha could not end replication slot \"{}\": {error}",

@@ -1,8 +1,8 @@
-//! Starting copiers for the tables whose copy is due, a few at a time, with a growing delay for a table whose copy keeps
-//! failing. The others do not wait for it.
+//! Tablesync launcher: starts workers for the tables whose copy is due, a few at a time. A table whose copy keeps
+//! failing gets a growing delay; the others do not wait for it.
 //!
-//! A process, a slot and a meeting with the applier cost more than a small table's rows. So small tables share one
-//! copier, which brings them in one transaction. When that fails because of one of them, each goes by itself.
+//! A process, a slot and the rendezvous with the applier cost more than a small table's rows. Small tables therefore
+//! share one worker, which copies them in one transaction. If one of them makes that fail, each is copied separately.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -17,16 +17,16 @@ use crate::logical::catalog::worker_config::PlannedSubscription;
 use crate::pg::bgworker;
 use crate::shmem::{subscription, tablesync};
 
-/// A copier that has not shown up for so long never will: the server could not start it.
+/// A worker that has not registered after this long never will: the server could not start it.
 const START: Duration = Duration::from_secs(10);
 
 /// A table is small up to this many bytes.
 const SMALL: i64 = 1 << 20;
 
-/// Most tables that one copier brings together.
+/// Most tables that one worker copies together.
 const TOGETHER: usize = 100;
 
-/// What is remembered of the tables whose copy is due, by their id.
+/// The retry state of the tables whose copy is due, by their id.
 #[derive(Default)]
 pub(super) struct Copies {
     tables: HashMap<i32, Tended>,
@@ -34,7 +34,7 @@ pub(super) struct Copies {
 
 struct Tended {
     backoff: Backoff,
-    /// While its copier runs, as far as is known: the tables that this one brings together.
+    /// While its worker is believed to run: the tables that the worker copies together.
     running: Option<Vec<i32>>,
     next_start: Instant,
     /// A copy together with others failed because of one of them.
@@ -42,7 +42,7 @@ struct Tended {
 }
 
 impl Copies {
-    /// Starts what can be started; returns how long nothing will have to be done.
+    /// Starts the workers that can be started; returns the time until the next check.
     pub(super) fn tend(&mut self, pending: &[PendingTable], planned: &[PlannedSubscription]) -> Duration {
         if pending.is_empty() && self.tables.is_empty() && tablesync::all().next().is_none() {
             return LOOK;
@@ -50,7 +50,7 @@ impl Copies {
         let by_id: HashMap<i32, &PendingTable> =
             pending.iter().map(|table| (table.table_id, table)).collect();
         self.tables.retain(|id, _| by_id.contains_key(id));
-        // Also those of tables that nobody wants any more.
+        // Includes the workers of tables whose copy is no longer wanted.
         let newest = crate::pg::now() - START.as_micros() as i64;
         let mut running = HashSet::new();
         for copy in tablesync::all() {
@@ -101,7 +101,7 @@ impl Copies {
         next
     }
 
-    /// Starts copiers for a subscription's tables, so that up to `limit` run.
+    /// Starts workers for a subscription's tables, so that up to `limit` run.
     fn start(&mut self, subscription_id: i32, limit: usize, due: &[&PendingTable], now: Instant) -> Duration {
         if !subscription::find(subscription_id).is_some_and(|place| place.is_wanted()) {
             return LOOK;
@@ -114,7 +114,7 @@ impl Copies {
             let Some(first) = left.first().copied() else { break };
             let mut together = vec![first];
             if self.may_share(first) {
-                // Those that may be brought at once share them.
+                // Spread the small tables over the free workers.
                 let sharing = left.iter().filter(|table| self.may_share(table)).count();
                 let most = sharing.div_ceil(remaining).min(TOGETHER);
                 let others = left.iter().skip(1).filter(|table| self.may_share(table));
@@ -137,7 +137,7 @@ impl Copies {
         table.expected_bytes <= SMALL && !table.failed && !alone
     }
 
-    /// Starts one copier; returns how long to wait where the server has no room for it.
+    /// Starts one worker; returns how long to wait if the server has no free worker slot.
     fn start_one(&mut self, together: &[&PendingTable], now: Instant) -> Option<Duration> {
         let (first, others) = together.split_first()?;
         let leader = tablesync::claim(first.subscription_id, first.table_id, None)?;

@@ -1,5 +1,5 @@
-//! What is remembered of rows for the sake of changes that still arrive: from when on it can be forgotten, and how others
-//! learn that.
+//! Tombstone garbage collection: computes the watermarks, sends them to subscribers, and prunes the tombstones that no
+//! change can need any more.
 
 use std::time::{Duration, Instant};
 
@@ -17,42 +17,42 @@ use crate::pg::{self, bgworker, server};
 use crate::shmem::tombstone_hints::{self, Wanted};
 use crate::shmem::watermarks;
 
-/// A node on which nothing happens tells so at least this often.
+/// An idle node sends its watermark message at least this often.
 const IDLE: Duration = Duration::from_secs(60);
-/// Time between two looks what can be forgotten,
+/// Time between two checks for tombstones to prune,
 const LOOK: Duration = Duration::from_secs(5);
-/// and while there is more of that than one batch.
+/// and while more than one batch is left.
 const MORE: Duration = Duration::from_millis(100);
 
-/// How many entries are looked at, as long as none of them has to go,
+/// How many entries are examined as long as none is pruned,
 const GLANCE: usize = 200;
-/// and once one had to.
+/// and once one was.
 const BATCH: usize = 20_000;
 
-/// What the supervisor remembers of it.
+/// The supervisor's state for watermarks and pruning.
 pub(super) struct Memory {
     told: Option<Instant>,
-    /// Where the WAL was after the last telling.
+    /// The WAL position after the last watermark message.
     told_at: u64,
-    /// Up to when everything was here, as it said.
+    /// The applied watermark that was last sent.
     told_settled: i64,
-    /// The clock floor that was written down.
+    /// The clock floor that was last persisted.
     floor: i64,
     purge_next: Instant,
     batch: usize,
-    /// What was remembered before the server started has been counted.
+    /// The tombstone hints include the metadata from before the server started.
     counted: bool,
     /// When this process began, as a TimestampTz.
     since: i64,
-    /// It is known up to where deletes were forgotten too early.
+    /// The times of force-pruned tombstones have been loaded.
     knows_forgotten: bool,
     /// Up to here all commits of this node are in the WAL, as was found last.
     last_floor: i64,
-    /// What was remembered up to some time.
+    /// A time, and the hint counters that cover all metadata up to it.
     counts: Option<(i64, tombstone_hints::Counts)>,
     /// The groups that are known here.
     origins: Vec<i32>,
-    /// One of these groups does not tell this node how far it is: it only subscribes, or is joining.
+    /// One of these groups sends no watermark to this node: it only subscribes, or is joining.
     any_unheard: bool,
     complained: String,
 }
@@ -77,8 +77,8 @@ impl Memory {
         }
     }
 
-    /// The catalogs have changed: which deletes have to be remembered. Of one other node alone what it deleted need not be:
-    /// its own changes come in their order.
+    /// Decides, after a catalog change, which deletes need tombstones. With only one other node, its deletes need none,
+    /// because its changes arrive in order.
     pub(super) fn plan(&mut self, nodes: &[KnownNode], subscriptions: &[PlannedSubscription]) {
         self.origins = nodes
             .iter()
@@ -94,11 +94,11 @@ impl Memory {
         });
     }
 
-    /// Does what is due; returns how long nothing will have to be done.
+    /// Updates and sends the watermarks and prunes, as far as due; returns the time until the next check.
     pub(super) fn tend(&mut self, here: NodeId, subscriptions: &[PlannedSubscription]) -> Duration {
         let next = match self.tell_in() {
             Duration::ZERO => {
-                // Where it cannot be found, since commits take long, the last one is still true.
+                // If slow commits keep a new floor from being found, the last one is still true.
                 let floor = server::finished_commits();
                 self.last_floor = self.last_floor.max(floor);
                 let settled = self.look(here, subscriptions, self.last_floor);
@@ -110,7 +110,7 @@ impl Memory {
                 later
             }
         };
-        // Somebody may have locked the table, or no standby may be there to confirm: the supervisor must not wait.
+        // The table may be locked, or no standby may be there to confirm: the supervisor must not wait.
         let done = bgworker::with_setting(c"lock_timeout", c"100ms", || {
             bgworker::with_setting(c"synchronous_commit", c"off", || self.purge(here))
         });
@@ -125,7 +125,7 @@ impl Memory {
         next.min(self.purge_next.saturating_duration_since(Instant::now()))
     }
 
-    /// How far everything is now. `floor`: all commits of this node up to then are in the WAL.
+    /// Computes and publishes the watermarks. `floor`: all commits of this node up to then are in the WAL.
     fn look(&mut self, here: NodeId, subscriptions: &[PlannedSubscription], floor: i64) -> Settled {
         let mut applied = std::collections::BTreeMap::new();
         let (mut settled, mut acknowledged) = (PgTimestamp(floor), PgTimestamp(floor));
@@ -135,7 +135,7 @@ impl Memory {
             };
             let mut of = vec![provider];
             if !subscription.forward_origins.is_empty() {
-                // Those of whom the provider told, which it did with its own.
+                // The origins whose progress the provider reported together with its own.
                 let others = (1..=NodeId::MAX.get()).filter_map(|id| NodeId::new(u32::from(id)).ok());
                 of.extend(others.filter(|node| {
                     *node != here && *node != provider && watermarks::reached(*node) != PgTimestamp::BEGIN
@@ -143,7 +143,7 @@ impl Memory {
             }
             for node in of {
                 let reached = watermarks::reached(node);
-                // What a provider tells of others is as exact as it can be.
+                // A provider's report about other origins is already as exact as it can be.
                 settled = settled.min(if node == provider {
                     watermarks::settled_of(node)
                 } else {
@@ -154,10 +154,10 @@ impl Memory {
             }
             acknowledged = acknowledged.min(watermarks::told_settled(provider));
         }
-        // What the others do not know to be known here has to be told of with each change.
+        // Until other nodes know that this node has a delete, its changes must keep mentioning that delete.
         acknowledged = acknowledged.min(settled).min(PgTimestamp(self.told_settled));
-        // What waits in quarantine is still to arrive, and its writer knew no more than it had told by then. Looked at last:
-        // an applier says what it holds before it reads on.
+        // A quarantined change is still to be applied, and its writer knew only what it had reported by then. Checked
+        // last, because an applier publishes its hold before it reads on.
         if watermarks::any_held().is_some() {
             acknowledged = acknowledged.min(watermarks::acknowledged());
         }
@@ -175,7 +175,8 @@ impl Memory {
         }
     }
 
-    /// When to tell subscribers: at once if anything has happened, or it is time to.
+    /// The time until the next watermark message: it is due after the interval if WAL was written, or after the idle
+    /// time.
     fn tell_in(&self) -> Duration {
         let interval = guc::settle_interval();
         let Some(since) = self.told.map(|told| told.elapsed()) else {
@@ -189,7 +190,7 @@ impl Memory {
 
     fn tell(&mut self, settled: &Settled) {
         self.told = Some(Instant::now());
-        // No commit may follow what is told of, whatever the clock does, nor after a restart.
+        // No later commit may fall below the announced floor, whatever the clock does, even after a restart.
         clock::raise(settled.floor);
         let floor = clock::floor();
         if floor != self.floor {
@@ -217,7 +218,7 @@ impl Memory {
         self.told_at = pg::current_wal();
     }
 
-    /// Learns, once, up to where deletes were forgotten too early, and may have been in time.
+    /// Loads, once, the times of force-pruned tombstones and the providers' last reported watermarks.
     pub(super) fn learn_forgotten(&mut self) -> Result<(), String> {
         if !self.knows_forgotten {
             tombstones::heed_forgotten(&bgworker::read(tombstones::forgotten)?);
@@ -229,7 +230,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Lets changes pass without a look where what was remembered makes no difference any more.
+    /// Clears the hints of tables whose metadata no longer matters, so that changes can skip the lookup.
     fn count(&mut self) -> Result<(), String> {
         if !self.counted {
             // Deletes of transactions that were prepared before can be neither seen nor counted.
@@ -242,12 +243,12 @@ impl Memory {
         }
         let mut known = watermarks::acknowledged().0;
         if self.any_unheard {
-            // It may lack deletes that all others have: changes have to go on telling of them.
+            // That group may lack deletes that all others have, so changes must keep mentioning them.
             known = known.min(pg::now().saturating_sub(micros(guc::conflict_horizon())));
         }
         match &self.counts {
             Some((at, _)) if known < *at => return Ok(()),
-            // Whose changes it will bring is not known yet.
+            // The origins that the new subscription delivers are not known yet.
             _ if tombstone_hints::subscription_is_beginning() => return Ok(()),
             Some((_, counts)) => tombstone_hints::clear(counts),
             None => {}
@@ -257,7 +258,7 @@ impl Memory {
             return Ok(());
         }
         let counts = bgworker::read(tombstones::counts)?;
-        // What was remembered by then was committed by now, here or, as far as it is applied, there.
+        // Everything counted so far has been committed by this time, here or at its origin.
         let newest = watermarks::newest_reached().0.max(clock::floor()).max(pg::now());
         self.counts = counts.map(|counts| (newest, counts));
         Ok(())
@@ -271,13 +272,13 @@ impl Memory {
         self.count()?;
         let expired = pg::now().saturating_sub(micros(guc::dead_row_retention()));
         let (acknowledged, batch) = (watermarks::acknowledged().0, self.batch);
-        // Somebody may copy from here whose streams from others begin earlier, and who is not known here yet.
+        // A node that is not known here yet may copy from here, and its streams from other nodes may begin earlier.
         let kept = pg::now().saturating_sub(micros(guc::conflict_horizon()));
         let purged = bgworker::read(|| {
             let most = guc::max_dead_rows();
             let purged = tombstones::purge(here, (acknowledged, kept), expired, most, batch)?;
             tombstones::note_forgotten(&purged.too_early)?;
-            // Before anybody can miss them.
+            // Publish before the commit, so before any process can miss the tombstones.
             tombstones::heed_forgotten(&purged.too_early);
             Ok::<Purged, crate::pg::spi::Error>(purged)
         })?;

@@ -1,8 +1,8 @@
-//! Stands in for the WAL writer after the clock was set back.
+//! WAL flusher: stands in for the WAL writer after a clock regression.
 //!
-//! That one flushes when `wal_writer_delay` has passed by the wall clock, so not at all until the clock shows the old time
-//! again. Without synchronous commits nothing reaches the disk then, nor walsenders: a new slot is never ready, and a
-//! group takes its primary's disk for dead.
+//! The WAL writer flushes when `wal_writer_delay` has passed by the wall clock, so not at all until the clock shows the
+//! old time again. Without synchronous commits nothing then reaches the disk or the walsenders: a new slot never
+//! becomes ready, and a group considers its primary's disk dead.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::pg::{now, server, wal};
 /// Time between two flushes: the WAL writer's usual one.
 const DELAY: Duration = Duration::from_millis(200);
 
-/// What the supervisor remembers of the clock.
+/// The supervisor's state for detecting clock regressions.
 pub(super) struct Flush {
     clock: Setback,
     read_at: Instant,
@@ -25,7 +25,7 @@ pub(super) struct Flush {
 impl Flush {
     pub(super) fn new() -> Flush {
         Flush {
-            // It may have been set back before this process began.
+            // The clock may have stepped backwards before this process began.
             clock: Setback::new(PgTimestamp(now()), PgTimestamp(clock::floor())),
             read_at: Instant::now(),
         }

@@ -1,4 +1,4 @@
-//! What sessions ask the controller, and what it answers: the content of a mailbox.
+//! Session requests to the controller, and their responses: the contents of a mailbox.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ pub(crate) enum Request {
     Explain,
 }
 
-/// A refusal, as a session raises it.
+/// An error from the controller, for the session to raise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Refused {
     /// Five characters.
@@ -96,7 +96,7 @@ impl Refused {
 /// The answer.
 pub(crate) type Outcome = Result<Value, Refused>;
 
-/// Asks the controller; its refusals, and that there was no answer, come as reports.
+/// Sends a request to the controller. Its errors, and a missing response, are returned as reports.
 pub(crate) fn ask(request: &Request, timeout: Duration) -> Answer<Value> {
     let mut message = vec![FROM_SESSION];
     // A request of texts and numbers always has a form.
@@ -126,7 +126,7 @@ fn report(refused: Refused) -> Report {
     report
 }
 
-/// What a session is told when the controller does not answer.
+/// The error for a session when the controller does not respond.
 pub(crate) fn no_answer(error: mailbox::Error) -> Report {
     let detail = match &error {
         mailbox::Error::NoController => "The process \"pg_ha controller\" is not there.",

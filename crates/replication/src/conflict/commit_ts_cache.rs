@@ -78,8 +78,8 @@ impl Writers {
         }
     }
 
-    /// The origin of a committed transaction, given its full id, and an upper bound on its commit time. None: the caller
-    /// must look it up. `look_up` returns the exact origin and time of a committed transaction.
+    /// The origin of a committed transaction, given its full id, and an upper bound on its commit time. None: the
+    /// caller must look it up. `look_up` returns the exact origin and time of a committed transaction.
     pub fn bound(&mut self, transaction: u64, look_up: impl Fn(u64) -> Option<Writer>) -> Option<Writer> {
         let number = transaction / RUN;
         let place = number.checked_rem(self.runs.len() as u64)?;

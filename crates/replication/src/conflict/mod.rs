@@ -1,4 +1,5 @@
-//! Conflict resolution: the effect of one remote change on one key, such that all nodes converge in any order of arrival.
+//! Conflict resolution: the effect of one remote change on one key, such that all nodes converge in any order of
+//! arrival.
 //!
 //! [`resolve`] is total and depends only on its arguments: the change, the local state of its key, the table's rules,
 //! and what each writer had seen. Its assumptions and guarantees are in `docs/internals/conflicts.md`; in short:
@@ -41,8 +42,8 @@ pub use unique::{Placement, place, ranked, report};
 pub struct Death {
     /// The version of the transaction that deleted.
     pub version: Version,
-    /// How many deletes of this key preceded it in the same transaction, usually 0. After a TRUNCATE the count continues
-    /// from the TRUNCATE's step, see [`Death::step_of_truncate`].
+    /// How many deletes of this key preceded it in the same transaction, usually 0. After a TRUNCATE the count
+    /// continues from the TRUNCATE's step, see [`Death::step_of_truncate`].
     pub step: u32,
 }
 
@@ -113,8 +114,8 @@ impl Change {
     /// beats it is in flight.
     ///
     /// Without merge columns the change acts as a delete. It cannot be skipped: a newer change may restore the row and
-    /// claim to have seen this one. With merge columns it does nothing. Its generation cannot return, and the real delete
-    /// may be older, so a tombstone at the change's version would end the next generation too.
+    /// claim to have seen this one. With merge columns it does nothing. Its generation cannot return, and the real
+    /// delete may be older, so a tombstone at the change's version would end the next generation too.
     pub fn gone(self) -> Change {
         Change {
             kind: Kind::Gone,
@@ -239,9 +240,10 @@ pub enum Refusal {
 pub enum Outcome {
     /// Execute this plan.
     Do(Plan),
-    /// Columns sent as unchanged cannot be taken from the local row. Fetch the provider's current row (plain columns and
-    /// true version) and resolve again with [`RemoteChange::with_row`], or [`RemoteChange::gone`] if it has none. The
-    /// clock floor then rises to [`RemoteChange::row_version`], because later local writes have seen the fetched row.
+    /// Columns sent as unchanged cannot be taken from the local row. Fetch the provider's current row (plain columns
+    /// and true version) and resolve again with [`RemoteChange::with_row`], or [`RemoteChange::gone`] if it has none.
+    /// The clock floor then rises to [`RemoteChange::row_version`], because later local writes have seen the fetched
+    /// row.
     NeedRow,
     /// The table's resolver for this type is a function: call it, then [`Resolver::ApplyRemote`] or
     /// [`Resolver::KeepLocal`] take its place.

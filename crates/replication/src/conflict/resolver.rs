@@ -2,8 +2,8 @@
 
 use super::types::ConflictType;
 
-/// A rule that picks the winner of a conflict. Only [`Resolver::LastUpdateWins`] makes all nodes converge in every case;
-/// see [`Resolver::converges`].
+/// A rule that picks the winner of a conflict. Only [`Resolver::LastUpdateWins`] makes all nodes converge in every
+/// case; see [`Resolver::converges`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Resolver {
     /// The newer version.

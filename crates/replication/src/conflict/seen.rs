@@ -1,4 +1,5 @@
-//! Version vector history: decides whether the writer of a *local* row's version had seen a change that arrives only now.
+//! Version vector history: decides whether the writer of a *local* row's version had seen a change that arrives only
+//! now.
 //!
 //! [`super::types::VersionVector`] answers for the change's writer, from the latest vector in its stream. For the local
 //! row's writer the latest vector covers too much: a change that it applied after it wrote the row is still concurrent

@@ -1,6 +1,6 @@
 //! Tests of the counterexamples C1 to C14, which other systems fail, as far as one key and pure rules can show them.
-//! `crates/simulation` tests whole histories. C11 (a scan that misses a row) and C13 (streamed transactions are resolved
-//! at their commit time) concern the applier, which must give the rule correct input.
+//! `crates/simulation` tests whole histories. C11 (a scan that misses a row) and C13 (streamed transactions are
+//! resolved at their commit time) concern the applier, which must give the rule correct input.
 
 use std::collections::BTreeSet;
 

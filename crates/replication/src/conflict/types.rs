@@ -188,7 +188,8 @@ impl SeenVersions {
         version.timestamp < self.since || self.was_told(version)
     }
 
-    /// Like [`VersionVector::covers`], but by the received entries alone, even for versions older than the subscription.
+    /// Like [`VersionVector::covers`], but by the received entries alone, even for versions older than the
+    /// subscription.
     pub fn was_told(&self, version: Version) -> bool {
         self.newest
             .get(&version.origin)

@@ -1,4 +1,5 @@
-//! Negotiation: the options that a subscriber passes to the provider's output plugin, and the choice of protocol version.
+//! Negotiation: the options that a subscriber passes to the provider's output plugin, and the choice of protocol
+//! version.
 
 use std::fmt::Display;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! What arrives from other nodes: knowledge gathered, the rule asked, its plan carried out.
+//! The model applier: gathers the causal knowledge for a remote change, resolves it and executes the plan.
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::types::Version;
@@ -12,7 +12,7 @@ use super::node::Candidate;
 use super::{Breakage, Key, Row, RowStep, Step, Transaction, place_of, version};
 
 impl World {
-    /// Applies a transaction of `from` on the node at `place`.
+    /// Applies a transaction of node `from` on node `index`.
     pub(super) fn apply(&mut self, place: usize, from: usize, number: usize) {
         let Some(transaction) = self.logs.get(from).and_then(|log| log.get(number)).cloned() else {
             return;
@@ -23,7 +23,7 @@ impl World {
                 Step::Truncate => self.apply_truncate(place, from, number, &transaction),
             }
         }
-        // Rows that are free now return with this transaction or later. Not drawn: seeds go on meaning the same histories.
+        // Rows are unparked with this transaction or later. No random draw, so that seeds keep their histories.
         let returns = transaction.version.timestamp.0 % 2 == 0;
         let Some(node) = self.nodes.get_mut(place) else {
             return;
@@ -53,7 +53,7 @@ impl World {
         state.floor = state.floor.max(timestamp);
     }
 
-    /// A TRUNCATE deletes what is older than it; what is newer, or belongs to a later life, stays.
+    /// A TRUNCATE deletes older rows; newer rows and rows of a later generation stay.
     fn apply_truncate(&mut self, place: usize, from: usize, number: usize, transaction: &Transaction) {
         let death = Death {
             version: transaction.version,
@@ -140,7 +140,7 @@ impl World {
                     }
                 }
             }
-            // What is written here from now on has seen the answer.
+            // Later local writes have seen the fetched row.
             let learned = change.row_version.timestamp().0;
             if let Some(node) = self.nodes.get_mut(place)
                 && self.broken != Breakage::AnswerNotTold
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// What is known of a key, as the rule is told.
+    /// The local state of a key, as it is passed to the rule.
     fn standing(&self, place: usize, key: Key, remote: Version) -> Standing {
         let Some(node) = self.nodes.get(place) else {
             return Standing::default();
@@ -188,7 +188,7 @@ impl World {
         standing
     }
 
-    /// Who had seen what. A server knows it from its streams; here the logs tell.
+    /// Which versions each writer had seen. A server knows this from its streams; the model reads the logs.
     fn knowledge(
         &self,
         place: usize,

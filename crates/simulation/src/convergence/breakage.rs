@@ -1,21 +1,21 @@
-//! Rules broken on purpose, to prove that histories find it out.
+//! Deliberately broken rules, to prove that the simulation detects them.
 
-/// What is broken.
+/// The rule that is broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Breakage {
     /// Nothing.
     None,
     /// Of two versions with equal times the one that is there wins, on each node.
     TieByNode,
-    /// Deletes are not remembered.
+    /// No tombstones are recorded.
     ForgottenDeletes,
     /// A row whose version is no longer known counts as the newest.
     FrozenIsNewest,
     /// `ha.row_versions` is not consulted.
     NoRowVersions,
-    /// A column that came unchanged is taken from whatever row is there.
+    /// A column sent as unchanged is taken from whatever row is there.
     UnchangedFromAnywhere,
-    /// Every change counts in the life of the row that is here.
+    /// Every change counts in the local row's generation.
     OneLife,
     /// A repeated transaction is applied again.
     AppliedTwice,
@@ -29,15 +29,15 @@ pub enum Breakage {
     LosersNotMerged,
     /// A TRUNCATE empties the table, newer rows included.
     TruncateTakesAll,
-    /// A writer's knowledge of deletes is forgotten as early as in tables without merge columns.
+    /// Tombstones are pruned at the applied watermark, as in tables without merge columns.
     ForgetsBeforeAcknowledged,
-    /// A writer forgets a delete that all others know before it has told them that it knows it too.
+    /// A writer prunes a tombstone that all others know before it has announced that it knows it too.
     ForgetsBeforeTelling,
-    /// A row that was asked for does not raise the clock floor.
+    /// A fetched row does not raise the clock floor.
     AnswerBelowFloor,
-    /// A writer does not tell what it had asked for.
+    /// A writer does not announce that it has fetched rows.
     AnswerNotTold,
-    /// Versions are not compared: the last to come wins.
+    /// Versions are not compared: the last to arrive wins.
     LastToCome,
 }
 

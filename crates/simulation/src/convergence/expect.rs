@@ -1,5 +1,5 @@
-//! What a table must hold once everything has arrived, computed from the changes alone: sorted by version, without any
-//! order of arrival, without anything that a node knows.
+//! The oracle: computes a table's final contents from the changes alone, sorted by version, without any order of
+//! arrival or node state.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use pg_ha_replication::conflict::{Death, Kind, MergeRule, greater, lesser};
 
 use super::{Key, Row, RowStep, Settings, Step, Transaction};
 
-/// The expected end.
+/// The expected final state.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Expected {
     pub(super) visible: BTreeMap<Key, (Row, Version)>,
@@ -45,7 +45,7 @@ pub(super) fn expect(logs: &[Vec<Transaction>], settings: &Settings) -> Expected
     expected
 }
 
-/// What happened to a key, from the oldest version to the newest.
+/// The events of a key, from the oldest version to the newest.
 fn history(logs: &[Vec<Transaction>], key: Key) -> Vec<(Version, Event<'_>)> {
     let mut events = Vec::new();
     for transaction in logs.iter().flatten() {

@@ -1,4 +1,4 @@
-//! The course of a history.
+//! The event loop: plays one random history and checks its result.
 
 use pg_ha_replication::conflict::RowVersion;
 use pg_ha_replication::conflict::types::{ConflictType, Resolution};
@@ -15,37 +15,37 @@ pub struct World {
     pub(super) broken: Breakage,
     pub(super) random: Random,
     pub(super) nodes: Vec<Node>,
-    /// What each node has committed: the streams.
+    /// Each node's committed transactions: the streams.
     pub(super) logs: Vec<Vec<Transaction>>,
     pub(super) now: i64,
     pub(super) next_value: u32,
     pub(super) conflicts: Vec<(ConflictType, Resolution)>,
-    /// Changes that were set aside.
+    /// Changes that were quarantined.
     pub(super) refused: usize,
     /// Transactions that were not newer than a row which their node had.
     pub(super) backdated: usize,
-    /// Rows that were asked for.
+    /// Rows that were fetched from a provider.
     pub(super) asked: usize,
 }
 
-/// What a history consisted of.
+/// Statistics of a history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Committed transactions, on all nodes.
     pub transactions: usize,
     /// Reported conflicts.
     pub conflicts: usize,
-    /// Changes that were set aside.
+    /// Changes that were quarantined.
     pub refused: usize,
-    /// Rows that were asked for.
+    /// Rows that were fetched from a provider.
     pub asked: usize,
-    /// Rows that wait at the end, on all nodes.
+    /// Rows that are parked at the end, on all nodes.
     pub waiting: usize,
     /// How often each type of conflict was reported, in the order of [`ConflictType::ALL`].
     pub types: [usize; ConflictType::ALL.len()],
 }
 
-/// The history of a seed. An error says which nodes ended how.
+/// Runs the history of a seed. An error describes how a node differs from the expected state.
 pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     let mut random = Random::new(seed);
     let settings = Settings::draw(&mut random);
@@ -79,7 +79,7 @@ impl World {
         }
     }
 
-    /// What happened.
+    /// The statistics so far.
     pub fn summary(&self) -> Summary {
         Summary {
             transactions: self.logs.iter().map(Vec::len).sum(),
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// Lets things happen.
+    /// Plays the random events.
     pub fn play(&mut self) {
         for _ in 0..self.settings.events {
             self.now += self.random.between(0, self.settings.tick);
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// A node that has nothing to send tells how far it is.
+    /// An idle node sends its watermark message.
     fn heartbeat(&mut self, from: usize, to: usize) {
         let (Some(sender), Some(log)) = (self.nodes.get_mut(from), self.logs.get(from)) else {
             return;
@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    /// What was not flushed is lost; the local commits flush what came before them.
+    /// Loses the unflushed state; local commits flush everything before them.
     fn crash(&mut self, place: usize) {
         if let Some(node) = self.nodes.get_mut(place) {
             node.state = node.durable.clone();
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    /// Whether a node has applied everything that anybody has committed.
+    /// Whether a node has applied all transactions of all nodes.
     pub(super) fn has_everything(&self, place: usize) -> bool {
         self.nodes.get(place).is_some_and(|node| {
             let lengths = self.logs.iter().map(Vec::len);
@@ -234,7 +234,7 @@ impl World {
             ));
         }
         if self.refused > 0 {
-            // What was set aside is visible, and the nodes differ by it.
+            // Quarantined changes are visible to the operator, and the nodes differ by them.
             return match self.settings.death_limit {
                 Some(_) => Ok(()),
                 None => Err(format!("{} changes were set aside", self.refused)),
@@ -258,7 +258,7 @@ impl World {
                 let fits = match (&found, wanted) {
                     (None, None) => true,
                     (Some(found), Some((row, version))) => {
-                        // A version that every change to come is newer than may be forgotten.
+                        // A version at or below the applied watermark may have been pruned.
                         let known = match found.version {
                             RowVersion::Known(known) => {
                                 known == *version || version.timestamp.0 <= node.settled()

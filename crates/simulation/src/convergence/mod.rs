@@ -1,7 +1,7 @@
-//! Several nodes that write one table at once, and whether they end alike.
+//! Convergence simulation: several nodes write one table concurrently and must end in the same state.
 //!
 //! [`run`] makes a history from a seed, lets everything arrive, and compares all nodes with each other and with what
-//! [`expect`](mod@expect) computes from the changes alone, whatever the order in which they arrived: rows, waiting rows
+//! [`expect`](mod@expect) computes from the changes alone, whatever the order in which they arrived: rows, parked rows
 //! and true versions.
 
 mod apply;
@@ -40,7 +40,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// Whether a unique constraint keeps these rows apart.
+    /// Whether these rows violate a unique constraint together.
     pub fn rivals(&self, other: &Row) -> bool {
         self.unique
             .iter()
@@ -63,11 +63,11 @@ pub enum Step {
 pub struct RowStep {
     /// The key.
     pub key: Key,
-    /// What is done to it.
+    /// The operation.
     pub kind: Kind,
     /// Which delete of the key in its transaction.
     pub step: u32,
-    /// What the writer's node remembered of deletes of the key.
+    /// The key's tombstone on the writer's node.
     pub after: Option<Death>,
     /// The newest delete of the key that the writer's node ever knew: for the expectation, not in the stream.
     pub true_after: Option<Death>,
@@ -88,20 +88,20 @@ pub struct Transaction {
     pub seen: Vec<usize>,
     /// When the newest of them committed.
     pub seen_times: Vec<i64>,
-    /// Up to here its writer's node had applied everything, as far as it had told.
+    /// The applied watermark that its writer's node had announced.
     pub settled: i64,
-    /// What its writer's node had asked for is not newer than this; `i64::MIN` where `seen` covers it.
+    /// The newest version that its writer's node had fetched; `i64::MIN` where `seen` covers it.
     pub ahead: i64,
-    /// What it did.
+    /// Its changes.
     pub steps: Vec<Step>,
 }
 
-/// The number of the node at a place.
+/// The id of the node with this index.
 fn node_id(place: usize) -> NodeId {
     NodeId::new(place as u32 + 1).unwrap_or(NodeId::MAX)
 }
 
-/// The place of the node with a number.
+/// The index of the node with this id.
 fn place_of(node: NodeId) -> usize {
     usize::from(node.get()) - 1
 }

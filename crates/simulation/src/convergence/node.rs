@@ -1,4 +1,4 @@
-//! A node as far as its table is concerned.
+//! The model of a node: one table and its conflict metadata.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use super::{Key, Row, place_of, version};
 #[derive(Debug, Clone)]
 struct Stored {
     row: Row,
-    /// What the commit-timestamp store says of its xmin.
+    /// The commit timestamp and origin of its xmin.
     written: Version,
-    /// Tells this tuple from all others.
+    /// Identifies this tuple.
     stamp: u64,
 }
 
@@ -29,7 +29,7 @@ struct Entry {
     null_in_newest: bool,
 }
 
-/// A row, in the table or waiting for a unique value.
+/// A row, in the table or parked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The row.
@@ -40,7 +40,7 @@ pub struct Candidate {
     pub null_in_newest: bool,
 }
 
-/// What a crash may lose.
+/// A node's state; a crash resets it to its durable copy.
 #[derive(Debug, Clone)]
 pub(super) struct State {
     rows: BTreeMap<Key, Stored>,
@@ -56,19 +56,19 @@ pub(super) struct State {
     pub(super) applied: Vec<i64>,
     /// Up to here everything of each node is applied.
     pub(super) heard: Vec<i64>,
-    /// Up to here each node had applied everything, when it wrote what is applied here.
+    /// The applied watermark that each node has reported.
     pub(super) told: Vec<i64>,
-    /// Up to when this node had applied everything, as its stream has told: that is seldom.
+    /// The applied watermark that this node last announced in its stream, which it does seldom.
     pub(super) announced: i64,
     /// The newest commit time on this node, local or applied.
     pub(super) floor: i64,
-    /// The newest version of what was asked for.
+    /// The newest version of a fetched row.
     pub(super) ahead: i64,
-    /// Rows that were gone when they were asked for had been deleted by then.
+    /// Rows that were gone when they were fetched had been deleted by this time.
     pub(super) left_out: i64,
     /// The commit-timestamp store knows nothing older.
     frozen: i64,
-    /// Up to here deletes were forgotten because they were too many.
+    /// Tombstones up to this time were pruned early because there were too many.
     pub(super) forgotten: i64,
     next_stamp: u64,
 }
@@ -118,7 +118,7 @@ impl Node {
         self.state.rows.iter().map(|(key, stored)| (*key, &stored.row))
     }
 
-    /// The row of a key, in the table or waiting.
+    /// The row of a key, in the table or parked.
     pub fn candidate(&self, key: Key) -> Option<Candidate> {
         if let Some(waiting) = self.state.waiting.get(&key) {
             return Some(waiting.clone());
@@ -226,8 +226,8 @@ impl Node {
         self.state.rows.insert(key, Stored { row, written, stamp });
     }
 
-    /// Lets rows wait that have a unique value which a newer one in the table has. A server does this with the change that
-    /// brings the newer one; rows return later.
+    /// Parks the rows that share a unique value with a newer row in the table. A server does this when it applies the
+    /// newer row; rows are unparked later.
     pub(super) fn give_way(&mut self) {
         loop {
             let beaten = self
@@ -264,7 +264,7 @@ impl Node {
         self.pin_versions();
     }
 
-    /// The true version of a row that another one waits for is kept, whatever becomes of the commit-timestamp store.
+    /// Records the true version of each row that blocks a parked row, since its commit timestamp may be truncated.
     fn pin_versions(&mut self) {
         let wanted = self
             .state
@@ -305,25 +305,25 @@ impl Node {
         place(&rank(key), rivals.map(|(rival, _)| rank(*rival))) == Placement::Stands
     }
 
-    /// Nothing of other nodes that is as old as this can still arrive.
+    /// The applied watermark: no change of another node that is as old as this can still arrive.
     pub(super) fn settled(&self) -> i64 {
         settled(&self.state, self.id)
     }
 
-    /// Up to here everything is applied, that of one node left aside.
+    /// The applied watermark over all other nodes except one.
     pub(super) fn has_all_but(&self, place: usize) -> i64 {
         let heard = self.others().filter(|other| *other != place);
         let heard = heard.filter_map(|other| self.state.heard.get(other));
         heard.min().copied().unwrap_or(i64::MAX)
     }
 
-    /// Its stream tells how far everything is.
+    /// Announces the applied watermark in the node's stream.
     pub(super) fn announce(&mut self) {
         self.state.announced = self.state.announced.max(self.settled());
     }
 
-    /// Every change that can still arrive was written by a node that knew all deletes up to this, and the others know the same
-    /// of this one.
+    /// The cluster watermark: every change that can still arrive was written by a node that knew all deletes up to this
+    /// time, and the other nodes know the same of this one.
     pub(super) fn acknowledged(&self) -> i64 {
         let announced = match self.broken {
             Breakage::ForgetsBeforeTelling => i64::MAX,
@@ -342,7 +342,7 @@ impl Node {
         (0..self.state.heard.len()).filter(move |other| *other != here)
     }
 
-    /// Forgets what can make no difference any more; freezes rows too.
+    /// Prunes metadata that is no longer needed, and freezes rows.
     pub(super) fn vacuum(&mut self, merges: bool) {
         self.settle(version(self.state.floor, self.id));
         let settled = self.settled();
@@ -374,7 +374,7 @@ impl Node {
         }
     }
 
-    /// Forgets the oldest deletes if there are more than the limit.
+    /// Prunes the oldest tombstones if there are more than the limit.
     pub(super) fn bound_deaths(&mut self, limit: usize) {
         while self.state.deaths.len() > limit {
             let oldest = self.state.deaths.iter().map(|(key, death)| (*death, *key)).min();
@@ -385,7 +385,7 @@ impl Node {
     }
 }
 
-/// Up to here everything of other nodes is applied.
+/// The applied watermark of a state.
 pub(super) fn settled(state: &State, here: NodeId) -> i64 {
     let others = state
         .heard

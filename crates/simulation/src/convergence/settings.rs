@@ -1,10 +1,10 @@
-//! What a history is like.
+//! Parameters of a simulated history.
 
 use pg_ha_replication::conflict::MergeRule;
 
 use crate::random::Random;
 
-/// What a history is like; drawn from the seed, or made up by a test.
+/// The parameters of a history; drawn from the seed, or chosen by a test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// 3..=5
@@ -33,11 +33,11 @@ pub struct Settings {
     pub tick: i64,
     /// Parts of 100 of the events that are crashes.
     pub crashes: usize,
-    /// Parts of 100 of the events that forget what may be forgotten.
+    /// Parts of 100 of the events that prune metadata.
     pub vacuums: usize,
     /// Nodes write only when they have applied everything: nothing is concurrent.
     pub in_turn: bool,
-    /// At most this many deletes are remembered.
+    /// At most this many tombstones are kept.
     pub death_limit: Option<usize>,
 }
 
@@ -66,7 +66,7 @@ impl Settings {
             crashes: *random.choose(&[0, 5]).unwrap_or(&0),
             vacuums: *random.choose(&[0, 5, 20]).unwrap_or(&0),
             in_turn: random.percent(10),
-            // With merge columns a writer that forgot a delete early cannot be told from one that never knew it.
+            // With merge columns a writer that pruned a tombstone early looks like one that never knew the delete.
             death_limit: (merges.is_none() && random.percent(10)).then(|| random.below(3)),
         }
     }

@@ -1,4 +1,4 @@
-//! Transactions of the users of one node: plain SQL, of which nothing of ours knows more than a trigger or the WAL does.
+//! Local transactions: plain SQL of a node's users, of which pg_ha knows only what a trigger or the WAL shows.
 
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::conflict::{Death, Kind, MergeRule, RowVersion, greater, lesser};
@@ -27,7 +27,7 @@ impl World {
         let own = version(timestamp, node.id);
         let is_newer = |key| matches!(node.standing(key).row, Some(RowVersion::Known(row)) if row > own);
         self.backdated += usize::from(node.keys().into_iter().any(is_newer));
-        // Not drawn: seeds go on meaning the same histories.
+        // No random draw, so that seeds keep their histories.
         if timestamp % 3 == 0
             && let Some(node) = self.nodes.get_mut(place)
         {
@@ -146,7 +146,7 @@ impl World {
             _ => number(&mut self.random, -2),
         };
         let mut bound = number(&mut self.random, 0);
-        // A trigger keeps the greater (lesser) value: within a row's life such a column only grows (shrinks).
+        // A trigger keeps the greater (lesser) value: within a row generation such a column only grows (shrinks).
         match (old, self.settings.merges) {
             (Some(old), Some(MergeRule::Max)) => bound = greater(old.bound, bound),
             (Some(old), Some(MergeRule::Min)) => bound = lesser(old.bound, bound),
@@ -161,7 +161,7 @@ impl World {
         })
     }
 
-    /// Whether a user may bring a row to this key. Where a row of the key waits, an insert would hide what it counted.
+    /// Whether a user may create a row with this key. If the key's row is parked, an insert would hide its counter.
     fn may_arrive(&self, place: usize, key: Key) -> bool {
         self.nodes.get(place).is_some_and(|node| {
             node.row(key).is_none() && !(self.settings.merges.is_some() && node.waits(key))

@@ -19,8 +19,8 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// `shape`: the provider's description, whose key tuples have the columns `sent`. The local table has the key `key`,
-    /// which may be empty, and has merge columns if `merges`.
+    /// `shape`: the provider's description, whose key tuples have the columns `sent`. The local table has the key
+    /// `key`, which may be empty, and has merge columns if `merges`.
     pub fn new(shape: &Shape, sent: Vec<usize>, key: Vec<usize>, merges: bool) -> Marks {
         // With whole old rows, a forwarder sends its own old row, which need not be the writer's.
         let by_local_key = !shape.is_keyed() && !key.is_empty();

@@ -257,8 +257,8 @@ fn steps() -> impl Strategy<Value = Vec<Vec<Step>>> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Two paths, one of which delivers only some rows (as a filter by key does), in any interleaving: the table ends up
-    /// as at the origin, and if both deliver everything, each change is written once.
+    /// Two paths, one of which delivers only some rows (as a filter by key does), in any interleaving: the table ends
+    /// up as at the origin, and if both deliver everything, each change is written once.
     #[test]
     fn two_ways_make_one_history(raw in steps(), choices in prop::collection::vec(any::<bool>(), 30), rows in 0..5u8) {
         let (transactions, wanted) = history(&raw);

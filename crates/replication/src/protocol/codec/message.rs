@@ -113,8 +113,8 @@ pub struct Begin<'a> {
     pub lane: u16,
     /// The nodes between the origin and the provider that it passed, in that order.
     pub via: List<'a, NodeId>,
-    /// The version vector: how far the writer's node had applied each other origin. Only entries that changed since they
-    /// were last sent in this session.
+    /// The version vector: how far the writer's node had applied each other origin. Only entries that changed since
+    /// they were last sent in this session.
     pub seen: List<'a, Seen>,
 }
 

@@ -37,9 +37,9 @@
 //!
 //! # Merged columns
 //!
-//! A pre-image ([`Prior`]) directly precedes its insert or update, in the same frame. It is sent only if it has content:
-//! the old values of the delta columns that an update changed, or the newest delete of the row's key that the writer
-//! knew. Its tuple has all of the relation's columns; those without an old value are *unchanged*.
+//! A pre-image ([`Prior`]) directly precedes its insert or update, in the same frame. It is sent only if it has
+//! content: the old values of the delta columns that an update changed, or the newest delete of the row's key that the
+//! writer knew. Its tuple has all of the relation's columns; those without an old value are *unchanged*.
 //!
 //! # Transactions in progress
 //!
@@ -50,8 +50,8 @@
 //! whether it is about transactions in progress ([`is_streamed`]), and chunks can be spooled as they are.
 //!
 //! Rows in chunks refer to relations that the same transaction described in its chunks; other transactions'
-//! descriptions do not affect them. A [`Relation`] stays valid even if its subtransaction is aborted. After `c`, `P` and
-//! `K` every relation is described again before other transactions use it.
+//! descriptions do not affect them. A [`Relation`] stays valid even if its subtransaction is aborted. After `c`, `P`
+//! and `K` every relation is described again before other transactions use it.
 //!
 //! # Prepared transactions
 //!

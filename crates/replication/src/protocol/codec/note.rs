@@ -1,8 +1,9 @@
 //! Pre-image message: a transactional logical message that a table's trigger writes to the WAL before a change. The
 //! output plugin of the same server turns it into a [`super::Prior`].
 //!
-//! `kind u8 (b'I' insert, b'U' update), relation u32, after u8 (0, 1), if 1: timestamp i64, origin u16, step u32; varint
-//! count, and for each old value: column u16, null u8 (0, 1), unless null: byte string`. Numbers are little-endian.
+//! `kind u8 (b'I' insert, b'U' update), relation u32, after u8 (0, 1), if 1: timestamp i64, origin u16, step u32;
+//! varint count, and for each old value: column u16, null u8 (0, 1), unless null: byte string`. Numbers are
+//! little-endian.
 //!
 //! A value is as the server has it in memory: what its type's length says, or the content of a variable-length value,
 //! neither compressed nor out of line. Nothing but the same server reads it.
@@ -26,7 +27,8 @@ pub enum NoteKind {
 /// A pre-image, borrowed from the WAL message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note<'a> {
-    /// Which change follows. If a different change follows, the pre-image is ignored: the row was not written after all.
+    /// Which change follows. If a different change follows, the pre-image is ignored: the row was not written after
+    /// all.
     pub kind: NoteKind,
     /// The table that has the row, by oid.
     pub relation: u32,
