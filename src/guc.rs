@@ -30,7 +30,7 @@ pub(crate) fn register() {
 }
 
 fn text(setting: &GucSetting<Option<CString>>) -> Option<String> {
-    let value = setting.get()?.to_string_lossy().trim().to_owned();
+    let value = pg_ha_model::raw_text::decode(setting.get()?.to_bytes().trim_ascii());
     (!value.is_empty()).then_some(value)
 }
 

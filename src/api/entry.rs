@@ -1,5 +1,6 @@
 //! The functions PostgreSQL calls by name: each one a thunk into safe code. Their SQL declarations are written
-//! by hand in `sql/`, where argument names, comments and grants stand beside them.
+//! by hand in `sql/`, where argument names, comments and grants stand beside them. Text has the types of
+//! [`crate::pg::text`] in their signatures.
 #![allow(unsafe_code)]
 #![allow(
     clippy::type_complexity,
@@ -26,8 +27,8 @@ use super::status::events;
 use super::subscription::{self, NewSubscription, alter, options, tablesync};
 use super::wait::{slot_confirm, sync_event as sync_event_api};
 use crate::pg::error::answer;
-use crate::pg::name::Name;
 use crate::pg::server;
+use crate::pg::text::{Json, Name, Text, TextArray};
 
 /// An interval's length; a negative one is none.
 pub(super) fn duration(interval: Interval) -> Duration {
@@ -37,33 +38,33 @@ pub(super) fn duration(interval: Interval) -> Duration {
     Duration::from_micros(u64::try_from(micros.max(0)).unwrap_or(u64::MAX))
 }
 
-fn text(name: Option<Name>) -> Option<String> {
-    name.map(|Name(text)| text)
+fn text(argument: Option<impl Into<String>>) -> Option<String> {
+    argument.map(Into::into)
 }
 
 // Nodes
 
 #[pg_extern(sql = false)]
-fn mask_dsn(dsn: &str) -> String {
-    pg_ha_model::conninfo::mask(dsn)
+fn mask_dsn(dsn: Text) -> Text {
+    Text(pg_ha_model::conninfo::mask(&dsn.0))
 }
 
 #[pg_extern(sql = false)]
 fn node_create(
     node_name: Option<Name>,
-    dsn: Option<String>,
+    dsn: Option<Text>,
     group_name: Option<Name>,
     node_id: Option<i32>,
-    region: Option<String>,
-    info: Option<JsonB>,
+    region: Option<Text>,
+    info: Option<Json>,
 ) -> i32 {
     answer(node::node_create(node::NewNode {
         node_name: text(node_name),
-        dsn,
+        dsn: text(dsn),
         group_name: text(group_name),
         node_id,
-        region,
-        info,
+        region: text(region),
+        info: info.map(|Json(value)| JsonB(value)),
     }))
 }
 
@@ -73,8 +74,8 @@ fn node_drop(node_name: Option<Name>, if_exists: Option<bool>) -> bool {
 }
 
 #[pg_extern(sql = false)]
-fn node_set(node_name: Option<Name>, option: Option<String>, value: Option<String>) {
-    answer(node::node_set(text(node_name), option, value));
+fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) {
+    answer(node::node_set(text(node_name), text(option), text(value)));
 }
 
 #[pg_extern(sql = false)]
@@ -84,9 +85,9 @@ fn node_info() -> TableIterator<
         name!(node_id, i32),
         name!(node_name, Name),
         name!(group_name, Name),
-        name!(system_identifier, String),
+        name!(system_identifier, Text),
         name!(dbname, Name),
-        name!(extension_version, String),
+        name!(extension_version, Text),
         name!(protocol_version, i32),
     ),
 > {
@@ -95,16 +96,17 @@ fn node_info() -> TableIterator<
         info.node.node_id,
         Name(info.node.node_name),
         Name(info.node.group_name),
-        info.node.system_identifier,
+        Text(info.node.system_identifier),
         Name(info.dbname),
-        info.extension_version,
+        Text(info.extension_version),
         info.protocol_version,
     ))
 }
 
 #[pg_extern(sql = false)]
-fn node_exchange(nodes: Option<JsonB>) -> JsonB {
-    answer(required("nodes", nodes).and_then(handshake::node_exchange))
+fn node_exchange(nodes: Option<Json>) -> Json {
+    let nodes = required("nodes", nodes.map(|Json(value)| JsonB(value)));
+    Json(answer(nodes.and_then(handshake::node_exchange)).0)
 }
 
 // Replication sets
@@ -157,16 +159,16 @@ fn repset_add_table(
     set_name: Option<Name>,
     relation: Option<Oid>,
     synchronize_data: Option<bool>,
-    columns: Option<Vec<Option<String>>>,
-    row_filter: Option<String>,
+    columns: Option<TextArray>,
+    row_filter: Option<Text>,
     include_partitions: Option<bool>,
 ) -> bool {
     answer(set_tables::repset_add_table(NewMember {
         set_name: text(set_name),
         relation,
         synchronize_data,
-        columns,
-        row_filter,
+        columns: columns.map(|TextArray(elements)| elements),
+        row_filter: text(row_filter),
         include_partitions,
     }))
 }
@@ -174,35 +176,35 @@ fn repset_add_table(
 #[pg_extern(sql = false)]
 fn repset_add_tables(
     set_name: Option<Name>,
-    pattern: Option<String>,
+    pattern: Option<Text>,
 ) -> TableIterator<
     'static,
     (
         name!(relation, Oid),
         name!(set_name, Option<Name>),
-        name!(reason, String),
+        name!(reason, Text),
     ),
 > {
     let path = server::search_path();
     let outcomes = answer(server::with_fixed_search_path(|| {
-        set_tables::repset_add_tables(text(set_name), pattern, &path)
+        set_tables::repset_add_tables(text(set_name), text(pattern), &path)
     }));
     TableIterator::new(
         outcomes
             .into_iter()
-            .map(|outcome| (outcome.relation, outcome.set_name.map(Name), outcome.reason)),
+            .map(|outcome| (outcome.relation, outcome.set_name.map(Name), Text(outcome.reason))),
     )
 }
 
 #[pg_extern(sql = false)]
 fn repset_add_all_tables(
     set_name: Option<Name>,
-    schema_names: Option<Vec<Option<String>>>,
+    schema_names: Option<TextArray>,
     synchronize_data: Option<bool>,
 ) -> bool {
     answer(set_tables::repset_add_all_tables(
         text(set_name),
-        schema_names,
+        schema_names.map(|TextArray(elements)| elements),
         synchronize_data,
     ))
 }
@@ -232,13 +234,17 @@ fn sync_seq(relation: Option<Oid>) -> bool {
 }
 
 #[pg_extern(sql = false)]
-fn column_set_merge(relation: Option<Oid>, column_name: Option<Name>, rule: Option<String>) {
-    answer(rules::column_set_merge(relation, text(column_name), rule));
+fn column_set_merge(relation: Option<Oid>, column_name: Option<Name>, rule: Option<Text>) {
+    answer(rules::column_set_merge(relation, text(column_name), text(rule)));
 }
 
 #[pg_extern(sql = false)]
-fn table_set_conflict(relation: Option<Oid>, conflict_type: Option<String>, resolver: Option<String>) {
-    answer(rules::table_set_conflict(relation, conflict_type, resolver));
+fn table_set_conflict(relation: Option<Oid>, conflict_type: Option<Text>, resolver: Option<Text>) {
+    answer(rules::table_set_conflict(
+        relation,
+        text(conflict_type),
+        text(resolver),
+    ));
 }
 
 #[pg_extern(sql = false)]
@@ -267,21 +273,21 @@ fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) {
 #[allow(clippy::too_many_arguments, reason = "the SQL function has them")]
 fn sub_create(
     subscription_name: Option<Name>,
-    provider_dsn: Option<String>,
-    replication_sets: Option<Vec<Option<String>>>,
+    provider_dsn: Option<Text>,
+    replication_sets: Option<TextArray>,
     synchronize_structure: Option<bool>,
     synchronize_data: Option<bool>,
-    forward_origins: Option<Vec<Option<String>>>,
+    forward_origins: Option<TextArray>,
     apply_delay: Option<Interval>,
     enabled: Option<bool>,
 ) -> i32 {
     answer(subscription::sub_create(NewSubscription {
         subscription_name: text(subscription_name),
-        provider_dsn,
-        replication_sets,
+        provider_dsn: text(provider_dsn),
+        replication_sets: replication_sets.map(|TextArray(elements)| elements),
         synchronize_structure,
         synchronize_data,
-        forward_origins,
+        forward_origins: forward_origins.map(|TextArray(elements)| elements),
         apply_delay,
         enabled,
     }))
@@ -324,10 +330,10 @@ fn sub_remove_repset(subscription_name: Option<Name>, replication_set: Option<Na
 }
 
 #[pg_extern(sql = false)]
-fn sub_alter_options(subscription_name: Option<Name>, options: Option<JsonB>) -> bool {
+fn sub_alter_options(subscription_name: Option<Name>, options: Option<Json>) -> bool {
     answer(options::sub_alter_options(
         text(subscription_name),
-        options.map(|JsonB(value)| value),
+        options.map(|Json(value)| value),
     ))
 }
 
@@ -363,8 +369,11 @@ fn sub_resync_table(subscription_name: Option<Name>, relation: Option<Oid>, trun
 }
 
 #[pg_extern(sql = false)]
-fn sub_cancel_copy(subscription_name: Option<Name>, table_name: Option<String>) -> bool {
-    answer(tablesync::sub_cancel_copy(text(subscription_name), table_name))
+fn sub_cancel_copy(subscription_name: Option<Name>, table_name: Option<Text>) -> bool {
+    answer(tablesync::sub_cancel_copy(
+        text(subscription_name),
+        text(table_name),
+    ))
 }
 
 #[pg_extern(sql = false)]
@@ -380,11 +389,11 @@ fn sub_wait_for_sync(subscription_name: Option<Name>, timeout: Option<Interval>)
 #[pg_extern(sql = false)]
 fn exception_retry(
     exception_id: Option<i64>,
-) -> TableIterator<'static, (name!(exception_id, i64), name!(ok, bool), name!(message, String))> {
+) -> TableIterator<'static, (name!(exception_id, i64), name!(ok, bool), name!(message, Text))> {
     TableIterator::new(
         answer(quarantine::exception_retry(exception_id))
             .into_iter()
-            .map(|retried| (retried.exception_id, retried.ok, retried.message)),
+            .map(|retried| (retried.exception_id, retried.ok, Text(retried.message))),
     )
 }
 
@@ -399,16 +408,22 @@ fn exception_discard(exception_id: Option<i64>) -> bool {
 fn doctor() -> TableIterator<
     'static,
     (
-        name!(check_name, String),
+        name!(check_name, Text),
         name!(ok, bool),
-        name!(found, String),
-        name!(wanted, String),
-        name!(hint, Option<String>),
+        name!(found, Text),
+        name!(wanted, Text),
+        name!(hint, Option<Text>),
     ),
 > {
     TableIterator::new(answer(doctor_api::doctor()).into_iter().map(|check| {
         let hint = (!check.hint.is_empty()).then_some(check.hint);
-        (check.name, check.ok, check.found, check.wanted, hint)
+        (
+            Text(check.name),
+            check.ok,
+            Text(check.found),
+            Text(check.wanted),
+            hint.map(Text),
+        )
     }))
 }
 
@@ -418,20 +433,20 @@ fn events_read() -> TableIterator<
     (
         name!(at, Option<TimestampWithTimeZone>),
         name!(node_name, Option<Name>),
-        name!(kind, String),
-        name!(severity, String),
-        name!(message, String),
-        name!(details, JsonB),
+        name!(kind, Text),
+        name!(severity, Text),
+        name!(message, Text),
+        name!(details, Json),
     ),
 > {
     TableIterator::new(answer(events::events_read()).into_iter().map(|event| {
         (
             event.at,
             event.node_name.map(Name),
-            event.kind,
-            event.severity,
-            event.message,
-            JsonB(event.details),
+            Text(event.kind),
+            Text(event.severity),
+            Text(event.message),
+            Json(event.details),
         )
     }))
 }

@@ -3,9 +3,11 @@
 use std::ffi::CString;
 use std::time::Duration;
 
+use pg_ha_model::raw_text;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 use super::{milliseconds, text};
+use crate::pg::encoding;
 
 static NODE_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static DATABASE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
@@ -74,12 +76,12 @@ pub(super) fn define() {
 
 /// `ha.node_name`, if set.
 pub(crate) fn node_name() -> Option<String> {
-    text(&NODE_NAME)
+    text(&NODE_NAME).map(|name| encoding::decode_either(&raw_text::encode(&name)))
 }
 
 /// `ha.database`, if set.
 pub(crate) fn database() -> Option<String> {
-    text(&DATABASE)
+    text(&DATABASE).map(|name| encoding::decode(&raw_text::encode(&name)))
 }
 
 /// `ha.state_directory`, if set.

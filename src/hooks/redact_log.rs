@@ -2,7 +2,6 @@
 //! `log_statement` every one. Those that hand us a connection string are written without its secrets, and so is the
 //! `primary_conninfo` that a reload has changed.
 
-use std::borrow::Cow;
 use std::ffi::{CStr, CString, c_char};
 use std::sync::OnceLock;
 
@@ -133,10 +132,10 @@ unsafe fn hide_parameters(data: &mut pg_sys::ErrorData) {
 
 /// # Safety
 ///
-/// `text` is null or zero-terminated, and lives as long as the result is used.
-unsafe fn text<'t>(text: *const c_char) -> Option<Cow<'t, str>> {
+/// `text` is null or zero-terminated.
+unsafe fn text(text: *const c_char) -> Option<String> {
     // SAFETY: promised by the caller.
-    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy())
+    (!text.is_null()).then(|| pg_ha_model::raw_text::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 
 /// # Safety
@@ -144,7 +143,7 @@ unsafe fn text<'t>(text: *const c_char) -> Option<Cow<'t, str>> {
 /// `context` is a living memory context.
 unsafe fn copied(text: &str, context: pg_sys::MemoryContext) -> *mut c_char {
     // What came from a text of C has no zero byte.
-    let text = CString::new(text).unwrap_or_default();
+    let text = CString::new(pg_ha_model::raw_text::encode(text)).unwrap_or_default();
     // SAFETY: copies up to the zero byte.
     unsafe { pg_sys::MemoryContextStrdup(context, text.as_ptr()) }
 }

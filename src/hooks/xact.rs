@@ -61,6 +61,7 @@ const FEATURES: [Feature; 8] = [
 
 /// Registers the callbacks. Called once, in `_PG_init`.
 pub(crate) fn register() {
+    crate::pg::message_encoding::register();
     // SAFETY: both are functions of a library that is never unloaded.
     unsafe {
         pg_sys::RegisterXactCallback(Some(on_transaction_event), std::ptr::null_mut());

@@ -155,6 +155,7 @@ pub(crate) fn connect(database: u32) {
             0,
         );
     }
+    super::message_encoding::install();
     super::pinned_settings::pin_worker();
 }
 
@@ -236,8 +237,8 @@ fn caught(error: pg_sys::panic::CaughtError) -> Caught {
     | CaughtError::RustPanic { ereport: report, .. }) = error;
     Caught {
         sqlstate: report.sql_error_code(),
-        message: report.message().to_owned(),
-        detail: report.detail().map(str::to_owned),
+        message: super::message_encoding::original(report.message()),
+        detail: report.detail().map(super::message_encoding::original),
     }
 }
 

@@ -5,12 +5,10 @@
 //! and architectures understand. Other built-in types go in their binary send form between servers of one major
 //! version, everything else as text.
 
-use std::ffi::CStr;
-
 use pg_ha_replication::protocol::codec::Encoder;
 use pgrx::pg_sys;
 
-use super::compat;
+use super::{compat, encoding};
 
 /// Built-in types that have a plain form.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -204,19 +202,7 @@ pub(crate) unsafe fn to_client(bytes: &[u8]) -> &[u8] {
 
 /// Text in the server's encoding.
 pub(crate) fn to_server(text: &str) -> Vec<u8> {
-    // SAFETY: the conversion returns its input, or nul-terminated memory of the current context, copied at once.
-    unsafe {
-        let converted = pg_sys::pg_any_to_server(
-            text.as_ptr().cast(),
-            text.len() as i32,
-            pg_sys::pg_enc::PG_UTF8 as i32,
-        );
-        if converted.cast_const().cast() == text.as_ptr() {
-            text.as_bytes().to_vec()
-        } else {
-            CStr::from_ptr(converted).to_bytes().to_vec()
-        }
-    }
+    encoding::encode(text).into_owned()
 }
 
 /// Text of the server (an identifier, say) in UTF-8.
@@ -224,14 +210,8 @@ pub(crate) fn to_server(text: &str) -> Vec<u8> {
 /// # Safety
 /// `name` is nul-terminated text in the server's encoding.
 pub(crate) unsafe fn identifier(name: *const core::ffi::c_char) -> String {
-    // SAFETY: the caller's promise; the conversion returns its input or nul-terminated memory.
-    unsafe {
-        let length = core::ffi::CStr::from_ptr(name).count_bytes() as i32;
-        let converted = pg_sys::pg_server_to_any(name, length, pg_sys::pg_enc::PG_UTF8 as i32);
-        core::ffi::CStr::from_ptr(converted)
-            .to_string_lossy()
-            .into_owned()
-    }
+    // SAFETY: the caller's promise.
+    encoding::decode(unsafe { core::ffi::CStr::from_ptr(name) }.to_bytes())
 }
 
 /// Whether values of the type may travel in PostgreSQL's binary form: a built-in type (only those have the same number

@@ -8,6 +8,8 @@ use pgrx::pg_sys::elog::PgLogLevel;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::panic::{CaughtError, ErrorReport};
 
+use super::{encoding, message_encoding};
+
 /// What the user is told. Build it with [`Report::new`], then return it as the error of a `Result`; the thunk that
 /// PostgreSQL called raises it once every destructor on the way has run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +93,8 @@ impl Report {
             );
             return;
         }
-        let mut report = ErrorReport::new(self.code, self.message, "pg_ha");
+        message_encoding::install();
+        let mut report = ErrorReport::new(self.code, self.message, message_encoding::OUR_FUNCTIONS);
         if let Some(detail) = self.detail {
             report = report.set_detail(detail);
         }
@@ -113,7 +116,7 @@ fn tell(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&
         fn errhint(format: *const c_char, ...) -> c_int;
         fn errfinish(file: *const c_char, line: c_int, function: *const c_char);
     }
-    let text = |text: &str| CString::new(text.replace('\0', "")).unwrap_or_default();
+    let text = |text: &str| encoding::c_string(&text.replace('\0', "")).unwrap_or_default();
     let (message, detail, hint) = (text(message), detail.map(text), hint.map(text));
     let pointer = |text: &Option<CString>| text.as_ref().map_or(core::ptr::null(), |text| text.as_ptr());
     let (message, detail, hint) = (message.as_ptr(), pointer(&detail), pointer(&hint));
@@ -170,7 +173,7 @@ pub(crate) fn explaining<T>(
     }))
     .catch_others(move |caught| match caught {
         CaughtError::PostgresError(error) | CaughtError::ErrorReport(error) => {
-            let mut words = error.message().to_owned();
+            let mut words = message_encoding::original(error.message());
             if let Some(first) = words.get(..1).map(str::to_uppercase) {
                 words.replace_range(..1, &first);
             }

@@ -10,7 +10,10 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::raw_text;
 use pgrx::pg_sys;
+
+use super::encoding;
 
 /// How a wait treats requests to cancel or terminate this session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +84,7 @@ impl Connection {
     ) -> Result<Connection, Error> {
         let owned = parameters
             .iter()
-            .map(|(keyword, value)| Ok((c_string(keyword)?, c_string(value)?)))
+            .map(|(keyword, value)| Ok((parameter(keyword)?, parameter(value)?)))
             .collect::<Result<Vec<_>, Error>>()?;
         let mut keywords: Vec<*const c_char> = owned.iter().map(|(keyword, _)| keyword.as_ptr()).collect();
         let mut values: Vec<*const c_char> = owned.iter().map(|(_, value)| value.as_ptr()).collect();
@@ -261,7 +264,10 @@ pub(super) unsafe fn tell_sqlstates(raw: *mut PgConn) {
 /// A live connection.
 pub(super) unsafe fn message_of(raw: *const PgConn) -> String {
     // SAFETY: the caller's promise; the text is copied at once.
-    read_message(&unsafe { text_at(PQerrorMessage(raw)) }.unwrap_or_default()).1
+    read_message(&encoding::decode_either(
+        unsafe { CStr::from_ptr(PQerrorMessage(raw)) }.to_bytes(),
+    ))
+    .1
 }
 
 /// Why there is no connection.
@@ -270,7 +276,9 @@ pub(super) unsafe fn message_of(raw: *const PgConn) -> String {
 /// A live connection.
 pub(super) unsafe fn refusal_of(raw: *const PgConn) -> Error {
     // SAFETY: the caller's promise; the text is copied at once.
-    let (sqlstate, message) = read_message(&unsafe { text_at(PQerrorMessage(raw)) }.unwrap_or_default());
+    let (sqlstate, message) = read_message(&encoding::decode_either(
+        unsafe { CStr::from_ptr(PQerrorMessage(raw)) }.to_bytes(),
+    ));
     Error::Connect { sqlstate, message }
 }
 
@@ -371,8 +379,14 @@ impl Drop for QueryResult {
     }
 }
 
+/// A connection parameter. The server converts nothing before a session has started, so it is the same from every process.
+pub(super) fn parameter(text: &str) -> Result<CString, Error> {
+    CString::new(raw_text::encode(text)).map_err(|_| Error::ZeroByte)
+}
+
+/// Text for a session, whose client encoding is our database's.
 pub(super) fn c_string(text: &str) -> Result<CString, Error> {
-    CString::new(text).map_err(|_| Error::ZeroByte)
+    encoding::c_string(text).map_err(|_| Error::ZeroByte)
 }
 
 /// # Safety
@@ -382,7 +396,7 @@ unsafe fn text_at(text: *const c_char) -> Option<String> {
         return None;
     }
     // SAFETY: as the caller promises.
-    Some(unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
+    Some(encoding::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 
 pub(super) extern "C" fn ignore_notice(_arg: *mut c_void, _message: *const c_char) {}

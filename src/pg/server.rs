@@ -5,7 +5,10 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use pg_ha_model::raw_text;
 use pgrx::pg_sys;
+
+use super::encoding;
 
 /// Whether the postmaster is loading `shared_preload_libraries` right now.
 pub(crate) fn is_preloading() -> bool {
@@ -43,7 +46,7 @@ pub(crate) fn setting(name: &str) -> Option<String> {
 
 /// Sets a setting of the server, whatever its files say. In a postmaster that starts.
 pub(crate) fn override_setting(name: &str, value: &str) {
-    let (Ok(name), Ok(value)) = (CString::new(name), CString::new(value)) else {
+    let (Ok(name), Ok(value)) = (CString::new(name), CString::new(raw_text::encode(value))) else {
         return;
     };
     let (context, source) = (
@@ -58,7 +61,7 @@ pub(crate) fn override_setting(name: &str, value: &str) {
 pub(crate) fn is_stopping() -> bool {
     /// The line of the lock file that says so: LOCK_FILE_LINE_PM_STATUS of miscadmin.h.
     const STATUS: usize = 8;
-    std::fs::read_to_string(data_directory().join("postmaster.pid")).is_ok_and(|lock| {
+    encoding::read_file(data_directory().join("postmaster.pid")).is_ok_and(|lock| {
         lock.lines()
             .nth(STATUS - 1)
             .is_some_and(|status| status.trim() == "stopping")
@@ -75,7 +78,7 @@ pub(crate) fn is_ordinary() -> bool {
 /// The data directory's absolute path.
 pub(crate) fn data_directory() -> PathBuf {
     // SAFETY: set before any library is loaded and never changed.
-    PathBuf::from(unsafe { owned(pg_sys::DataDir) }.unwrap_or_default())
+    encoding::os_string(&unsafe { owned(pg_sys::DataDir) }.unwrap_or_default()).into()
 }
 
 /// The number that all copies of one `initdb` share.
@@ -113,15 +116,15 @@ pub(crate) fn database_oid() -> u32 {
 /// The name of a database, if there is one with this oid. Needs a transaction.
 pub(crate) fn database_name(oid: u32) -> Option<String> {
     // SAFETY: a catalog lookup; returns null or a palloc'ed text, copied at once.
-    unsafe { owned(pg_sys::get_database_name(pg_sys::Oid::from(oid))) }
+    unsafe { catalog_name(pg_sys::get_database_name(pg_sys::Oid::from(oid))) }
 }
 
 /// Schema and name of a relation of this database. Needs a transaction.
 pub(crate) fn relation_name(relation: pg_sys::Oid) -> Option<(String, String)> {
     // SAFETY: catalog lookups; each returns null or a palloc'ed text, copied at once.
     unsafe {
-        let name = owned(pg_sys::get_rel_name(relation))?;
-        let schema = owned(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(relation)))?;
+        let name = catalog_name(pg_sys::get_rel_name(relation))?;
+        let schema = catalog_name(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(relation)))?;
         Some((schema, name))
     }
 }
@@ -154,7 +157,7 @@ pub(crate) fn own_program() -> PathBuf {
         static my_exec_path: [c_char; pg_sys::MAXPGPATH as usize];
     }
     // SAFETY: set by the postmaster and inherited; never changed.
-    PathBuf::from(unsafe { owned(my_exec_path.as_ptr()) }.unwrap_or_default())
+    encoding::os_string(&unsafe { owned(my_exec_path.as_ptr()) }.unwrap_or_default()).into()
 }
 
 /// Where a program of this PostgreSQL installation is: beside the server's own.
@@ -323,7 +326,16 @@ pub(crate) fn interrupt_requested() -> bool {
     unsafe { pg_sys::QueryCancelPending != 0 || pg_sys::ProcDiePending != 0 }
 }
 
-/// Copies a C string; `None` for null.
+/// Copies a name from the catalogs; `None` for null.
+///
+/// # Safety
+/// As [`owned`].
+unsafe fn catalog_name(name: *const c_char) -> Option<String> {
+    // SAFETY: as the caller promises.
+    (!name.is_null()).then(|| unsafe { super::datum::identifier(name) })
+}
+
+/// Copies a C string that has no declared encoding, such as a setting or a path; `None` for null.
 ///
 /// # Safety
 /// `text` is null or zero-terminated and valid during the call.
@@ -332,7 +344,7 @@ unsafe fn owned(text: *const c_char) -> Option<String> {
         return None;
     }
     // SAFETY: as the caller promises.
-    Some(unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
+    Some(raw_text::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 
 /// A time such that all of this server's commits up to it are in the WAL, and later ones bear a later time: a little

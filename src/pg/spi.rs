@@ -1,13 +1,21 @@
 //! The `ha.*` tables, one file each, and what is looked up in PostgreSQL's own catalogs.
 //!
+//! Statements, arguments and results are converted to and from the database's encoding here, so pass and read plain
+//! `String`, `Vec<String>` and `JsonB`. pgrx's own `Spi` does not do that.
+//!
 //! Reading never assigns a transaction id, so that it works on standbys and that a session which waits for another
 //! node holds nothing that the other one could wait for.
 
+use std::any::{Any, TypeId};
+use std::ffi::CString;
+
+use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
 use pgrx::spi::{self, Spi, SpiHeapTupleData};
 
 use super::pinned_settings::with_standard_syntax;
-use super::server;
+use super::text::{self, Json, Text, TextArray};
+use super::{encoding, server};
 
 /// What can go wrong between us and our own tables. (Most failures raise inside SPI and never come back.)
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +24,8 @@ pub(crate) enum Error {
     Spi(#[from] spi::Error),
     #[error("column {column} of a catalog query is null")]
     Null { column: usize },
+    #[error("a statement has a zero byte in it")]
+    ZeroByte,
     #[error("unexpected content in {table}: {reason}")]
     Content { table: &'static str, reason: String },
 }
@@ -25,16 +35,51 @@ pub(crate) struct Row<'r>(SpiHeapTupleData<'r>);
 
 impl Row<'_> {
     /// A value that cannot be null. Columns count from 1.
-    pub(crate) fn get<T: pgrx::FromDatum + pgrx::IntoDatum>(&self, column: usize) -> Result<T, Error> {
+    pub(crate) fn get<T: pgrx::FromDatum + pgrx::IntoDatum + 'static>(
+        &self,
+        column: usize,
+    ) -> Result<T, Error> {
         self.maybe(column)?.ok_or(Error::Null { column })
     }
 
-    pub(crate) fn maybe<T: pgrx::FromDatum + pgrx::IntoDatum>(
+    pub(crate) fn maybe<T: pgrx::FromDatum + pgrx::IntoDatum + 'static>(
         &self,
         column: usize,
     ) -> Result<Option<T>, Error> {
-        Ok(self.0.get(column)?)
+        let wanted = TypeId::of::<T>();
+        let converted: Box<dyn Any> = if wanted == TypeId::of::<String>() {
+            Box::new(self.0.get::<Text>(column)?.map(String::from))
+        } else if wanted == TypeId::of::<Vec<String>>() {
+            Box::new(self.0.get::<TextArray>(column)?.map(TextArray::present))
+        } else if wanted == TypeId::of::<Vec<Option<String>>>() {
+            Box::new(self.0.get::<TextArray>(column)?.map(|array| array.0))
+        } else if wanted == TypeId::of::<JsonB>() {
+            Box::new(self.0.get::<Json>(column)?.map(|json| JsonB(json.0)))
+        } else {
+            return Ok(self.0.get(column)?);
+        };
+        Ok(converted.downcast::<Option<T>>().ok().and_then(|value| *value))
     }
+}
+
+/// Arguments that were made of Rust's strings or of `JsonB`, in the database's encoding.
+pub(crate) fn encoded<'a>(arguments: &[DatumWithOid<'a>]) -> Vec<DatumWithOid<'a>> {
+    let encode = |argument: &DatumWithOid<'a>| {
+        let type_oid = argument.oid();
+        // SAFETY: the datum is of its stated type and was made in memory; so is what it becomes.
+        unsafe {
+            let datum = argument.datum().map(|datum| match encoding::is_utf8() {
+                true => datum.sans_lifetime(),
+                false => text::from_utf8_datum(datum.sans_lifetime(), type_oid),
+            });
+            DatumWithOid::new(datum, type_oid)
+        }
+    };
+    arguments.iter().map(encode).collect()
+}
+
+fn statement(sql: &str) -> Result<CString, Error> {
+    encoding::c_string(sql).map_err(|_| Error::ZeroByte)
 }
 
 /// Runs a query that changes nothing.
@@ -46,7 +91,7 @@ pub(crate) fn read<T>(
     with_standard_syntax(|| {
         Spi::connect(|client| {
             client
-                .select(sql, None, arguments)?
+                .select(statement(sql)?.as_c_str(), None, &encoded(arguments))?
                 .map(|row| each(&Row(row)))
                 .collect()
         })
@@ -71,7 +116,7 @@ pub(crate) fn write<T>(
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {
             client
-                .update(sql, None, arguments)?
+                .update(statement(sql)?.as_c_str(), None, &encoded(arguments))?
                 .map(|row| each(&Row(row)))
                 .collect()
         })
@@ -80,7 +125,13 @@ pub(crate) fn write<T>(
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    with_standard_syntax(|| Spi::connect_mut(|client| Ok(client.update(sql, None, arguments)?.len())))
+    with_standard_syntax(|| {
+        Spi::connect_mut(|client| {
+            Ok(client
+                .update(statement(sql)?.as_c_str(), None, &encoded(arguments))?
+                .len())
+        })
+    })
 }
 
 /// Runs statements that pg_dump wrote, one after the other, in the current transaction; settings that they change are as

@@ -7,8 +7,9 @@ use std::time::Duration;
 use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pgrx::{FromDatum, pg_sys};
 
+use super::text::Text;
 use super::wait_event_set::SocketWait;
-use super::{compat, pinned_settings};
+use super::{compat, encoding, pinned_settings};
 
 /// A message of the replication protocol, as far as the receiver cares.
 pub(crate) enum Received<'a> {
@@ -90,7 +91,7 @@ impl Connection {
     pub(crate) fn open(dsn: &str, application_name: &str) -> Result<Connection, StreamError> {
         let functions = functions()?;
         let text = |text: &str| {
-            CString::new(text)
+            CString::new(pg_ha_model::raw_text::encode(text))
                 .map_err(|_| StreamError::Connect("the connection string holds a zero byte".to_owned()))
         };
         let dsn =
@@ -179,7 +180,7 @@ impl Connection {
         wanted: pg_sys::WalRcvExecStatus::Type,
         read: impl FnOnce(&pg_sys::WalRcvExecResult) -> R,
     ) -> Result<R, StreamError> {
-        let command = CString::new(command)
+        let command = encoding::c_string(command)
             .map_err(|_| StreamError::Connect("a command holds a zero byte".to_owned()))?;
         let Some(exec) = self.link.functions.walrcv_exec else {
             return Err(missing("walrcv_exec"));
@@ -367,7 +368,7 @@ unsafe fn rows(result: &pg_sys::WalRcvExecResult, columns: usize) -> Vec<Vec<Opt
             let row = (1..=columns).map(|column| {
                 let mut null = true;
                 let value = pg_sys::slot_getattr(slot, column as i32, &mut null);
-                String::from_datum(value, null)
+                Text::from_datum(value, null).map(String::from)
             });
             rows.push(row.collect());
         }
@@ -383,5 +384,5 @@ unsafe fn message(text: *const core::ffi::c_char) -> String {
         return "no reason given".to_owned();
     }
     // SAFETY: the caller's promise.
-    unsafe { CStr::from_ptr(text).to_string_lossy().trim().to_owned() }
+    encoding::decode_either(unsafe { CStr::from_ptr(text) }.to_bytes().trim_ascii())
 }

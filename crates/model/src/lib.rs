@@ -10,6 +10,7 @@ pub mod conninfo;
 pub mod group;
 pub mod node;
 pub mod position;
+pub mod raw_text;
 pub mod record;
 pub mod slot_name;
 pub mod time;

@@ -9,13 +9,10 @@ use pgrx::datum::TimestampWithTimeZone;
 use pgrx::iter::TableIterator;
 use pgrx::{name, pg_extern};
 
+use super::text;
 use crate::api::group::{self, NewStandby};
 use crate::pg::error::answer;
-use crate::pg::name::Name;
-
-fn text(name: Option<Name>) -> Option<String> {
-    name.map(|Name(text)| text)
-}
+use crate::pg::text::{Name, Text};
 
 #[pg_extern(sql = false)]
 fn control(message: Option<&[u8]>) -> Vec<u8> {
@@ -25,31 +22,31 @@ fn control(message: Option<&[u8]>) -> Vec<u8> {
 #[pg_extern(sql = false)]
 fn standby_create(
     node_name: Option<Name>,
-    dsn: Option<String>,
+    dsn: Option<Text>,
     priority: Option<i32>,
-    region: Option<String>,
+    region: Option<Text>,
 ) -> i32 {
     answer(group::standby_create(NewStandby {
         node_name: text(node_name),
-        dsn,
+        dsn: text(dsn),
         priority,
-        region,
+        region: text(region),
     }))
 }
 
 #[pg_extern(sql = false)]
-fn witness_create(node_name: Option<Name>, dsn: Option<String>, region: Option<String>) -> i32 {
-    answer(group::witness_create(text(node_name), dsn, region))
+fn witness_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Text>) -> i32 {
+    answer(group::witness_create(text(node_name), text(dsn), text(region)))
 }
 
 #[pg_extern(sql = false)]
-fn promote(node_name: Option<Name>, force: Option<bool>) -> String {
-    answer(group::promote(text(node_name), force))
+fn promote(node_name: Option<Name>, force: Option<bool>) -> Text {
+    Text(answer(group::promote(text(node_name), force)))
 }
 
 #[pg_extern(sql = false)]
-fn switchover(target: Option<Name>, at: Option<TimestampWithTimeZone>) -> String {
-    answer(group::switchover(text(target), at))
+fn switchover(target: Option<Name>, at: Option<TimestampWithTimeZone>) -> Text {
+    Text(answer(group::switchover(text(target), at)))
 }
 
 #[pg_extern(sql = false)]
@@ -63,26 +60,30 @@ fn resume() -> bool {
 }
 
 #[pg_extern(sql = false)]
-fn rejoin(node_name: Option<Name>) -> String {
-    answer(group::rejoin(text(node_name)))
+fn rejoin(node_name: Option<Name>) -> Text {
+    Text(answer(group::rejoin(text(node_name))))
 }
 
 #[pg_extern(sql = false)]
-fn config_set(option: Option<String>, value: Option<String>) {
-    answer(group::config_set(option, value));
+fn config_set(option: Option<Text>, value: Option<Text>) {
+    answer(group::config_set(text(option), text(value)));
 }
 
 #[pg_extern(sql = false)]
 fn config_read() -> TableIterator<
     'static,
     (
-        name!(option, String),
-        name!(value, Option<String>),
-        name!(default_value, String),
-        name!(description, String),
+        name!(option, Text),
+        name!(value, Option<Text>),
+        name!(default_value, Text),
+        name!(description, Text),
     ),
 > {
-    TableIterator::new(answer(group::config_read()))
+    TableIterator::new(answer(group::config_read()).into_iter().map(
+        |(option, value, default, description)| {
+            (Text(option), value.map(Text), Text(default), Text(description))
+        },
+    ))
 }
 
 #[pg_extern(sql = false)]
@@ -94,7 +95,7 @@ fn history_read() -> TableIterator<
         name!(timeline, i32),
         name!(start_lsn, i64),
         name!(started_at, Option<TimestampWithTimeZone>),
-        name!(reason, String),
+        name!(reason, Text),
         name!(generation, i32),
     ),
 > {
@@ -105,7 +106,7 @@ fn history_read() -> TableIterator<
             row.timeline,
             row.start_lsn.cast_signed(),
             TimestampWithTimeZone::try_from(row.started_at).ok(),
-            row.reason,
+            Text(row.reason),
             row.generation,
         )
     }))
@@ -117,7 +118,7 @@ fn explain_failover() -> TableIterator<
     (
         name!(node_name, Name),
         name!(eligible, bool),
-        name!(reason, String),
+        name!(reason, Text),
         name!(timeline, Option<i32>),
         name!(flush_lsn, Option<i64>),
         name!(bytes_behind, Option<i64>),
@@ -128,7 +129,7 @@ fn explain_failover() -> TableIterator<
         (
             Name(row.node_name),
             row.eligible,
-            row.reason,
+            Text(row.reason),
             row.timeline,
             row.flush_lsn.map(u64::cast_signed),
             row.bytes_behind,

@@ -1,8 +1,6 @@
 //! The functions behind the `ha.status*` views; see [`status`].
 #![allow(unsafe_code)]
 
-use core::ffi::CStr;
-
 use pgrx::datum::{Interval, TimestampWithTimeZone};
 use pgrx::prelude::*;
 
@@ -10,18 +8,18 @@ use crate::api::status;
 use crate::api::subscription::fetch_row as asked_row_api;
 use crate::api::wait::sync_event;
 use crate::pg::error::{self, Report};
-use crate::pg::name::Name;
+use crate::pg::text::{Name, Text, TextArray};
 
 #[pg_extern(sql = false)]
 #[allow(clippy::type_complexity)]
 fn node_states() -> TableIterator<
     'static,
     (
-        name!(node_name, String),
-        name!(group_name, String),
-        name!(region, Option<String>),
-        name!(role, String),
-        name!(state, String),
+        name!(node_name, Text),
+        name!(group_name, Text),
+        name!(region, Option<Text>),
+        name!(role, Text),
+        name!(state, Text),
         name!(is_local, bool),
         name!(epoch, Option<i64>),
         name!(timeline, Option<i32>),
@@ -29,9 +27,9 @@ fn node_states() -> TableIterator<
         name!(lag_bytes, Option<i64>),
         name!(last_seen, Option<TimestampWithTimeZone>),
         name!(version_num, Option<i32>),
-        name!(extension_version, Option<String>),
+        name!(extension_version, Option<Text>),
         name!(replay_lag, Option<Interval>),
-        name!(sync_state, Option<String>),
+        name!(sync_state, Option<Text>),
         name!(lease_remaining, Option<Interval>),
         name!(clock_skew, Option<Interval>),
     ),
@@ -39,11 +37,11 @@ fn node_states() -> TableIterator<
     let interval = |micros: i64| Interval::new(0, 0, micros).ok();
     TableIterator::new(status::nodes().into_iter().map(move |row| {
         (
-            row.node_name,
-            row.group_name,
-            row.region,
-            row.role,
-            row.state.to_owned(),
+            Text(row.node_name),
+            Text(row.group_name),
+            row.region.map(Text),
+            Text(row.role),
+            Text(row.state.to_owned()),
             row.is_local,
             row.epoch,
             row.timeline,
@@ -52,9 +50,9 @@ fn node_states() -> TableIterator<
             row.last_seen
                 .and_then(|seen| TimestampWithTimeZone::try_from(seen).ok()),
             row.version_num.map(|version| version as i32),
-            row.extension_version,
+            row.extension_version.map(Text),
             row.replay_lag.and_then(interval),
-            row.sync_state,
+            row.sync_state.map(Text),
             row.lease_remaining.and_then(interval),
             row.clock_skew.and_then(interval),
         )
@@ -67,7 +65,7 @@ fn subscription_states() -> TableIterator<
     'static,
     (
         name!(subscription_id, i32),
-        name!(status, String),
+        name!(status, Text),
         name!(received_lsn, Option<i64>),
         name!(applied_lsn, Option<i64>),
         name!(lag_bytes, i64),
@@ -80,8 +78,8 @@ fn subscription_states() -> TableIterator<
         name!(rows_skipped, i64),
         name!(retries, i64),
         name!(workers, i32),
-        name!(current_action, Option<String>),
-        name!(last_error, Option<String>),
+        name!(current_action, Option<Text>),
+        name!(last_error, Option<Text>),
         name!(receiver_pid, Option<i32>),
         name!(applier_pid, Option<i32>),
         name!(spool_transactions, i64),
@@ -102,7 +100,7 @@ fn subscription_states() -> TableIterator<
         let [spool_transactions, spool_memory, spool_disk] = row.spool;
         (
             row.id,
-            row.status.to_owned(),
+            Text(row.status.to_owned()),
             row.received_lsn.map(|lsn| lsn as i64),
             row.applied_lsn.map(|lsn| lsn as i64),
             row.lag_bytes,
@@ -115,8 +113,8 @@ fn subscription_states() -> TableIterator<
             skipped,
             retries,
             row.workers,
-            row.action,
-            row.last_error,
+            row.action.map(Text),
+            row.last_error.map(Text),
             row.receiver_pid,
             row.applier_pid,
             spool_transactions,
@@ -160,7 +158,7 @@ fn copy_states() -> TableIterator<
     (
         name!(subscription_id, i32),
         name!(table_id, i32),
-        name!(phase, String),
+        name!(phase, Text),
         name!(copy_rows, i64),
         name!(copy_bytes, i64),
         name!(started_at, Option<TimestampWithTimeZone>),
@@ -171,7 +169,7 @@ fn copy_states() -> TableIterator<
         (
             row.subscription_id,
             row.table_id,
-            row.phase.to_owned(),
+            Text(row.phase.to_owned()),
             row.rows,
             row.bytes,
             TimestampWithTimeZone::try_from(row.started_at).ok(),
@@ -181,7 +179,7 @@ fn copy_states() -> TableIterator<
 }
 
 #[pg_extern(sql = false)]
-fn wait_for_sync_event(origin_node: Option<&CStr>, lsn: Option<i64>, timeout: Option<Interval>) -> bool {
+fn wait_for_sync_event(origin_node: Option<Name>, lsn: Option<i64>, timeout: Option<Interval>) -> bool {
     let required = |name: &str| -> ! {
         Report::new(
             PgSqlErrorCode::ERRCODE_NULL_VALUE_NOT_ALLOWED,
@@ -195,11 +193,7 @@ fn wait_for_sync_event(origin_node: Option<&CStr>, lsn: Option<i64>, timeout: Op
     };
     let Some(lsn) = lsn else { required("lsn") };
     let timeout = timeout.map(super::duration);
-    error::answer(sync_event::wait_for_sync_event(
-        &origin.to_string_lossy(),
-        lsn as u64,
-        timeout,
-    ))
+    error::answer(sync_event::wait_for_sync_event(&origin.0, lsn as u64, timeout))
 }
 
 #[pg_extern(sql = false)]
@@ -208,15 +202,18 @@ fn slot_states() -> TableIterator<
     (
         name!(slot_name, Name),
         name!(copied, bool),
-        name!(copied_to, Vec<String>),
-        name!(waits_for, Vec<String>),
+        name!(copied_to, TextArray),
+        name!(waits_for, TextArray),
     ),
 > {
-    TableIterator::new(
-        status::slots()
-            .into_iter()
-            .map(|row| (Name(row.slot_name), row.copied, row.copied_to, row.waits_for)),
-    )
+    TableIterator::new(status::slots().into_iter().map(|row| {
+        (
+            Name(row.slot_name),
+            row.copied,
+            row.copied_to.into(),
+            row.waits_for.into(),
+        )
+    }))
 }
 
 #[pg_extern(sql = false)]
@@ -232,9 +229,9 @@ fn applied_after(start: i64) -> TableIterator<'static, (name!(roident, i32), nam
 }
 
 #[pg_extern(sql = false)]
-fn pass_sync_event(origin_node: &CStr, lsn: i64, timeout: Interval, asked: Vec<i32>) -> Option<i64> {
+fn pass_sync_event(origin_node: Name, lsn: i64, timeout: Interval, asked: Vec<i32>) -> Option<i64> {
     error::answer(sync_event::pass_sync_event(
-        &origin_node.to_string_lossy(),
+        &origin_node.0,
         lsn.cast_unsigned(),
         super::duration(timeout),
         &asked,
@@ -244,25 +241,31 @@ fn pass_sync_event(origin_node: &CStr, lsn: i64, timeout: Interval, asked: Vec<i
 #[pg_extern(sql = false)]
 #[allow(clippy::type_complexity)]
 fn asked_row(
-    relation: &str,
-    column_names: Vec<String>,
-    key_names: Vec<String>,
-    key_values: Vec<String>,
+    relation: Text,
+    column_names: TextArray,
+    key_names: TextArray,
+    key_values: TextArray,
 ) -> TableIterator<
     'static,
     (
         name!(values, Vec<Option<Vec<u8>>>),
-        name!(writer, Option<String>),
+        name!(writer, Option<Text>),
         name!(root, pg_sys::Oid),
         name!(committed_at, Option<TimestampWithTimeZone>),
         name!(origin, Option<pg_sys::Oid>),
     ),
 > {
     let (row, root) = error::answer(asked_row_api::asked_row(
-        relation,
-        &column_names,
-        key_names,
-        key_values,
+        &relation.0,
+        &column_names.present(),
+        key_names.present(),
+        key_values.present(),
     ));
-    TableIterator::once((row.values, row.writer, root, row.committed_at, row.origin))
+    TableIterator::once((
+        row.values,
+        row.writer.map(Text),
+        root,
+        row.committed_at,
+        row.origin,
+    ))
 }

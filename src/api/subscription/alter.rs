@@ -18,7 +18,7 @@ use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Answer, Report};
 use crate::pg::libpq::Patience;
-use crate::pg::{spi, xact};
+use crate::pg::xact;
 use crate::{guc, shmem};
 
 fn missing(name: &str) -> Report {
@@ -95,7 +95,7 @@ fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
         && !worker_config::beside(
             subscription.id,
             &worker_config::subscriptions(None)?,
-            &worker_config::nodes().map_err(spi::Error::from)?,
+            &worker_config::nodes()?,
         )
         .is_empty()
     {

@@ -68,7 +68,7 @@ enum Came {
 
 fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Answer<Came> {
     let subscriptions = worker_config::subscriptions(None)?;
-    let nodes = worker_config::nodes().map_err(spi::Error::from)?;
+    let nodes = worker_config::nodes()?;
     // Any member stands for its group: who asks for the marker asks whoever is primary.
     let group_of = |name: &str| {
         let node = nodes.iter().find(|node| node.node_name == name)?;

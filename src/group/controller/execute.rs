@@ -453,7 +453,8 @@ impl Controller {
         log!("pg_ha controller: this server is restarted by ha.restart_command");
         // A process group of its own: the server's end is not the command's.
         let started = std::process::Command::new("/bin/sh")
-            .args(["-c", &command])
+            .arg("-c")
+            .arg(crate::pg::encoding::os_string(&command))
             .stdin(std::process::Stdio::null())
             .process_group(0)
             .spawn();

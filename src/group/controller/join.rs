@@ -147,7 +147,7 @@ impl Controller {
             .into());
         }
         match guc::node_name() {
-            Some(name) if name == packet.to_name => {}
+            Some(name) if crate::pg::encoding::is_spelling_of(&name, &packet.to_name) => {}
             Some(name) => {
                 return Err(format!(
                     "this server is node \"{name}\" by its ha.node_name, not \"{}\"",

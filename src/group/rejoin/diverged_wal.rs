@@ -31,7 +31,7 @@ struct Kept {
 pub(super) fn fork_from(other: &Path) -> Option<WalEnd> {
     let history = |directory: &Path, current: Timeline| {
         let path = directory.join(format!("pg_wal/{:08X}.history", current.0));
-        let mut all = parse_history(&fs::read_to_string(path).unwrap_or_default());
+        let mut all = parse_history(&crate::pg::encoding::read_file(path).unwrap_or_default());
         all.push(WalEnd {
             timeline: current,
             lsn: Lsn(u64::MAX),

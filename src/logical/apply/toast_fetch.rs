@@ -306,11 +306,7 @@ impl Completer {
     fn ask(&mut self, query: &str) -> Result<Vec<Vec<Option<String>>>, PeerError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => {
-                let mut connection = Peer::connect(&self.dsn, Purpose::Sql, Patience::Interruptible)?;
-                connection.simple("SET client_encoding = 'UTF8'")?;
-                connection
-            }
+            None => Peer::connect(&self.dsn, Purpose::Sql, Patience::Interruptible)?,
         };
         let rows = connection.simple(query)?;
         self.connection = Some(connection);

@@ -144,7 +144,7 @@ pub(crate) fn insert_changes(transaction_id: i64, changes: &[NewChange]) -> Resu
                 signed(&change.row_digests).into(),
             ];
             let number = client
-                .update(&prepared, None, &arguments)?
+                .update(&prepared, None, &crate::pg::spi::encoded(&arguments))?
                 .first()
                 .get_one::<i64>()?;
             numbers.push(number.ok_or(Error::Null { column: 1 })?);

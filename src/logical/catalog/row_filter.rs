@@ -188,13 +188,7 @@ pub(crate) fn write_down(relation: pg_sys::Oid, text: &str) -> Answer<String> {
             let condition = parse(relation, source).expression;
             let context = pg_sys::deparse_context_for(c"row_filter".as_ptr(), (*relation).rd_id);
             let written = as_kept(|| pg_sys::deparse_expression(condition, context, false, false));
-            let Ok(written) = CStr::from_ptr(written).to_str() else {
-                wrong(
-                    Code::ERRCODE_CHARACTER_NOT_IN_REPERTOIRE,
-                    "its text is not in UTF-8",
-                );
-            };
-            written.to_owned()
+            datum::identifier(written)
         }
     })
 }
@@ -232,7 +226,7 @@ fn examine<T>(
             .detail(detail)
             .hint(HINT)
     };
-    let Ok(source) = CString::new(text) else {
+    let Ok(source) = crate::pg::encoding::c_string(text) else {
         return Err(invalid(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             "It has a zero byte in it.".to_owned(),

@@ -7,10 +7,9 @@ use pg_ha_replication::origin::forwarding::{Sources, Wanted};
 use pg_ha_replication::subscription_options::SubscriptionOptions;
 use pgrx::JsonB;
 use pgrx::datum::TimestampWithTimeZone;
-use pgrx::spi::{self, Spi};
 
 use super::subscriptions;
-use crate::pg::spi::Error;
+use crate::pg::spi::{Error, read};
 
 /// One row of `ha.node_catalog`.
 pub(crate) struct KnownNode {
@@ -98,68 +97,62 @@ pub(crate) fn beside(id: i32, all: &[PlannedSubscription], nodes: &[KnownNode]) 
 }
 
 /// All known nodes, in the order of their ids.
-pub(crate) fn nodes() -> Result<Vec<KnownNode>, spi::Error> {
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT node_id, node_name::text, group_name::text, region, kind, node_uid::text \
+pub(crate) fn nodes() -> Result<Vec<KnownNode>, Error> {
+    read(
+        "SELECT node_id, node_name::text, group_name::text, region, kind, node_uid::text \
              FROM ha.node_catalog ORDER BY node_id",
-            None,
-            &[],
-        )?;
-        rows.map(|row| {
+        &[],
+        |row| {
             Ok(KnownNode {
-                node_id: row.get::<i32>(1)?.unwrap_or_default(),
-                node_name: row.get::<String>(2)?.unwrap_or_default(),
-                group_name: row.get::<String>(3)?.unwrap_or_default(),
-                region: row.get::<String>(4)?,
-                kind: row.get::<String>(5)?.unwrap_or_default(),
-                uid: row.get::<String>(6)?.unwrap_or_default(),
+                node_id: row.maybe::<i32>(1)?.unwrap_or_default(),
+                node_name: row.maybe::<String>(2)?.unwrap_or_default(),
+                group_name: row.maybe::<String>(3)?.unwrap_or_default(),
+                region: row.maybe::<String>(4)?,
+                kind: row.maybe::<String>(5)?.unwrap_or_default(),
+                uid: row.maybe::<String>(6)?.unwrap_or_default(),
             })
-        })
-        .collect()
-    })
+        },
+    )
 }
 
 /// All subscriptions, or the one with this id.
 pub(crate) fn subscriptions(id: Option<i32>) -> Result<Vec<PlannedSubscription>, Error> {
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT s.subscription_id, s.subscription_name::text, s.provider_node_id, n.node_name::text, \
+    read(
+        "SELECT s.subscription_id, s.subscription_name::text, s.provider_node_id, n.node_name::text, \
                     coalesce(s.present_dsn, s.provider_dsn), s.slot_name::text, s.enabled, s.replication_sets, s.forward_origins, s.created_at, \
                     n.node_uid::text, (extract(epoch FROM s.apply_delay) * 1000000)::bigint, s.options, \
                     (s.slot_lsn - '0/0'::pg_lsn)::bigint, (s.skip_lsn - '0/0'::pg_lsn)::bigint, \
                     s.provider_dsn, s.present_node::text, s.generation, s.epoch, s.lineage \
              FROM ha.subscription_catalog s JOIN ha.node_catalog n ON n.node_id = s.provider_node_id \
              WHERE $1 IS NULL OR s.subscription_id = $1 ORDER BY 1",
-            None,
-            &[id.into()],
-        )?;
-        rows.map(|row| {
+        &[id.into()],
+        |row| {
             Ok(PlannedSubscription {
-                id: row.get::<i32>(1)?.unwrap_or_default(),
-                name: row.get::<String>(2)?.unwrap_or_default(),
-                provider_node: row.get::<i32>(3)?.unwrap_or_default(),
-                provider_uid: row.get::<String>(11)?.unwrap_or_default(),
-                provider_name: row.get::<String>(4)?.unwrap_or_default(),
-                dsn: row.get::<String>(5)?.unwrap_or_default(),
-                slot_name: row.get::<String>(6)?.unwrap_or_default(),
-                enabled: row.get::<bool>(7)?.unwrap_or_default(),
-                replication_sets: row.get::<Vec<String>>(8)?.unwrap_or_default(),
-                forward_origins: row.get::<Vec<String>>(9)?.unwrap_or_default(),
-                created_at: row.get::<TimestampWithTimeZone>(10)?.map_or(i64::MIN, i64::from),
-                apply_delay: Duration::from_micros(row.get::<i64>(12)?.unwrap_or_default().max(0) as u64),
-                options: subscriptions::options(row.get::<JsonB>(13)?.ok_or(Error::Null { column: 13 })?)?,
-                skip_lsn: row.get::<i64>(15)?.map(i64::cast_unsigned),
-                given_dsn: row.get::<String>(16)?.unwrap_or_default(),
-                present_node: row.get::<String>(17)?,
+                id: row.maybe::<i32>(1)?.unwrap_or_default(),
+                name: row.maybe::<String>(2)?.unwrap_or_default(),
+                provider_node: row.maybe::<i32>(3)?.unwrap_or_default(),
+                provider_uid: row.maybe::<String>(11)?.unwrap_or_default(),
+                provider_name: row.maybe::<String>(4)?.unwrap_or_default(),
+                dsn: row.maybe::<String>(5)?.unwrap_or_default(),
+                slot_name: row.maybe::<String>(6)?.unwrap_or_default(),
+                enabled: row.maybe::<bool>(7)?.unwrap_or_default(),
+                replication_sets: row.maybe::<Vec<String>>(8)?.unwrap_or_default(),
+                forward_origins: row.maybe::<Vec<String>>(9)?.unwrap_or_default(),
+                created_at: row
+                    .maybe::<TimestampWithTimeZone>(10)?
+                    .map_or(i64::MIN, i64::from),
+                apply_delay: Duration::from_micros(row.maybe::<i64>(12)?.unwrap_or_default().max(0) as u64),
+                options: subscriptions::options(row.maybe::<JsonB>(13)?.ok_or(Error::Null { column: 13 })?)?,
+                skip_lsn: row.maybe::<i64>(15)?.map(i64::cast_unsigned),
+                given_dsn: row.maybe::<String>(16)?.unwrap_or_default(),
+                present_node: row.maybe::<String>(17)?,
                 reign: Epoch {
-                    generation: row.get::<i32>(18)?.unwrap_or_default().unsigned_abs(),
-                    number: row.get::<i64>(19)?.unwrap_or_default().unsigned_abs(),
+                    generation: row.maybe::<i32>(18)?.unwrap_or_default().unsigned_abs(),
+                    number: row.maybe::<i64>(19)?.unwrap_or_default().unsigned_abs(),
                 },
-                lineage: row.get::<String>(20)?,
-                slot_lsn: row.get::<i64>(14)?.unwrap_or_default().cast_unsigned(),
+                lineage: row.maybe::<String>(20)?,
+                slot_lsn: row.maybe::<i64>(14)?.unwrap_or_default().cast_unsigned(),
             })
-        })
-        .collect()
-    })
+        },
+    )
 }

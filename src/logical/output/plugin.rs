@@ -631,9 +631,7 @@ unsafe fn option_pairs(list: *mut pg_sys::List) -> Vec<(String, String)> {
             let value = if (*option).arg.is_null() {
                 String::new()
             } else {
-                core::ffi::CStr::from_ptr(pg_sys::defGetString(option))
-                    .to_string_lossy()
-                    .into_owned()
+                crate::pg::datum::identifier(pg_sys::defGetString(option))
             };
             pairs.push((name, value));
         }

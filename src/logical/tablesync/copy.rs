@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 
 use pgrx::pg_sys;
 use pgrx::prelude::*;
@@ -95,7 +95,7 @@ unsafe extern "C-unwind" fn note_context(_argument: *mut core::ffi::c_void) {
     // SAFETY: asks all contexts anew, this one (which then does nothing) included; the text is copied at once.
     let text = unsafe {
         let text = pg_sys::GetErrorContextStack();
-        (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy().into_owned())
+        (!text.is_null()).then(|| crate::pg::datum::identifier(text))
     };
     READING_CONTEXT.set(false);
     let line = text.and_then(|text| text.lines().next().map(str::to_owned));

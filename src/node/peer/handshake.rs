@@ -58,7 +58,7 @@ impl Standing {
         let timeline = wal::end().timeline;
         let file = server::data_directory().join(format!("pg_wal/{:08X}.history", timeline.0));
         // A server on its first timeline has none.
-        let history = std::fs::read_to_string(file).unwrap_or_default();
+        let history = crate::pg::encoding::read_file(file).unwrap_or_default();
         let open = |area: &layout::Area| fence::closed(&area.fence).is_none();
         let area = shmem::area();
         let (generation, epoch) = area.map_or((0, 0), |area| {

@@ -54,7 +54,7 @@ impl Link {
     pub(crate) fn start(parameters: &[(&str, &str)]) -> Result<Link, Error> {
         let owned = parameters
             .iter()
-            .map(|(keyword, value)| Ok((libpq::c_string(keyword)?, libpq::c_string(value)?)))
+            .map(|(keyword, value)| Ok((libpq::parameter(keyword)?, libpq::parameter(value)?)))
             .collect::<Result<Vec<_>, Error>>()?;
         let mut keywords: Vec<*const c_char> = owned.iter().map(|(keyword, _)| keyword.as_ptr()).collect();
         let mut values: Vec<*const c_char> = owned.iter().map(|(_, value)| value.as_ptr()).collect();

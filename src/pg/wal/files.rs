@@ -22,7 +22,7 @@ const ALIGNED: usize = (RECORD as usize).next_multiple_of(8);
 /// The ends of the timelines that came before `current`, the oldest first; none where the file is not here.
 pub(crate) fn past_timelines(directory: &Path, current: Timeline) -> Vec<WalEnd> {
     let path = directory.join(format!("{:08X}.history", current.0));
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = crate::pg::encoding::read_file(path).unwrap_or_default();
     parse_history(&text)
 }
 

@@ -270,7 +270,7 @@ fn place(target: &Target, column: &LocalColumn) -> String {
 unsafe fn input(target: &Target, column: &LocalColumn, text: *mut core::ffi::c_char) -> pg_sys::Datum {
     let _during = During(|| {
         // SAFETY: the text is there for as long as it is read.
-        let value = unsafe { core::ffi::CStr::from_ptr(text) }.to_string_lossy();
+        let value = unsafe { identifier(text) };
         format!("{}, value \"{}\"", place(target, column), shown(&value))
     });
     // SAFETY: the type's own input function with its own parameters, kept in the target's memory.

@@ -148,7 +148,8 @@ impl OpenTable {
         let mut parameters = Parameters::default();
         // SAFETY: the caller's promise; the text is one statement, and the lists hold what the server says they do.
         unsafe {
-            let text = CString::new(self.statement(ruled, operation, &mut parameters)).unwrap_or_default();
+            let text = crate::pg::encoding::c_string(&self.statement(ruled, operation, &mut parameters))
+                .unwrap_or_default();
             let types: Vec<_> = parameters.0.iter().map(|parameter| parameter.ptype).collect();
             let list = pg_sys::makeParamList(types.len() as i32);
             (*list)

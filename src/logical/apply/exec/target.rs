@@ -3,7 +3,6 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
-use std::ffi::CString;
 use std::rc::Rc;
 
 use pg_ha_replication::origin::dedup::moves_key;
@@ -16,7 +15,7 @@ use super::{ApplyError, build_tuple, lookup};
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
 use crate::pg::datum::{self, Plain};
 use crate::pg::run_as::{Acting, Actor, Operation, Rights};
-use crate::pg::{compat, inval};
+use crate::pg::{compat, encoding, inval};
 
 /// A table as the provider described it.
 pub(crate) struct RemoteTable {
@@ -166,8 +165,8 @@ impl Target {
         if SYSTEM_SCHEMAS.contains(&remote.namespace.as_str()) {
             return Err(ApplyError::NotATable(name, "system catalog"));
         }
-        let schema = CString::new(remote.namespace.as_str()).map_err(|_| missing())?;
-        let table = CString::new(remote.name.as_str()).map_err(|_| missing())?;
+        let schema = encoding::c_string(&remote.namespace).map_err(|_| missing())?;
+        let table = encoding::c_string(&remote.name).map_err(|_| missing())?;
         // SAFETY: catalog look-ups; the relation is opened with the lock that changes take and closed before return.
         unsafe {
             let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
@@ -510,11 +509,7 @@ unsafe fn text_converts(local: pg_sys::Oid, remote: pg_sys::Oid) -> bool {
 /// The type exists.
 unsafe fn format_type(type_oid: pg_sys::Oid) -> String {
     // SAFETY: palloc'd, nul-terminated text.
-    unsafe {
-        core::ffi::CStr::from_ptr(pg_sys::format_type_be(type_oid))
-            .to_string_lossy()
-            .into_owned()
-    }
+    unsafe { datum::identifier(pg_sys::format_type_be(type_oid)) }
 }
 
 /// How rows of the table are found with what the provider sends of them: by the replica identity index, else by the

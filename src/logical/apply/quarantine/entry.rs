@@ -91,7 +91,7 @@ pub(super) fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> R
             serde_json::Value::String(String::from_utf8_lossy(logical.content).into_owned())
         });
         let content = serde_json::json!({ "prefix": logical.prefix, "content": content }).to_string();
-        shown.row = json::in_server(&content);
+        shown.row = Some(crate::pg::datum::to_server(&content));
         return Ok(shown);
     }
     let Some(relation) = relations(message).into_iter().next() else {
@@ -125,7 +125,9 @@ pub(super) fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> R
         _ => None,
     };
     if !omitted.is_empty() {
-        shown.omitted = json::in_server(&serde_json::Value::from(omitted).to_string());
+        shown.omitted = Some(crate::pg::datum::to_server(
+            &serde_json::Value::from(omitted).to_string(),
+        ));
     }
     Ok(shown)
 }

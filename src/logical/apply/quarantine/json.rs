@@ -129,8 +129,3 @@ pub(crate) fn is_accepted(text: &[u8]) -> bool {
     };
     matches!(subxact::run(read), Ok(Ok(())))
 }
-
-/// Text in the server's encoding, if it has all the characters.
-pub(crate) fn in_server(text: &str) -> Option<Vec<u8>> {
-    subxact::run(|| Ok::<_, ()>(to_server(text))).ok()?.ok()
-}

@@ -3,7 +3,6 @@
 #![allow(unsafe_code)]
 
 use core::ffi::{CStr, c_char};
-use std::borrow::Cow;
 
 use pgrx::pg_sys;
 use pgrx::prelude::*;
@@ -51,9 +50,9 @@ pub(super) unsafe fn agree(ctx: *mut pg_sys::LogicalDecodingContext, wanted: boo
 
 /// # Safety
 /// `txn` is a prepared transaction.
-unsafe fn gid<'a>(txn: *mut pg_sys::ReorderBufferTXN) -> Cow<'a, str> {
+unsafe fn gid(txn: *mut pg_sys::ReorderBufferTXN) -> String {
     // SAFETY: the caller's promise; the name is nul-terminated and lives as long as the transaction.
-    unsafe { CStr::from_ptr((*txn).gid) }.to_string_lossy()
+    unsafe { crate::pg::datum::identifier((*txn).gid) }
 }
 
 /// Whether a prepared transaction is sent; else it was prepared by something else that applies changes of others, under
