@@ -1,13 +1,13 @@
 //! Failure story: a setting made for the application, with ALTER DATABASE or ALTER ROLE, reaches pg_ha's workers and
 //! connections. Copies store other characters, a primary is fenced for good, or no failover happens.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use super::awkward_values;
+use super::{awkward_values, expect};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::Node;
-use crate::harness::sql::{self, literal};
+use crate::harness::sql::literal;
 use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
@@ -43,16 +43,6 @@ fn insert(id: u32) -> String {
         "INSERT INTO plain VALUES ({id}, 'Müller', (SELECT string_agg(md5(g::text), 'ü') FROM generate_series(1, 400) g));
          INSERT INTO textual (id, t, p) VALUES ({id}, 'Müller', sample())"
     )
-}
-
-fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
-    let found = sql::show(&node.rows(&cluster.database, query)?);
-    ensure!(
-        found == wanted,
-        "{}: {found:?}, not {wanted:?}, from: {query}",
-        node.name
-    );
-    Ok(())
 }
 
 fn expect_rows(cluster: &Cluster, node: &Node, ids: &str) -> Result<()> {

@@ -1,0 +1,109 @@
+//! Adapts a schema dump, so that it can run inside a transaction on a subscriber.
+//!
+//! Whole statements are dropped or replaced, recognized by their tokens. Every other byte stays as pg_dump wrote it.
+
+mod lexer;
+#[cfg(test)]
+mod tests;
+
+use lexer::Statement;
+
+/// Recent minor releases keep this among the options of columns, for their own use. A pg_dump that does not know it
+/// writes it down, and a server that does not know it refuses it.
+const INTERNAL_OPTION: &str = "pg_attver";
+
+enum Edit {
+    Keep,
+    Drop,
+    Replace(String),
+}
+
+impl Edit {
+    fn keep_if(condition: bool) -> Edit {
+        if condition { Edit::Keep } else { Edit::Drop }
+    }
+}
+
+/// The script without psql commands and without the extension pg_ha, with settings that end with the transaction, and
+/// with the ownerships and privileges of `roles` (quoted where needed) alone: other roles do not exist here.
+#[must_use]
+pub fn adapt(script: &str, roles: &[String]) -> String {
+    let mut adapted = String::with_capacity(script.len());
+    let mut copied = 0;
+    for statement in lexer::statements(script) {
+        let replacement = match edit(script, &statement, roles) {
+            Edit::Keep => continue,
+            Edit::Drop => String::new(),
+            Edit::Replace(text) => text,
+        };
+        adapted.push_str(script.get(copied..statement.range.start).unwrap_or_default());
+        adapted.push_str(&replacement);
+        copied = statement.range.end;
+    }
+    adapted.push_str(script.get(copied..).unwrap_or_default());
+    adapted
+}
+
+fn edit(script: &str, statement: &Statement<'_>, roles: &[String]) -> Edit {
+    let exists = |role: &str| role == "PUBLIC" || roles.iter().any(|known| known == role);
+    let tokens = statement.tokens.as_slice();
+    let grantee_exists = || match tokens {
+        [.., role, "WITH", "GRANT", "OPTION", ";"] | [.., role, ";"] => exists(role),
+        _ => true,
+    };
+    let text = script.get(statement.range.clone()).unwrap_or_default();
+    match tokens {
+        [command] if command.starts_with('\\') => Edit::Drop,
+        // These may belong to superusers alone, which a role of that name need not be here.
+        ["ALTER", "EVENT", "TRIGGER", .., "OWNER", "TO", _, ";"]
+        | ["ALTER", "FOREIGN", "DATA", "WRAPPER", .., "OWNER", "TO", _, ";"] => Edit::Drop,
+        ["ALTER", .., "OWNER", "TO", role, ";"] => Edit::keep_if(exists(role)),
+        // Who passed a privilege on is not kept: all come from the owner.
+        ["SET" | "RESET", "SESSION", "AUTHORIZATION", ..] => Edit::Drop,
+        ["GRANT" | "REVOKE", ..] => Edit::keep_if(grantee_exists()),
+        ["ALTER", "DEFAULT", "PRIVILEGES", "FOR", "ROLE", role, ..] => {
+            Edit::keep_if(exists(role) && grantee_exists())
+        }
+        ["CREATE", "EXTENSION", "IF", "NOT", "EXISTS", "pg_ha", ..]
+        | ["COMMENT", "ON", "EXTENSION", "pg_ha", ..] => Edit::Drop,
+        [
+            "SELECT",
+            "pg_catalog",
+            ".",
+            "set_config",
+            "(",
+            "'search_path'",
+            ",",
+            "''",
+            ",",
+            "false",
+            ")",
+            ";",
+        ] => Edit::Replace(text.replace("false", "true")),
+        // The caller's time limits stay in force, and so does the encoding of its client.
+        ["SET", name, "=", ..] if name.ends_with("_timeout") || *name == "client_encoding" => Edit::Drop,
+        ["SET", _, "=", ..] => Edit::Replace(text.replacen("SET", "SET LOCAL", 1)),
+        ["ALTER", "TABLE", .., ")", ";"] | ["ALTER", "FOREIGN", "TABLE", .., ")", ";"] => {
+            without_internal_option(script, statement).unwrap_or(Edit::Keep)
+        }
+        _ => Edit::Keep,
+    }
+}
+
+/// For `… SET (options);` that has [`INTERNAL_OPTION`] among them.
+fn without_internal_option(script: &str, statement: &Statement<'_>) -> Option<Edit> {
+    let tokens = &statement.tokens;
+    let first = tokens.windows(2).rposition(|pair| pair == ["SET", "("])? + 2;
+    let options = tokens.get(first..tokens.len() - 2)?.split(|token| *token == ",");
+    let (internal, kept): (Vec<_>, Vec<_>) =
+        options.partition(|option| option.first() == Some(&INTERNAL_OPTION));
+    if internal.is_empty() {
+        return None;
+    }
+    if kept.is_empty() {
+        return Some(Edit::Drop);
+    }
+    let head = script.get(statement.range.start..*statement.starts.get(first)?)?;
+    let kept: Vec<String> = kept.iter().map(|option| option.concat()).collect();
+    Some(Edit::Replace(format!("{head}{});", kept.join(", "))))
+}
