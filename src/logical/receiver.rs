@@ -27,7 +27,7 @@ use crate::node::peer::connection::literal;
 use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{Sender, Sent};
 use crate::pg::walreceiver::{Connection, Received, StatusSender, StreamError};
-use crate::pg::{self, bgworker};
+use crate::pg::{self, bgworker, fatal_error};
 use crate::shmem::{self, Status, layout};
 
 /// Time between two reports while messages keep coming: an answer to each would cost both sides more than it tells.
@@ -143,10 +143,17 @@ pub(crate) fn run(index: usize) {
     if !place.is_wanted() {
         bgworker::exit(0);
     }
+    fatal_error::on_exit(move |fatal| {
+        if place.is_wanted() {
+            place.set_error(&format!("the receiver ended: {}", fatal.error.describe()));
+            place.set_status(Status::Down);
+        }
+    });
     bgworker::connect(area.local.read(|local| local.database_oid));
     let (name, ended) = serve(index, place);
+    let said = matches!(ended, Ended::ApplierGone).then(|| appliers_error(place));
     if let Some(status) = ended.status(place) {
-        let text = ended.to_string();
+        let text = said.flatten().unwrap_or_else(|| ended.to_string());
         // Whoever sees the status finds its reason.
         let other = place.set_error(&text);
         if place.set_status(status) || other {
@@ -156,6 +163,15 @@ pub(crate) fn run(index: usize) {
         place.set_action("waiting to try again");
     }
     bgworker::exit(0);
+}
+
+/// Why the applier ended, if it has said so. It lets go of the queue before it does, so wait for its exit.
+fn appliers_error(place: &layout::Subscription) -> Option<String> {
+    let since = Instant::now();
+    while place.applier_pid.load(Acquire) != 0 && since.elapsed() < APPLIER_START {
+        pg::latch::wait(Duration::from_millis(100));
+    }
+    place.text.read(|text| text.last_error.to_option())
 }
 
 fn forget(index: usize) {

@@ -9,6 +9,7 @@ pub(crate) mod datum;
 pub(crate) mod encoding;
 pub(crate) mod error;
 pub(crate) mod external_fd;
+pub(crate) mod fatal_error;
 pub(crate) mod inval;
 pub(crate) mod latch;
 pub(crate) mod libpq;

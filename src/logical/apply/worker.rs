@@ -30,6 +30,7 @@ use crate::guc;
 use crate::logical::catalog::{origins, seen_origins, worker_config};
 use crate::logical::receiver::{HEADER, KIND_ASKED, KIND_DATA};
 use crate::node::events::{self, Severity};
+use crate::pg::fatal_error::{self, FatalError};
 use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{Receiver, Taken};
 use crate::pg::{self, bgworker, latch};
@@ -59,6 +60,7 @@ pub(crate) fn run(index: usize, queue: u32) {
         bgworker::exit(0);
     }
     bgworker::at_exit(forget, index);
+    fatal_error::on_exit(move |fatal| report_fatal(place, &fatal));
     // The number of a queue whose maker is gone cannot be attached to; then there is nothing to do here.
     let Some(queue) = Receiver::attach(queue) else {
         bgworker::exit(0)
@@ -66,23 +68,41 @@ pub(crate) fn run(index: usize, queue: u32) {
     bgworker::connect(area.local.read(|local| local.database_oid));
     settle();
     fence::acknowledge_by_report();
-    let name = place.text.read(|text| text.name.as_str().to_owned());
     if let Err(error) = serve(place, queue) {
-        place.failed_in_applier.store(1, Release);
-        // Whoever sees the status finds its reason.
-        let other = place.set_error(&error);
-        place.set_action("waiting to try again");
-        if place.set_status(Status::Failed) || other {
-            log!("pg_ha subscription \"{name}\" failed: {error}");
-            events::record(
-                "subscription",
-                Severity::Error,
-                &format!("subscription \"{name}\" failed: {error}"),
-                serde_json::json!({ "subscription": name }),
-            );
-        }
+        fail(place, &error);
     }
     bgworker::exit(0);
+}
+
+/// Shows the subscription as failed, until a transaction is applied again.
+fn fail(place: &layout::Subscription, error: &str) {
+    let name = place.text.read(|text| text.name.as_str().to_owned());
+    place.failed_in_applier.store(1, Release);
+    // Whoever sees the status finds its reason.
+    let other = place.set_error(error);
+    place.set_action("waiting to try again");
+    if place.set_status(Status::Failed) || other {
+        log!("pg_ha subscription \"{name}\" failed: {error}");
+        events::record(
+            "subscription",
+            Severity::Error,
+            &format!("subscription \"{name}\" failed: {error}"),
+            serde_json::json!({ "subscription": name }),
+        );
+    }
+}
+
+/// A termination between transactions, or together with the receiver, says nothing against the next attempt.
+fn report_fatal(place: &layout::Subscription, fatal: &FatalError) {
+    if !place.is_wanted() || place.receiver_pid.load(Acquire) == 0 {
+        return;
+    }
+    let error = format!("the applier ended: {}", fatal.error.describe());
+    if fatal.in_transaction || !fatal.is_termination() {
+        fail(place, &error);
+    } else {
+        place.set_error(&error);
+    }
 }
 
 pub(crate) fn forget(index: usize) {

@@ -203,6 +203,12 @@ pub(crate) fn run(index: usize) {
         bgworker::exit(0);
     }
     bgworker::connect(area.local.read(|local| local.database_oid));
+    crate::pg::fatal_error::on_exit(move |fatal| {
+        if place.is_wanted() {
+            xact::abort();
+            note_end(index, &fatal.error.describe(), !fatal.is_termination());
+        }
+    });
     crate::logical::apply::worker::settle();
     exec::unique_conflict::look(true);
     match prepare(place, index) {
@@ -213,9 +219,21 @@ pub(crate) fn run(index: usize) {
                 complain(&work, &failure);
             }
         }
-        Err(error) => log!("pg_ha copier cannot start: {error}"),
+        Err(error) => {
+            log!("pg_ha copier cannot start: {error}");
+            note_end(index, &error, false);
+        }
     }
     bgworker::exit(0);
+}
+
+/// Records an error that ends the worker outside [`perform`], for all of its tables.
+fn note_end(index: usize, error: &str, lasting: bool) {
+    let reason = format!("the copier ended: {error}");
+    for copy in tablesync::led_by(index) {
+        // The error is in the log too.
+        let _noted = bgworker::read(|| catalog::set_error(copy.table_id(), &reason, lasting));
+    }
 }
 
 pub(crate) fn forget(index: usize) {

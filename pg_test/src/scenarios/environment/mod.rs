@@ -3,6 +3,7 @@
 
 mod awkward_values;
 mod encodings;
+mod fatal_errors;
 mod settings;
 
 use anyhow::{Result, ensure};
@@ -14,7 +15,7 @@ use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] =
-    &[settings::SCENARIOS, encodings::SCENARIOS];
+    &[settings::SCENARIOS, encodings::SCENARIOS, fatal_errors::SCENARIOS];
 
 fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
     let found = sql::show(&node.rows(&cluster.database, query)?);
