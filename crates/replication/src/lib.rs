@@ -1,6 +1,5 @@
-//! The change stream between groups, as pure rules: its binary form, the order of its messages, what the two ends
-//! agree on, who wins a conflict, what is set aside, what may be reported as flushed, when subscribers are told of
-//! sequences, and name patterns.
+//! Logical replication between groups, as pure rules: the stream's encoding and message order, version negotiation,
+//! conflict resolution, deduplication, quarantine, feedback, sequence announcements, and name patterns.
 //!
 //! Nothing here knows PostgreSQL, sockets or clocks, and nothing here panics on any input.
 #![forbid(unsafe_code)]

@@ -1,4 +1,4 @@
-//! `ha.exception_transactions` and `ha.exception_changes`: what could not be applied.
+//! `ha.exception_transactions` and `ha.exception_changes`: the quarantined transactions and their changes.
 
 use pg_ha_replication::apply::quarantine::{PASSING, Waiting};
 use pgrx::datum::{DatumWithOid, TimestampWithTimeZone};
@@ -6,7 +6,7 @@ use pgrx::spi::Spi;
 
 use crate::pg::spi::{Error, execute, read, read_one, write};
 
-/// A transaction that is set aside.
+/// A transaction to quarantine.
 pub(crate) struct NewTransaction<'n> {
     pub(crate) subscription_id: i32,
     pub(crate) subscription: &'n str,
@@ -16,9 +16,9 @@ pub(crate) struct NewTransaction<'n> {
     pub(crate) origin: &'n str,
     /// TimestampTz, microseconds since 2000.
     pub(crate) commit_ts: i64,
-    /// What it begins with, as a frame of the stream.
+    /// Its initial messages, as a frame of the stream.
     pub(crate) head: &'n [u8],
-    /// All of its changes are set aside.
+    /// All of its changes are quarantined.
     pub(crate) whole: bool,
     /// The changes are in a file.
     pub(crate) spooled: bool,
@@ -28,7 +28,7 @@ pub(crate) struct NewTransaction<'n> {
 /// A change of it.
 #[derive(Default)]
 pub(crate) struct NewChange {
-    /// Its place among the changes of the transaction, from 1.
+    /// Its position among the changes of the transaction, from 1.
     pub(crate) number: i32,
     /// Schema and name of the provider's table.
     pub(crate) table: Option<(String, String)>,
@@ -53,7 +53,7 @@ pub(crate) struct Fault {
     pub(crate) detail: Option<String>,
 }
 
-/// Sets a transaction aside; its changes follow. Returns its number.
+/// Quarantines a transaction; its changes follow. Returns its id.
 pub(crate) fn insert(new: &NewTransaction<'_>) -> Result<i64, Error> {
     let time = |time| TimestampWithTimeZone::try_from(time).unwrap_or_else(|_| pgrx::datum::now());
     write(
@@ -79,7 +79,7 @@ pub(crate) fn insert(new: &NewTransaction<'_>) -> Result<i64, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
-/// How much was set aside of a transaction.
+/// Sets the number and size of a transaction's quarantined changes.
 pub(crate) fn set_size(id: i64, changes: u64, bytes: u64) -> Result<(), Error> {
     let big = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     execute(
@@ -91,7 +91,7 @@ pub(crate) fn set_size(id: i64, changes: u64, bytes: u64) -> Result<(), Error> {
 
 const JSON: &str = "pg_catalog.convert_from($N, pg_catalog.getdatabaseencoding())::jsonb";
 
-/// Writes changes of a transaction that is set aside; returns their numbers as exceptions.
+/// Writes changes of a quarantined transaction; returns their exception ids.
 pub(crate) fn insert_changes(transaction_id: i64, changes: &[NewChange]) -> Result<Vec<i64>, Error> {
     let json = |place: &str| JSON.replace("$N", place);
     let statement = format!(
@@ -157,7 +157,7 @@ fn signed(digests: &[u64]) -> Vec<i64> {
     digests.iter().map(|digest| digest.cast_signed()).collect()
 }
 
-/// A change that is pending, as far as later ones have to know it.
+/// A pending change, reduced to the tables and rows that it blocks.
 pub(crate) struct PendingChange {
     pub(crate) id: i64,
     pub(crate) transaction_id: i64,
@@ -235,11 +235,11 @@ pub(crate) fn oldest_pending() -> Result<Vec<(i32, i64)>, Error> {
     )
 }
 
-/// A table whose definition was changed after changes of it were tried last: its name. None: all were tried since.
+/// The name of a table whose definition changed after the last attempt at its quarantined changes, if there is one.
 ///
-/// The catalogs' rows tell when they were committed. VACUUM and ANALYZE write theirs in place, and do not count; what was
-/// dropped has none any more. A change gets its time some moments before others see it. Whoever met a lock or the like has
-/// not been tried at all.
+/// The commit timestamps of its catalog rows give the time. VACUUM and ANALYZE update those in place and do not count;
+/// a dropped object leaves no row. A commit gets its timestamp shortly before it becomes visible, hence the margins. An
+/// attempt that ended with a transient error, such as a lock timeout, does not count.
 pub(crate) fn mended_table() -> Result<Option<String>, Error> {
     let passing: Vec<String> = PASSING.iter().map(|begin| format!("{begin}%")).collect();
     read_one(
@@ -276,19 +276,19 @@ pub(crate) fn mended_table() -> Result<Option<String>, Error> {
     )
 }
 
-/// A transaction that waits.
+/// A pending transaction.
 pub(crate) struct Pending {
     pub(crate) id: i64,
     pub(crate) subscription_id: i32,
     pub(crate) subscription: String,
     pub(crate) head: Vec<u8>,
     pub(crate) spooled: bool,
-    /// All of its changes are set aside.
+    /// All of its changes are quarantined.
     pub(crate) whole: bool,
 }
 
-/// The pending transactions, or the one with this number if it is pending, in the order of their commits; those of one
-/// subscription as they came, since they wait for each other so, and a provider may forward an older one after its own.
+/// The pending transactions, or the one with this id if it is pending, in commit order. Those of one subscription are
+/// in the order received: they block each other in that order, and a provider may forward an older one after its own.
 pub(crate) fn pending(id: Option<i64>) -> Result<Vec<i64>, Error> {
     read(
         "SELECT transaction_id FROM ha.exception_transactions \
@@ -299,7 +299,7 @@ pub(crate) fn pending(id: Option<i64>) -> Result<Vec<i64>, Error> {
     )
 }
 
-/// What is known of a transaction while it is pending.
+/// Reads a transaction if it is pending.
 pub(crate) fn find(id: i64) -> Result<Option<Pending>, Error> {
     read_one(
         "SELECT transaction_id, subscription_id, subscription_name::text, head, spooled, whole \
@@ -328,7 +328,7 @@ pub(crate) fn lock(id: i64) -> Result<bool, Error> {
     Ok(!found.is_empty())
 }
 
-/// The next change of a transaction behind this number: its own number, and its frame.
+/// The next change of a transaction after this number: its own number, and its frame.
 pub(crate) fn change_after(id: i64, number: i32) -> Result<Option<(i32, Vec<u8>)>, Error> {
     read_one(
         "SELECT number, change FROM ha.exception_changes \
@@ -377,7 +377,7 @@ pub(crate) fn set_failed(id: i64, number: Option<i32>, fault: &Fault) -> Result<
     Ok(())
 }
 
-/// It has to wait for another one.
+/// Records that a transaction is blocked by another one.
 pub(crate) fn set_blocked(id: i64, message: &str) -> Result<(), Error> {
     execute(
         "UPDATE ha.exception_transactions SET tried_at = pg_catalog.clock_timestamp() \
@@ -393,7 +393,7 @@ pub(crate) fn set_blocked(id: i64, message: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// What became of a retry.
+/// The result of a retry.
 pub(crate) struct Outcome {
     /// The change that failed, or the first one.
     pub(crate) exception_id: i64,
@@ -403,7 +403,7 @@ pub(crate) struct Outcome {
     pub(crate) tried_at: Option<i64>,
 }
 
-/// How it stands with a transaction.
+/// The current state of a transaction.
 pub(crate) fn outcome(id: i64) -> Result<Option<Outcome>, Error> {
     read_one(
         "SELECT c.exception_id, t.state, c.message, t.tried_at \
@@ -430,7 +430,7 @@ pub(crate) fn transaction_of(exception_id: i64) -> Result<Option<i64>, Error> {
     )
 }
 
-/// Gives a transaction up; its subscription, and whether it has a file. None if it is not pending.
+/// Discards a transaction; returns its subscription, and whether it has a file. None if it is not pending.
 pub(crate) fn discard(id: i64) -> Result<Option<(i32, bool)>, Error> {
     Ok(write(
         "UPDATE ha.exception_transactions SET state = 'discarded', finished_at = pg_catalog.clock_timestamp() \
@@ -451,8 +451,8 @@ pub(crate) fn spooled(subscription_id: i32) -> Result<Vec<i64>, Error> {
     )
 }
 
-/// Forgets changes of transactions that were finished so many milliseconds ago, at most `batch`, and then the
-/// transactions; returns how much it forgot.
+/// Prunes at most `batch` changes of transactions that finished more than `retention_ms` ago, and then the
+/// transactions; returns how many rows it pruned.
 pub(crate) fn purge(retention_ms: i64, batch: usize) -> Result<usize, Error> {
     let limit = i64::try_from(batch).unwrap_or(i64::MAX);
     let changes = execute(

@@ -3,8 +3,8 @@
 //! A filter is kept as text and parsed against the table at hand, by its columns' names: a partition may have them in
 //! another order than the root whose filter it follows. What may stand in it is what PostgreSQL allows in the WHERE
 //! of a publication: columns, constants, built-in types, operators and collations, and immutable built-in functions.
-//! So it means the same to whoever evaluates it, and needs no catalog that decoding cannot read. What is kept is not
-//! the user's text but PostgreSQL's own, written under the settings that it is read with: so constants stay the same.
+//! So it means the same in every session, and needs no catalog that decoding cannot read. The catalog stores the
+//! deparsed expression, not the user's text, under the settings that it is read with, so constants are stable.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_void};
@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use crate::pg::error::{Answer, Report, explaining};
 use crate::pg::{compat, datum, server};
 
-/// The change that a filter is asked about, as an index.
+/// The operation that a filter is evaluated for, as an index.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     Insert,
@@ -23,7 +23,7 @@ pub(crate) enum Action {
     Delete,
 }
 
-/// What becomes of a change.
+/// The result of filtering a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Drop,
@@ -34,7 +34,7 @@ pub(crate) enum Verdict {
     SendAsDelete,
 }
 
-/// The filters of one table, ready to be asked.
+/// The compiled filters of one table.
 pub(crate) struct RowFilter {
     /// Holds everything below; deleted with the filter.
     memory: pg_sys::MemoryContext,
@@ -112,8 +112,8 @@ impl RowFilter {
         }
     }
 
-    /// Judges a change. An update without an old row left the columns of the key alone, and with them all that the
-    /// filter looks at.
+    /// Filters a change. An update without an old row did not change the key columns, and therefore no column that the
+    /// filter reads.
     ///
     /// # Safety
     /// The rows belong to the table and have the descriptor `desc`; what evaluation allocates stays in the current
@@ -153,7 +153,7 @@ impl RowFilter {
     /// old row.
     ///
     /// # Safety
-    /// As [`Self::judge`].
+    /// As [`Self::evaluate`].
     unsafe fn passes(
         &self,
         conditions: &[usize],
@@ -161,7 +161,7 @@ impl RowFilter {
         row: pg_sys::HeapTuple,
         old: pg_sys::HeapTuple,
     ) -> bool {
-        // SAFETY: the slot has the same columns as the descriptor: the filter is made anew when the table changes.
+        // SAFETY: the slot has the same columns as the descriptor: the filter is rebuilt when the table changes.
         unsafe {
             let slot = self.slot;
             pg_sys::ExecClearTuple(slot);
@@ -179,8 +179,8 @@ impl RowFilter {
     }
 }
 
-/// The text by which a filter is kept for a table. Its constants are those that it has in this session, whatever time
-/// zone, or order of day and month, others have set.
+/// The canonical text in which a filter is stored. Its constants keep the values that they have in this session,
+/// whatever TimeZone or DateStyle other sessions use.
 pub(crate) fn write_down(relation: pg_sys::Oid, text: &str) -> Answer<String> {
     examine(relation, text, |relation, source| {
         // SAFETY: the relation is open, and the only one that the condition names; the text is nul-terminated.
@@ -193,7 +193,7 @@ pub(crate) fn write_down(relation: pg_sys::Oid, text: &str) -> Answer<String> {
     })
 }
 
-/// Checks a filter that is kept for a table, and tells which of its columns it looks at.
+/// Checks a stored filter against a table, and returns the columns that it reads.
 pub(crate) fn check(relation: pg_sys::Oid, text: &str) -> Answer<Vec<String>> {
     examine(relation, text, |relation, source| {
         // SAFETY: the relation is open, and has the columns that the parser found in it.
@@ -208,12 +208,13 @@ pub(crate) fn check(relation: pg_sys::Oid, text: &str) -> Answer<Vec<String>> {
     })
 }
 
-/// Runs `work` under the settings with which filters are written down and read again.
+/// Runs `work` under the settings with which filters are deparsed and parsed again.
 fn as_kept<R>(work: impl FnOnce() -> R) -> R {
     server::with_canonical(|| server::with_fixed_search_path(work))
 }
 
-/// Runs `work` on a table that exists, opened, and on a filter for it; what it raises is what is wrong with the filter.
+/// Opens the table and runs `work` on it and the filter's text. An error that `work` raises is reported as an invalid
+/// filter.
 fn examine<T>(
     relation: pg_sys::Oid,
     text: &str,
@@ -251,11 +252,11 @@ fn examine<T>(
 
 struct Parsed {
     expression: *mut pg_sys::Node,
-    /// Places of the columns that occur in it, from 0.
+    /// Indexes of the columns that occur in it, from 0.
     columns: Vec<usize>,
 }
 
-/// What the parser's hook knows.
+/// The state of the parser's column hook.
 struct Names {
     desc: pg_sys::TupleDesc,
     columns: Vec<usize>,

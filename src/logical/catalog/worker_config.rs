@@ -1,4 +1,4 @@
-//! What the supervisor and the receivers want to know of the catalogs.
+//! Worker configuration: the nodes and subscriptions that the supervisor and the receivers read from the catalogs.
 
 use std::time::Duration;
 
@@ -40,9 +40,9 @@ pub(crate) struct PlannedSubscription {
     /// The connection string that the subscription was made with.
     pub(crate) given_dsn: String,
     pub(crate) present_node: Option<String>,
-    /// The newest reign of the provider's group that changes were taken from.
+    /// The newest epoch of the provider's group from which changes were received.
     pub(crate) reign: Epoch,
-    /// The history of its WAL; None before the first stream.
+    /// The timeline history of its WAL; None before the first stream.
     pub(crate) lineage: Option<String>,
     pub(crate) slot_name: String,
     pub(crate) enabled: bool,
@@ -55,7 +55,7 @@ pub(crate) struct PlannedSubscription {
     pub(crate) created_at: i64,
     /// Where its slot began; 0 if that is not known.
     pub(crate) slot_lsn: u64,
-    /// The end of the transaction that is to be passed over.
+    /// The end LSN of the transaction to skip.
     pub(crate) skip_lsn: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ impl PlannedSubscription {
         progress.max(self.slot_lsn)
     }
 
-    /// Whose changes come by it.
+    /// The origins that it delivers.
     pub(crate) fn sources(&self, nodes: &[KnownNode]) -> Option<Sources> {
         let id_of = |name: &str| {
             let node = nodes.iter().find(|node| node.node_name == name)?;
@@ -78,13 +78,13 @@ impl PlannedSubscription {
         };
         Some(Sources {
             provider: NodeId::new(self.provider_node.cast_unsigned()).ok()?,
-            // A name that is not known here may be there: better take a way into account that is none.
+            // A name that is unknown here may be known to the provider: better to assume a path that does not exist.
             wanted: Wanted::from_names(&self.forward_origins, id_of).unwrap_or(Wanted::All),
         })
     }
 }
 
-/// Those of `all` subscriptions that can bring changes which the one of this id does.
+/// The subscriptions among `all` that can deliver the same origins as the one with this id.
 pub(crate) fn beside(id: i32, all: &[PlannedSubscription], nodes: &[KnownNode]) -> Vec<i32> {
     let own = all.iter().find(|subscription| subscription.id == id);
     let Some(own) = own.and_then(|own| own.sources(nodes)) else {
