@@ -1,8 +1,7 @@
-//! Applying one change at a time through the executor's simple-relation API.
+//! The apply executor: applies one change at a time through PostgreSQL's simple-relation API.
 //!
-//! A [`target::Target`] is what is known of a local table for as long as its definition does not change; an
-//! [`table::OpenTable`] is that table opened in the current transaction. Neither decides anything: whether a change
-//! is applied is the caller's judgement of what was found.
+//! A [`target::Target`] describes a local table until its definition changes; a [`table::OpenTable`] is that table
+//! opened in the current transaction. Neither resolves conflicts: the caller's [`ConflictResolver`] does.
 #![allow(unsafe_code)]
 
 pub(crate) mod build_tuple;
@@ -34,7 +33,7 @@ use super::conflict::{json, parked_rows};
 use crate::pg::origin::Origin;
 use crate::pg::{run_as, unguarded, walwriter};
 
-/// What a change cannot be applied to, or with.
+/// An error that prevents a change from being applied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error("table {0} does not exist on this node")]
@@ -91,24 +90,24 @@ pub(crate) enum ApplyError {
     Catalog(String),
 }
 
-/// What stands locally where a change wants to go.
+/// The local state of the key that a change refers to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Found {
     Missing,
-    /// A row, and who wrote it.
+    /// The row exists.
     Row(Stamp),
-    /// None, and its delete is remembered.
+    /// The row does not exist, and the key has a tombstone.
     Deleted(Dead),
-    /// A row, and a delete of an earlier one of its key. Only looked for where columns are merged.
+    /// The row exists, and an earlier generation left a tombstone. Only detected in tables with merge columns.
     Reborn(Stamp, Dead),
 }
 
-/// Deletes of a key that are remembered.
+/// A summary of the tombstones of one key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dead {
-    /// The newest: by whom, and which one of its transaction.
+    /// The newest tombstone: its commit, and its step within that transaction.
     pub(crate) newest: (Stamp, u32),
-    /// The number of the last one that the open transaction has brought itself.
+    /// The step of the last delete by the current transaction.
     pub(crate) own: Option<u32>,
 }
 
@@ -119,38 +118,39 @@ impl Found {
     }
 }
 
-/// When something was written, and by whom.
+/// The commit time and origin of a row or tombstone.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Stamp {
-    /// By this very transaction.
+    /// Written by the current transaction.
     Own,
-    /// By a committed transaction: its commit timestamp, where the store still has it, and the number of its replication
-    /// origin (0 = local).
+    /// Written by a committed transaction: its commit timestamp, if still available, and its replication origin (0 =
+    /// local).
     Transaction { timestamp: Option<i64>, origin: u16 },
-    /// The true version, where that is another one: when it was committed, and the id of the node that did.
+    /// A recorded version, which overrides that of the writing transaction: commit time and node id.
     True { timestamp: i64, node: u16 },
-    /// The same, of which only a bound is known.
+    /// A recorded version of which only an upper bound is known.
     NotAfter { timestamp: i64 },
 }
 
-/// Decides what becomes of a change, and is told what came of it.
+/// Resolves the conflicts of a change and receives the conflict reports.
 pub(crate) trait Judge {
-    /// Whether the change is later than this, and its writer had seen it: then so it is with all that this origin wrote before.
+    /// Whether the change is later than this commit and its writer had seen the commit. If so, the same holds for all
+    /// earlier commits of that origin.
     fn follows(&mut self, _stamp: Stamp) -> bool {
         false
     }
 
-    /// What to do with the change of one key. `kind`: what it does to that key; `incomplete`: columns of it came
-    /// unchanged. It may be asked again when what was found changed meanwhile, or with more known of the change.
+    /// Decides how to apply the change of one key. `incomplete`: the change lacks unchanged TOAST values. Called again
+    /// if the local row changes concurrently, or when more is known about the change.
     fn judge(&mut self, kind: Kind, found: Found, incomplete: bool) -> Outcome;
 
-    /// Whether columns that came unchanged are certain to be the same in this row as they were for the writer.
+    /// Whether the columns that were sent as unchanged certainly have the same values here as they had for the writer.
     fn same_before(&mut self, found: Found) -> bool;
 
-    /// Asks the function that decides conflicts of this type, with both rows; judges by its answer from then on.
+    /// Calls the resolver function for this conflict type with both rows. Later calls of `resolve` use its result.
     ///
     /// # Errors
-    /// There is none, or its answer is none.
+    /// There is no such function, or its result is invalid.
     fn ask(
         &mut self,
         target: &target::Target,
@@ -158,23 +158,23 @@ pub(crate) trait Judge {
         rows: json::Rows,
     ) -> Result<(), ApplyError>;
 
-    /// What the change's writer told besides, for tables with merge columns.
+    /// The pre-image that was sent with the change, for tables with merge columns.
     fn prior(&self) -> Option<Prior<'_>>;
 
-    /// Which of two remembered deletes of a row is the newer one.
+    /// Returns the newer of two tombstones of a key.
     fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32);
 
-    /// Which delete of its key in its transaction it is that was judged last.
+    /// The step of the delete that was resolved last: its number among the deletes of that key in its transaction.
     fn step(&self) -> u32;
 
     /// The version that the open transaction will commit with.
     fn own(&self) -> Version;
 
-    /// The version that a stamp stands for.
+    /// Converts commit information to a row version.
     fn version_of(&mut self, stamp: Stamp) -> RowVersion;
 
-    /// Whether a row stands against those that have one of its unique values, and what is to be reported of it. `kind`:
-    /// what the change did to its key; `row`: its version and its key's digest.
+    /// Decides whether a row wins against the rows that hold one of its unique values, and which conflict to report.
+    /// `row`: its version and the digest of its key.
     fn place(
         &mut self,
         kind: Kind,
@@ -182,18 +182,18 @@ pub(crate) trait Judge {
         rivals: &[unique_conflict::Rival],
     ) -> (Placement, Option<Conflict>);
 
-    /// In a table with merge columns: the delete after which the row began that was judged last, unless the open
-    /// transaction dealt it.
+    /// In a table with merge columns: the tombstone that started the generation of the row resolved last, unless the
+    /// current transaction wrote it.
     fn life(&self) -> Option<Death> {
         None
     }
 
-    /// Whether nothing changes, and a row that waits is only to be put back if it may be.
+    /// Whether this is an attempt to unpark a row rather than a change.
     fn returns(&self) -> bool {
         false
     }
 
-    /// What was judged last of this kind met this conflict; with its rows, where somebody wants them.
+    /// Reports a conflict of the last resolved change of this kind, with its rows if the history needs them.
     fn met(&mut self, kind: Kind, conflict: Conflict, rows: Option<json::Rows>);
 }
 
@@ -254,22 +254,22 @@ pub(crate) fn begin() {
     }
 }
 
-/// Keeps other appliers from an origin until [`release`], or the end of this process: only between two of its
-/// transactions can they tell which of them has applied what. False if one has it and `wait` is not set; the server sees
-/// deadlocks. In a transaction.
+/// Locks an origin against other appliers until [`unlock_origin`] or process exit: they can determine which of them
+/// applied what only between two transactions of the origin. Returns false if the lock is taken and `wait` is not set.
+/// Deadlocks are detected. In a transaction.
 pub(crate) fn claim(origin: u16, wait: bool) -> bool {
     let tag = claim_tag(origin);
     // SAFETY: in a transaction; the lock is the session's.
     match unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, true, !wait) } {
         pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL => return false,
         pg_sys::LockAcquireResult::LOCKACQUIRE_OK => {}
-        // It was granted to a wait that ended in an error all the same. The server counts, and it is given back once.
+        // An earlier wait was granted the lock but ended in an error. Locks are counted, and we release only once.
         _ => release(origin),
     }
     true
 }
 
-/// Gives a claim back.
+/// Releases the lock of [`lock_origin`].
 pub(crate) fn release(origin: u16) {
     let tag = claim_tag(origin);
     // SAFETY: this session has the lock.
@@ -278,20 +278,19 @@ pub(crate) fn release(origin: u16) {
     }
 }
 
-/// Keeps others from changing what is in quarantine of a subscription, until the end of the transaction; the server sees
-/// deadlocks.
+/// Locks a subscription's quarantine against changes until the end of the transaction. Deadlocks are detected.
 pub(crate) fn lock_quarantine(subscription_id: i32) {
     let tag = pg_sys::LOCKTAG {
         locktag_field2: 0x6862,
         locktag_field3: subscription_id.cast_unsigned(),
         ..claim_tag(0)
     };
-    // SAFETY: in a transaction, whose end gives the lock back.
+    // SAFETY: in a transaction, whose end releases the lock.
     unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, false, false) };
 }
 
-/// Keeps others from retrying what is in quarantine until the end of this process, and waits for whoever does: two would want
-/// the same replication origins. In a transaction, without a snapshot, which would keep dead rows for as long.
+/// Takes the lock for quarantine retries until process exit: two retry workers would need the same replication origins.
+/// In a transaction, but without a snapshot, which would hold back vacuum during the wait.
 pub(crate) fn retry_alone() {
     let tag = pg_sys::LOCKTAG {
         locktag_field2: 0x6864,
@@ -301,15 +300,15 @@ pub(crate) fn retry_alone() {
     unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, true, false) };
 }
 
-/// Waits for a lock on the end of copies that bear this origin, held until [`unlock_copies`] or the end of this process. In a
-/// transaction.
+/// Takes the lock that serializes the commits of table copies under this origin, until [`unlock_sync_commit`] or
+/// process exit. In a transaction.
 pub(crate) fn lock_copies(origin: u16) {
     let tag = copies_tag(origin);
     // SAFETY: in a transaction; the lock is the session's.
     unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, true, false) };
 }
 
-/// Gives that lock back.
+/// Releases the lock of [`lock_sync_commit`].
 pub(crate) fn unlock_copies(origin: u16) {
     let tag = copies_tag(origin);
     // SAFETY: this session has the lock.
@@ -349,7 +348,7 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
     // and the commit timestamp take (replication/origin.h). Plain numbers cross the guard.
     unsafe {
         let (wrote, held_back) = unguarded::guarded(|| {
-            // Those that the changes' own triggers have queued, see `fire_deferred`.
+            // Fire the deferred triggers that the changes queued, see `fire_deferred`.
             unguarded::AfterTriggerFireDeferred();
             let wrote = unguarded::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId;
             pg_sys::replorigin_session_origin = origin.0;
@@ -368,17 +367,17 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
     }
 }
 
-/// Commits what is this node's own affair.
+/// Commits a local transaction, without a replication origin.
 pub(crate) fn commit_here() {
     run_as::fire_deferred();
     Origin::stamp_nothing();
-    // Who does this looks again by himself.
+    // The caller rechecks parked rows itself, so the unpark worker needs no wake-up.
     parked_rows::forget_met();
     // SAFETY: in a transaction.
     unsafe { pg_sys::CommitTransactionCommand() };
 }
 
-/// Locks a table as changes of its rows do, until the end of the transaction; what changed it before becomes known.
+/// Locks a table for row changes until the end of the transaction, and so processes pending invalidations.
 pub(crate) fn lock_table(oid: pg_sys::Oid) {
     // SAFETY: in a transaction; locking an oid that is gone is harmless.
     unsafe { pg_sys::LockRelationOid(oid, pg_sys::RowExclusiveLock as i32) };

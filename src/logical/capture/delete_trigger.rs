@@ -1,5 +1,5 @@
-//! Deletes by sessions of this node are remembered, and keys that they change: by a trigger on the tables of replication
-//! sets, and for TRUNCATE by the hook that tells of it.
+//! The delete trigger: records tombstones for local deletes and key changes on the tables of replication sets. A hook
+//! does the same for TRUNCATE.
 #![allow(unsafe_code)]
 
 use pgrx::{pg_guard, pg_sys};
@@ -17,9 +17,9 @@ pub extern "C" fn pg_finfo_ha_remember_delete() -> &'static pg_sys::Pg_finfo_rec
     &V1_API
 }
 
-/// `ha.remember_delete()`, AFTER DELETE OR UPDATE FOR EACH ROW: an update that changes the key deletes the old one. (Which
-/// columns those are must not stand in the trigger: their types could not be altered then.) It does not fire where changes are applied: appliers remember what
-/// they delete themselves.
+/// `ha.remember_delete()`, AFTER DELETE OR UPDATE FOR EACH ROW. An update that changes the key deletes the old key. The
+/// trigger has no column list, which would prevent altering the key columns' types. It does not fire during apply,
+/// because appliers record their own tombstones.
 ///
 /// # Safety
 /// Called by PostgreSQL.
@@ -34,7 +34,7 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
             let data: *mut pg_sys::TriggerData = context.cast();
             let timing = pg_sys::TRIGGER_EVENT_ROW | pg_sys::TRIGGER_EVENT_TIMINGMASK;
             let (old, new) = ((*data).tg_trigslot, (*data).tg_newslot);
-            // Anybody can make such a trigger: partitions get it with the rights of who makes them.
+            // Any user can create this trigger: a new partition gets it with its creator's privileges.
             if (*data).tg_event & timing == pg_sys::TRIGGER_EVENT_ROW
                 && !old.is_null()
                 && is_remembered((*data).tg_relation)
@@ -54,7 +54,7 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
                     parked_rows::session_changed(table, left.then_some(old));
                 }
                 if left {
-                    // Which life of the row it ends is told by its number, where a transaction ends several.
+                    // If a transaction ends several generations of the row, the step distinguishes them.
                     let has_lives = !merge_columns::of(relation).is_empty();
                     row_versions::remember_deleted(table, old, has_lives);
                 }
@@ -66,7 +66,7 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
 
 /// A relation is about to be truncated.
 pub(crate) fn truncates(relation: pg_sys::Oid) {
-    // The hook is called in all databases. In others a schema `ha` is anybody's, with tables of any shape.
+    // The hook runs in all databases. Without the extension, a schema `ha` may belong to any user and hold anything.
     if !server::has_extension() {
         return;
     }
@@ -92,8 +92,8 @@ pub(crate) fn truncates(relation: pg_sys::Oid) {
     }
 }
 
-/// Deletes matter where others' changes come, and in tables with merge columns also to whoever copies them: changes of third
-/// nodes tell it the life of their row by them.
+/// Whether the table needs tombstones. It does if remote changes arrive. With merge columns, a node that copies the
+/// table also needs them, to assign changes of third nodes to a row generation.
 ///
 /// # Safety
 /// The relation is open and locked.

@@ -1,9 +1,9 @@
-//! Rows that sessions bring to keys which they did not have, in tables with merge columns.
+//! The insert recheck: detects a remote delete that races with a local insert into a table with merge columns.
 //!
-//! A row's writer tells which delete of its key is known ([`super::merge_trigger`]), and the trigger looks for it before the
-//! server looks for a row there. An applier may apply a delete in between: the server waits for it and writes the new row,
-//! which others would then take for one that the delete ended. It is found out as soon as the row is there: with the next
-//! one, or before the commit; and refused, since it cannot be told any more.
+//! A row's pre-image names the newest known tombstone of its key ([`super::merge_trigger`]), which the trigger looks up
+//! before the server checks the key. An applier may apply a delete in between. The server then waits for it and inserts
+//! the row, which other nodes would assign to the deleted generation. The check runs after the insert, at the next row
+//! or before the commit. It raises an error, because the pre-image can no longer be corrected.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -21,14 +21,14 @@ use crate::pg::datum;
 use crate::pg::error::Report;
 use crate::shmem::tombstone_hints;
 
-/// The last one.
+/// The last insert, which has yet to be rechecked.
 struct Arrival {
     table: pg_sys::Oid,
     root: pg_sys::Oid,
     key: Key,
-    /// What was counted of deletes before it was looked for them.
+    /// The tombstone counters before the lookup.
     deaths: (u64, u64),
-    /// The delete that it tells.
+    /// The tombstone in the row's pre-image.
     told: Option<Death>,
 }
 
@@ -37,7 +37,7 @@ thread_local! {
     static LAST: RefCell<Option<Rc<Arrival>>> = const { RefCell::new(None) };
 }
 
-/// Whether the open transaction has one that was not looked at again.
+/// Whether the current transaction has an insert to recheck.
 static PENDING: AtomicBool = AtomicBool::new(false);
 
 /// Read at the end of each transaction.
@@ -50,7 +50,7 @@ pub(crate) fn forget() {
     PENDING.store(false, Relaxed);
 }
 
-/// What is counted of deletes in a table, whose rows are named by `root`.
+/// The tombstone counters of a table and its partition root.
 pub(crate) fn deaths(root: pg_sys::Oid, table: pg_sys::Oid) -> (u64, u64) {
     (
         tombstone_hints::deaths(root.to_u32()),
@@ -58,8 +58,8 @@ pub(crate) fn deaths(root: pg_sys::Oid, table: pg_sys::Oid) -> (u64, u64) {
     )
 }
 
-/// A row is about to come to a key of a table, whose rows are named by `root`. `deaths`: what was counted before the trigger
-/// looked for the delete that it tells. After [`check`].
+/// Registers a row that is about to take a key. `tombstone_counts`: the counters from before the trigger's tombstone
+/// lookup. Call [`check`] first.
 pub(crate) fn remember(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: Key,
@@ -76,12 +76,11 @@ pub(crate) fn remember(
     PENDING.store(true, Relaxed);
 }
 
-/// A row of the table is being changed, which stands locked: where it is the one at the key of the last arrival, that became
-/// an update of it (ON CONFLICT DO UPDATE), and tells for itself. `own`: this transaction has written it, so that it is the
-/// arrival itself.
+/// Handles an update of a locked row. If the row has the pending key, the insert became this update (ON CONFLICT DO
+/// UPDATE), which has its own pre-image. `own`: this transaction wrote the row, so the insert did happen.
 ///
 /// # Safety
-/// In a transaction; `row` holds the row as it stands, the table is locked.
+/// In a transaction; `row` holds the current row, and the table is locked.
 pub(crate) unsafe fn updates(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot, own: bool) {
     if !is_pending() {
         return;
@@ -91,22 +90,22 @@ pub(crate) unsafe fn updates(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlo
     }
     let same = LAST.with_borrow(|last| {
         let last = last.as_ref().filter(|last| last.table == table);
-        // SAFETY: the caller's promise; it was remembered in this transaction.
+        // SAFETY: the caller's promise; the key was saved in this transaction.
         last.is_some_and(|last| unsafe { last.key.is_of(row) })
     });
     if same { settled() } else { check() }
 }
 
-/// Nothing was missed.
+/// Ends a recheck that found no race.
 fn settled() {
     forget();
     if let Some(last) = LAST.take() {
-        // SAFETY: it was remembered in this transaction, and is looked at no more.
+        // SAFETY: the key was saved in this transaction and is not used again.
         unsafe { last.key.free() };
     }
 }
 
-/// Looks whether what the last arrival told is still all that there was before it. In a transaction.
+/// Checks that the pending insert's pre-image named the newest preceding tombstone. In a transaction.
 pub(crate) fn check() {
     if !is_pending() {
         return;
@@ -114,9 +113,9 @@ pub(crate) fn check() {
     let Some(last) = LAST.with_borrow(Clone::clone) else {
         return forget();
     };
-    // It stays what is to be looked at as long as the row is there: what is raised may be caught.
+    // The insert stays pending on failure, because the error may be caught while the row remains.
     if deaths(last.root, last.table) != last.deaths {
-        // SAFETY: in the transaction in which it was remembered.
+        // SAFETY: in the transaction that registered the insert.
         if let Some(name) = unsafe { missed(&last) } {
             Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
@@ -133,11 +132,11 @@ pub(crate) fn check() {
     settled();
 }
 
-/// The name of the table, if a newer delete than was told came before the row, and the row is there: it may have been left out
-/// (ON CONFLICT DO NOTHING), and the other one deleted since, or rolled back.
+/// The table's name, if a tombstone newer than the pre-image's precedes the row and the row exists. The insert may have
+/// been rolled back, or skipped (ON CONFLICT DO NOTHING) in favour of a row that was deleted since.
 ///
 /// # Safety
-/// In the transaction in which it was remembered.
+/// In the transaction that registered the insert.
 unsafe fn missed(last: &Arrival) -> Option<String> {
     let lock = pg_sys::AccessShareLock as i32;
     // SAFETY: the caller's promise. A rollback to a savepoint may have given the lock back, and others may have dropped the

@@ -1,10 +1,9 @@
 //! `ha.merge_columns()`: the trigger of tables with merge columns, on the node that writes.
 //!
-//! Merging a change elsewhere takes what the change itself does not hold in the WAL: the values of counters before it,
-//! and the newest delete of the key that was known. The trigger puts both into the WAL, in a logical message of the
-//! transaction directly before the change, and nothing where there is nothing to tell. `BEFORE`, since the messages of
-//! an `AFTER` trigger come when the whole statement is done. Appliers do not fire it: what they write was told by its
-//! writer.
+//! Merging a change on another node needs a pre-image that the WAL record lacks: the old values of the delta columns,
+//! and the newest known tombstone of the key. The trigger writes it as a transactional logical message directly before
+//! the change, unless it is empty. It is a `BEFORE` trigger, since `AFTER` triggers run at the end of the statement. It
+//! does not fire in appliers, whose changes already have a pre-image.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -87,7 +86,7 @@ unsafe fn insert(data: &pg_sys::TriggerData) {
     }
 }
 
-/// Before a row is written: tells of it what its change does not hold. `before`: the row that it replaces, if any.
+/// Writes the pre-image of a row that is about to be written. `before`: the row that it replaces, if any.
 ///
 /// # Safety
 /// In a transaction that may write; the relation is open, the slots hold rows of it.
@@ -101,14 +100,14 @@ unsafe fn written(
     unsafe {
         let table = (*relation).rd_id;
         let arrives = before.is_none_or(|before| row_versions::changes_key(table, before, row));
-        // Whoever is deleting a row there, or making it wait, is waited for: what is looked for below can be found then.
+        // Wait for a transaction that is deleting or parking a row with this key, so that the lookups below see it.
         let key = if arrives && tombstone_hints::wants_local() {
             lookup::free_key(relation, row)
         } else {
             None
         };
         refuse_waiting(relation, row);
-        // Counted before it is looked for.
+        // Read the counters before the tombstone lookup.
         let arrival = key.and_then(|key| {
             let root = row_versions::root_of(table)?;
             Some((root, key, insert_recheck::deaths(root, table)))
@@ -120,7 +119,7 @@ unsafe fn written(
     }
 }
 
-/// A row with the key of one that waits would hide what was counted there.
+/// Rejects a row that has the key of a parked row, whose counter values it would hide.
 ///
 /// # Safety
 /// In a transaction; the relation is open, `row` holds the row to be written.
@@ -139,7 +138,7 @@ unsafe fn refuse_waiting(relation: pg_sys::Relation, row: *mut pg_sys::TupleTabl
     }
 }
 
-/// The row to be written: the one that came unless a bound has to be kept.
+/// Returns the row to write: the given one, unless a `max` or `min` column must keep its old value.
 ///
 /// # Safety
 /// Fired before the update of a row.
@@ -214,7 +213,8 @@ unsafe fn value(
     (!null).then_some(value)
 }
 
-/// Who writes here; None: nobody whose changes are sent. After a start sessions may write before the supervisor has told.
+/// The local node's origin id; None if its changes are not sent. After a start, backends may write before the
+/// supervisor has published the id.
 fn here() -> Option<NodeId> {
     if let Some(local) = shmem::local_node() {
         return local.origin().ok();
@@ -225,8 +225,8 @@ fn here() -> Option<NodeId> {
     }
 }
 
-/// The newest delete of a row's key, where another node made it. One of this node came, or comes, to everybody before what
-/// is written now: it is known without being told. `before`: the row as it stands, where there is one.
+/// The newest tombstone of a row's key, if another node wrote it. A local delete reaches every node before this change
+/// and need not be named. `before`: the existing row, if any.
 ///
 /// # Safety
 /// In a transaction; the slots hold rows of the table, which is locked.
@@ -241,14 +241,14 @@ unsafe fn known_death(
     Some(death(here, newest.newest)).filter(|death| death.version.origin != here)
 }
 
-/// The same of a key by its name. In a transaction.
+/// Like [`known_tombstone`], for a key digest. In a transaction.
 pub(super) fn newest_foreign(root: pg_sys::Oid, table: pg_sys::Oid, name: &[u8]) -> Option<Death> {
     let here = here()?;
     let newest = tombstones::newest_death(root, table, name, &mut newer(here))?;
     Some(death(here, newest.newest)).filter(|death| death.version.origin != here)
 }
 
-/// Which of two deletes is the newer one.
+/// Returns a function that selects the newer of two tombstones.
 fn newer(here: NodeId) -> impl FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32) {
     move |one, other| {
         if death(here, other) > death(here, one) {
@@ -289,7 +289,7 @@ fn node_of(origin: u16) -> Option<NodeId> {
     Origin(origin).name().as_deref().and_then(origins::node_of_name)
 }
 
-/// Writes the note, if there is anything to tell. Returns the delete that it tells.
+/// Writes the pre-image message, if one is needed. Returns the tombstone that it names.
 ///
 /// # Safety
 /// In a transaction that may write; `row` holds the row to be written, as far as its key, and `before` the one that it
@@ -344,8 +344,9 @@ unsafe fn tell(
 }
 
 thread_local! {
-    /// The tables into which a transaction has told of a delete before an insert. `ON CONFLICT DO NOTHING` may leave that
-    /// behind without a row, and it must not be taken for the next one's: whatever follows there gets a note of its own.
+    /// The tables for which a transaction has written an insert pre-image with a tombstone. `ON CONFLICT DO NOTHING`
+    /// may leave that message without a row. It must not be attributed to the next row, so every later row gets its
+    /// own.
     static LEFT: RefCell<(u32, Vec<u32>)> = const { RefCell::new((0, Vec::new())) };
 }
 

@@ -1,9 +1,10 @@
-//! Keeping the rights of a link's role from the owners of the tables that it copies.
+//! The copy guard: protects the privileges of the replication role from the owners of the tables that it copies.
 //!
-//! A copy with a row filter, of a partitioned table, or of rows' versions is a query. It names nothing of the table's owner,
-//! but the planner evaluates calls with constant arguments in the table's indexes, constraints and statistics, as whoever
-//! asks: often a superuser. So in a copier's session such queries are planned as nobody. Not as the owner: the link's role
-//! writes the query, and would gain that one's rights. Who may read the table is checked later, by the executor.
+//! A copy with a row filter, of a partitioned table, or of row versions is a query. It names no object of the table's
+//! owner, but the planner evaluates calls with constant arguments in the table's indexes, constraints and statistics as
+//! the current user, often a superuser. A tablesync session therefore plans such queries as a role without privileges.
+//! It must not use the owner: the replication role writes the query and would gain the owner's privileges. The executor
+//! checks read access later.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_int};
@@ -16,7 +17,7 @@ use crate::pg::run_as::Actor;
 
 static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::needs_fmgr_hook_type)> = OnceLock::new();
 
-/// Sets the hooks in this process alone, if it is a walsender. Called when it makes a slot, as a copier's does first.
+/// Installs the hooks in this process, if it is a walsender. Called at slot creation, a tablesync session's first step.
 pub(crate) fn register() {
     // SAFETY: variables of a process with one thread; the functions belong to a library that is never unloaded.
     unsafe {
@@ -57,8 +58,8 @@ unsafe extern "C-unwind" fn plan(
     }
 }
 
-/// What has taken the table's name since the copier looked could have its owner's code executed: a view, or a table with a
-/// type that the row filter needs a cast for.
+/// Rejects a plan that could run user code. Since the tablesync worker checked the table, its name may have passed to a
+/// view, or to a table with a type for which the row filter needs a cast.
 ///
 /// # Safety
 /// In the transaction that made the plan.
@@ -85,7 +86,8 @@ unsafe fn refuse_code(plan: &pg_sys::PlannedStmt) {
     }
 }
 
-/// Keeps users' SQL functions from being inlined meanwhile: their text may name what nobody can see.
+/// Prevents inlining of users' SQL functions while planning: they may name objects that the unprivileged role cannot
+/// see.
 #[pg_guard]
 unsafe extern "C-unwind" fn is_opaque(function: pg_sys::Oid) -> bool {
     function.to_u32() >= pg_sys::FirstNormalObjectId && Actor::NOBODY.acts()

@@ -1,12 +1,13 @@
-//! Small transactions go to the subscriber together.
+//! The cork: batches small transactions into one socket write.
 //!
-//! A walsender writes each message to its socket at once, which costs more than to decode a small transaction, and wakes
-//! the receiver each time. pg_ha's output plugin lets them gather in the connection's buffer instead: the functions by
-//! which the walsender speaks (see `hold.rs`) then say that nothing is pending. A transaction by itself so shares its write
-//! with the keepalive that follows it.
+//! A walsender writes each message to its socket at once. That costs more than decoding a small transaction, and wakes
+//! the receiver each time. The output plugin lets messages accumulate in the connection's buffer instead, while the
+//! walsender's communication methods (see `holdback.rs`) report that nothing is pending. A single transaction thus
+//! shares its write with the following keepalive.
 //!
-//! Nothing stays there while the process sleeps. The walsender tries to flush after each record, and once more before it
-//! waits for WAL: an attempt since which it has not moved on goes through. So does everything but a whole transaction.
+//! Nothing stays buffered while the process sleeps. The walsender tries to flush after each record and again before it
+//! waits for WAL, and a second attempt at the same position succeeds. Anything but a whole transaction is flushed at
+//! once.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -23,7 +24,7 @@ struct Gathered {
     bytes: usize,
     /// The position in the WAL at which it is sent at the latest.
     until: u64,
-    /// How far the walsender was at its last attempt to flush; None: a transaction has come since.
+    /// The walsender's position at its last flush attempt; None if a transaction was added since.
     attempt: Option<u64>,
 }
 
@@ -31,7 +32,7 @@ thread_local! {
     static GATHERED: Cell<Option<Gathered>> = const { Cell::new(None) };
 }
 
-/// Before the last message of a transaction that ends at `end`: it waits for company.
+/// Corks the transaction that ends at `end`. Called before its last message.
 pub(crate) fn gather(bytes: usize, end: u64) {
     let (before, until) = GATHERED
         .get()
@@ -44,7 +45,7 @@ pub(crate) fn gather(bytes: usize, end: u64) {
     }));
 }
 
-/// The next attempt to flush goes through. True if something was waiting for that.
+/// Allows the next flush. Returns whether any data was corked.
 pub(crate) fn release() -> bool {
     GATHERED.take().is_some()
 }
@@ -53,7 +54,7 @@ pub(super) fn is_gathering() -> bool {
     GATHERED.get().is_some()
 }
 
-/// The walsender wants to flush: whether that is left for later.
+/// Whether the walsender's flush attempt is deferred.
 pub(crate) fn defers() -> bool {
     let Some(gathered) = GATHERED.get() else {
         return false;

@@ -1,14 +1,14 @@
-//! A row of a replicated table, for a subscriber whose stream has left a large value out: `ha.asked_row`.
+//! Row fetch (`ha.asked_row`): reads a row for a subscriber that lacks an unchanged TOAST value.
 //!
-//! The table is read as its owner, like everything that runs code of the table's types and indexes. So the role of a link
-//! needs no rights on it.
+//! The table is read as its owner, like everything that runs code of the table's types and indexes. The replication
+//! role therefore needs no privileges on it.
 
 use pgrx::pg_sys::Oid;
 
 use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{Error, read_one};
 
-/// A row of a table by its key. Without a row there is the table alone.
+/// A row fetched by its key. All fields are empty if there is no such row.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AskedRow {
     /// Its columns as text, in the database's encoding.
@@ -20,12 +20,12 @@ pub(crate) struct AskedRow {
     pub(crate) origin: Option<Oid>,
 }
 
-/// Where a row is looked for.
+/// The table to fetch from.
 pub(crate) struct Asked {
     relation: Oid,
     /// The topmost partitioned table above it, or itself.
     pub(crate) root: Oid,
-    /// Somebody replicates it, or who asks may read it anyway.
+    /// The table is in a replication set, or the session user may read it anyway.
     pub(crate) may_be_read: bool,
     name: String,
 }

@@ -1,9 +1,9 @@
-//! Logical subscribers are held back: nothing is sent to them that a standby which may be promoted lacks.
+//! Holdback: logical subscribers receive nothing that a promotable standby lacks.
 //!
-//! All that a walsender sends passes through the server's table of functions for its connection, whatever the output
-//! plugin is. So that is the place to wait, on all versions alike: each message tells the position in the WAL that it
-//! belongs to. (The server's own `synchronized_standby_slots`, from 17 on, holds back only slots that ask for it.)
-//! Keepalives are not held: they tell no position beyond what standbys have, since a subscriber takes it for its own.
+//! Everything that a walsender sends passes through its connection's communication methods, whatever the output plugin,
+//! and each message carries its WAL position. The wait is therefore implemented there, the same way on all versions.
+//! (`synchronized_standby_slots`, from 17 on, holds back only slots that ask for it.) Keepalives do not wait, but their
+//! position is capped at what the standbys have, because a subscriber adopts it.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -23,7 +23,7 @@ use crate::pg::{latch, now, server};
 use crate::shmem;
 use crate::shmem::holdback::{self, Released};
 
-/// libpq.h: how a backend speaks to its client.
+/// PQcommMethods of libpq.h.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Methods {
@@ -47,21 +47,21 @@ unsafe extern "C" {
 static PREVIOUS_HOOK: OnceLock<AuthenticationHook> = OnceLock::new();
 static SERVERS_METHODS: OnceLock<Methods> = OnceLock::new();
 static OWN_METHODS: OnceLock<Methods> = OnceLock::new();
-/// Up to where this process was released last: what is before needs no further look.
+/// The last released position; earlier positions need no check.
 static RELEASED: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// Since when this process has seen no controller, and when it looked last.
+    /// When this process first found the controller missing, and when it last checked.
     static ABANDONED: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
 }
 
-/// Between two looks: standbys mostly have a commit within a millisecond.
+/// Poll interval: standbys usually have a commit within a millisecond.
 const SHORT: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_millis(20);
 const IMPATIENCE: Duration = Duration::from_millis(100);
-/// A subscriber that hears nothing for long would give up.
+/// Keepalive interval during a wait, so that the subscriber does not time out.
 const SIGNS: Duration = Duration::from_secs(5);
-/// Without a controller nobody lets go of lost standbys: the server ends, or something is wrong.
+/// Only the controller drops lost standbys. If it is missing this long, the server is shutting down or has a fault.
 const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
 
 /// Header of a message of the replication protocol: its kind and a position.
@@ -79,7 +79,7 @@ pub(crate) fn register() {
     }
 }
 
-/// A session begins: from a logical walsender on, messages pass here.
+/// Installs the communication methods when a logical walsender authenticates.
 #[pg_guard]
 unsafe extern "C-unwind" fn on_authentication(port: *mut pg_sys::Port, status: c_int) {
     // SAFETY: the previous hook gets what this one got. The table of functions is a constant of the server; its copy
@@ -117,13 +117,13 @@ unsafe extern "C-unwind" fn is_send_pending() -> bool {
             .is_some_and(|methods| unsafe { (methods.is_send_pending)() })
 }
 
-/// Whether the subscriber has not taken what was to be sent to it: the walsender has to see that, and wait.
+/// Whether output is pending because the subscriber is not reading. The walsender must notice that and wait.
 pub(super) fn is_congested() -> bool {
     // SAFETY: looks at the connection's buffer.
     unsafe { is_send_pending() }
 }
 
-/// Before something that takes long: sends what has gathered. A lost connection is noticed with the next message.
+/// Flushes corked data before a long operation. A lost connection is detected with the next message.
 pub(super) fn send_gathered() {
     if cork::release() {
         // SAFETY: between two messages.
@@ -157,7 +157,7 @@ unsafe extern "C-unwind" fn put_message_noblock(kind: c_char, content: *const c_
             KEEPALIVE => {
                 let limit = released(position);
                 if limit < position {
-                    // A server that ends asks its subscribers again and again, until they have all.
+                    // During shutdown the walsender sends keepalives until the subscriber has confirmed everything.
                     end_if_abandoned();
                     let mut copy = message.to_vec();
                     copy[1..HEADER].copy_from_slice(&limit.to_be_bytes());
@@ -183,7 +183,7 @@ fn is_held() -> bool {
         && !server::in_recovery()
 }
 
-/// `position`, or up to where a subscriber may be told if that is less.
+/// The lesser of `position` and the position up to which subscribers may receive WAL.
 fn released(position: u64) -> u64 {
     if position <= RELEASED.load(Relaxed) {
         return position;
@@ -218,16 +218,16 @@ fn wait_for(position: u64) {
             show_life();
         }
     }
-    // Whoever waited for the latch meanwhile looks again.
+    // The wait may have consumed a wake-up that was meant for the caller.
     // SAFETY: this process's latch.
     unsafe { pg_sys::SetLatch(pg_sys::MyLatch) };
 }
 
-/// Ends the stream where nobody would ever let it go on: the server is about to end and no standby comes for the rest.
+/// Ends the stream if the wait can never end: there is no controller, and no standby will receive the remaining WAL.
 fn end_if_abandoned() {
     let controlled = shmem::area().is_none_or(|area| area.controller_pid.load(Acquire) != 0);
     let now = Instant::now();
-    // What was seen long ago was another time.
+    // An old observation belongs to an earlier wait.
     let before = ABANDONED
         .get()
         .filter(|(_, seen)| now - *seen < Duration::from_secs(1));
@@ -244,7 +244,7 @@ fn end_if_abandoned() {
     }
 }
 
-/// Tells the subscriber that this process is there. Its answers are read when the wait is over.
+/// Sends a keepalive to the subscriber. Replies are read after the wait.
 fn show_life() {
     let Some(methods) = SERVERS_METHODS.get() else {
         return;
@@ -271,7 +271,7 @@ fn show_life() {
     }
 }
 
-/// This process's place among those that wait, for `ha.status_slots`.
+/// This process's entry in the list of held-back senders, for `ha.status_slots`.
 struct Shown(Option<&'static crate::shmem::layout::HeldSender>);
 
 impl Shown {

@@ -1,8 +1,8 @@
-//! Which transactions of other origins a session sends on, by the numbers that the WAL has of their origins.
+//! The origin filter: selects the transactions of other origins that a session forwards.
 //!
-//! The number is all that is known while records are decoded. Names can be read at the beginning of a transaction alone,
-//! so that a transaction of an origin that was not met before is decoded first and looked at then; from there on the
-//! number tells. What is withheld for good is filtered as it is decoded.
+//! Only the origin's number is known while records are decoded, and its name can be read only at the start of a
+//! transaction. The first transaction of an unknown origin is therefore decoded and then checked. After that the number
+//! suffices, and withheld origins are filtered during decoding.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -15,8 +15,7 @@ use pg_ha_replication::origin::name::OriginName;
 /// PostgreSQL's mark for what is never to be replicated (DoNotReplicateId): rows of a copy under way.
 const UNSENT: u16 = u16::MAX;
 
-/// Shortest time between two transactions that are sent although nothing of them is wanted, to tell how far the
-/// provider is with other origins.
+/// Minimum interval between empty forwarded transactions, which report the provider's progress on other origins.
 const SIGN_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Forward {
@@ -42,7 +41,7 @@ impl Forward {
         self.wanted == Wanted::All
     }
 
-    /// Whether a record with this origin is left out without another look.
+    /// Whether a record with this origin is filtered during decoding.
     pub(super) fn withholds(&self, origin: u16) -> bool {
         origin == UNSENT
             || origin != 0
@@ -60,14 +59,14 @@ impl Forward {
         }
         let name = name(origin);
         let route = Rc::new(forwarding::route(&self.wanted, self.subscriber, name.as_deref()));
-        // The numbers of others' origins may be used again, by ours.
+        // A foreign origin's number may later be reused for one of ours.
         if name.as_deref().and_then(OriginName::parse).is_some() {
             self.routes.insert(origin, Rc::clone(&route));
         }
         route
     }
 
-    /// Whether a forwarded transaction of which nothing is wanted is to be sent all the same.
+    /// Whether a forwarded transaction without selected changes should be sent to report progress.
     pub(super) fn is_sign_due(&mut self) -> bool {
         let due = self.last_sign.is_none_or(|at| at.elapsed() >= SIGN_PAUSE);
         if due {

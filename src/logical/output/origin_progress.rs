@@ -1,7 +1,7 @@
-//! Which transactions of other nodes this one has applied since a position of its WAL.
+//! Origin progress: the remote transactions that this node has applied since a WAL position.
 //!
-//! PostgreSQL keeps how far each origin was applied by now, but not how far it was at an earlier moment, that of a snapshot,
-//! say. The commit records behind that moment tell.
+//! PostgreSQL tracks each origin's current progress, but not its progress at an earlier moment such as a snapshot. The
+//! commit records after that moment provide it.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_char, c_int, c_void};
@@ -30,8 +30,8 @@ unsafe extern "C-unwind" {
     fn wal_segment_close(reader: *mut pg_sys::XLogReaderState);
 }
 
-/// The transactions of replication origins that were committed here behind `start`, up to now, in order: the number of the
-/// origin, and where the transaction ended there. Reads the WAL from there on: meant for a moment ago.
+/// The origin and origin LSN of each remote transaction that committed here after `start`, in order. Reads all WAL from
+/// there, so `start` should be recent.
 pub(crate) fn all(start: u64) -> Answer<Vec<(u16, u64)>> {
     let end = wal::end_of_records();
     server::flush_wal(end);
@@ -69,7 +69,7 @@ pub(crate) fn all(start: u64) -> Answer<Vec<(u16, u64)>> {
                 found.push((origin, position));
             }
         }
-        // Nothing at all may stand behind it.
+        // There may be no record after `start`.
         let is_whole = (*reader).EndRecPtr >= end || first == 0 && start >= end;
         let why = match message.is_null() {
             true => "it ends too early".to_owned(),

@@ -37,12 +37,12 @@ struct Plugin {
     /// Reset after every change: detoasted values and the results of output functions.
     scratch: pg_sys::MemoryContext,
     relations: HashMap<pg_sys::Oid, Published>,
-    /// For tables that stand above others in `relations`, which: they change with them.
+    /// The partitions in `relations` of each partitioned table, which are invalidated with it.
     below: HashMap<pg_sys::Oid, HashSet<pg_sys::Oid>>,
     datums: Vec<pg_sys::Datum>,
     nulls: Vec<bool>,
     notes: Notes,
-    /// Changes passed over since the last sign of life.
+    /// Changes skipped since the last progress update.
     silent: u32,
 }
 
@@ -89,14 +89,14 @@ unsafe extern "C-unwind" fn startup(
             Ok(session) => session,
             Err(refusal) => refusal.raise(),
         };
-        // The callbacks are there; whether they are called is for the subscriber to say.
+        // The callbacks are always registered; the subscriber decides whether they are used.
         (*ctx).streaming &= session.streaming();
         two_phase::agree(ctx, session.two_phase());
-        // Whatever the role's, the database's and the server's own are.
+        // Override the settings of the role, the database and the server.
         for (name, value) in pinned_settings::CANONICAL {
             bgworker::set(name, value);
         }
-        // A transaction is decoded in one of this process's own, which lasts for as long as the subscriber takes.
+        // Decoding runs in a transaction of this process, which lasts as long as the subscriber takes.
         for name in compat::OTHER_TIMEOUTS {
             bgworker::set(name, c"0");
         }
@@ -258,7 +258,7 @@ unsafe fn row_change(
                     if kind == Change::Update {
                         session.start_new_row(published);
                     }
-                    // An insert that an update became has nobody to take unsent values from but its old row.
+                    // An update that became an insert must take unchanged TOAST values from its old row.
                     let complete = if kind == Change::Insert {
                         old
                     } else {
@@ -319,7 +319,7 @@ unsafe fn truncated(plugin: &mut Plugin, relations: &[pg_sys::Relation], flags: 
         let mut published: Vec<Published> = relations
             .iter()
             .map(|relation| publication::describe_alone(*relation, &plugin.session))
-            // What is truncated with a table above it, under whose name it is sent, needs no word of its own.
+            // Skip a partition that is truncated together with the ancestor under whose name it is sent.
             .filter(|known| !known.above.iter().any(|above| oids.contains(above)))
             .collect();
         written(plugin.session.truncate(published.iter_mut(), flags));
@@ -373,7 +373,7 @@ unsafe extern "C-unwind" fn message(
         if transactional && !plugin.session.wants_transaction() {
             return;
         }
-        // One that belongs to no transaction has one beside it if its writer had a number, and is as urgent then.
+        // A non-transactional message has a `txn` if its writer had an xid, but is still sent at once.
         if !transactional {
             send_waiting(ctx, plugin);
         }
@@ -384,7 +384,7 @@ unsafe extern "C-unwind" fn message(
         };
         let prefix = core::ffi::CStr::from_ptr(prefix);
         if prefix == NOTE_MESSAGE {
-            // What cannot be read was not written by the trigger.
+            // An unreadable message was not written by the trigger.
             if transactional && let Ok(note) = Note::read(content) {
                 plugin.notes.keep((*txn).xid.into(), note, false);
             }
@@ -408,7 +408,7 @@ unsafe extern "C-unwind" fn filter_by_origin(
     ctx: *mut pg_sys::LogicalDecodingContext,
     origin: pg_sys::RepOriginId,
 ) -> bool {
-    // SAFETY: the reader stands on the record that is being decoded.
+    // SAFETY: the reader is positioned on the record that is being decoded.
     unsafe {
         let origin = match message_at((*ctx).reader) {
             Some((prefix, content)) if origin::is_signature(origin) => origin_of_message(prefix, content),
@@ -440,10 +440,10 @@ fn origin_of_message(prefix: &CStr, content: &[u8]) -> pg_sys::RepOriginId {
         .unwrap_or(0)
 }
 
-/// Prefix and content of the message that the reader stands on; None on any other record.
+/// Prefix and content of the reader's current record, if it is a logical message.
 ///
 /// # Safety
-/// `reader` stands on a decoded record, and does as long as they are used.
+/// `reader` is positioned on a decoded record for as long as the result is used.
 unsafe fn message_at<'a>(reader: *mut pg_sys::XLogReaderState) -> Option<(&'a CStr, &'a [u8])> {
     // SAFETY: the caller's promise; behind its head a message has its prefix, which ends with a zero byte, then its content.
     unsafe {
@@ -458,13 +458,13 @@ unsafe fn message_at<'a>(reader: *mut pg_sys::XLogReaderState) -> Option<(&'a CS
     }
 }
 
-/// The origin's position and time in the commit record that the reader stands on; None on any other record.
+/// The origin's LSN and time in the reader's current record, if it is a commit record.
 ///
-/// Begin and commit callbacks never fire for filtered transactions, so this is the only place where the plugin meets
-/// them, in WAL order: what the stream says of how far this node had seen others rests on it.
+/// Begin and commit callbacks never fire for filtered transactions, so only here does the plugin see them in WAL order.
+/// The stream's version vector depends on that.
 ///
 /// # Safety
-/// `reader` stands on a decoded record.
+/// `reader` is positioned on a decoded record.
 pub(super) unsafe fn applied_origin_position(reader: *mut pg_sys::XLogReaderState) -> Option<(u64, i64)> {
     // SAFETY: a decoded record lives until the next one is read; a commit record has the layout that
     // ParseCommitRecord expects.
@@ -499,7 +499,7 @@ struct MessageHead {
 }
 
 impl Plugin {
-    /// A change of which nothing is sent. A long transaction of such must not let the other side time out.
+    /// Counts a skipped change. A long run of them must not let the subscriber time out.
     ///
     /// # Safety
     /// In a callback of `ctx` that may write.
@@ -533,8 +533,8 @@ impl Plugin {
     }
 }
 
-/// What the codec cannot express (a row beyond a gigabyte, more columns than PostgreSQL allows) ends the stream: better
-/// than leaving a change out.
+/// Raises an error for a change that the codec cannot encode (a row beyond a gigabyte, more columns than PostgreSQL
+/// allows). Ending the stream is better than omitting a change.
 fn written<T>(result: Result<T, EncodeError>) -> T {
     match result {
         Ok(value) => value,
@@ -556,7 +556,7 @@ unsafe fn send(ctx: *mut pg_sys::LogicalDecodingContext, session: &mut Session, 
     unsafe { write_frame(ctx, session, last) };
 }
 
-/// The same, together with others where [`cork`] wants that.
+/// Like [`send`], but leaves the [`cork`] in place.
 ///
 /// # Safety
 /// As [`send`].
@@ -574,7 +574,7 @@ unsafe fn write_frame(ctx: *mut pg_sys::LogicalDecodingContext, session: &mut Se
     session.frame_sent();
 }
 
-/// Sends what has waited for company (see [`Session::stream_abort`]), so that the frame that follows holds nothing else.
+/// Sends buffered messages (see [`Session::stream_abort`]), so that the next frame starts empty.
 ///
 /// # Safety
 /// As [`send`].
@@ -585,10 +585,10 @@ unsafe fn send_waiting(ctx: *mut pg_sys::LogicalDecodingContext, plugin: &mut Pl
     }
 }
 
-/// What a change becomes by its table's row filter; None: it is not sent.
+/// Applies the table's row filter. Returns the kind of change to send, or None to skip it.
 ///
 /// # Safety
-/// As [`RowFilter::judge`].
+/// As [`RowFilter::evaluate`].
 unsafe fn filtered(
     filter: &RowFilter,
     kind: Change,

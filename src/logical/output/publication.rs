@@ -1,7 +1,7 @@
-//! What is sent of a table: read from the catalogs as of the position in the WAL that is being decoded.
+//! Publication: determines what is sent of a table, from the catalogs as of the WAL position that is being decoded.
 //!
-//! A partition is sent under the name of the topmost table above it that is, with its partitions, in one of the
-//! wanted sets. All sets that a change can come by count together: what one of them lets through is sent.
+//! A partition is sent under the name of its topmost ancestor that is in a subscribed set with its partitions. The sets
+//! are combined: a change is sent if any of them selects it.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
@@ -16,7 +16,7 @@ use crate::logical::catalog::row_filter::RowFilter;
 use crate::pg::systable::{get_partition_ancestors, scan};
 use crate::pg::{compat, datum};
 
-/// What the changes of a table need.
+/// Builds the description that is needed to send a table's changes.
 ///
 /// # Safety
 /// `relation` is open, under the historic snapshot.
@@ -38,7 +38,7 @@ pub(crate) unsafe fn describe(relation: pg_sys::Relation, session: &Session) -> 
     }
 }
 
-/// A table under its own name whatever its changes are sent as: for truncating it alone.
+/// Describes a table under its own name, even if it is sent as an ancestor. Used when it is truncated alone.
 ///
 /// # Safety
 /// As [`describe`].
@@ -53,7 +53,7 @@ pub(super) unsafe fn describe_alone(relation: pg_sys::Relation, session: &Sessio
     }
 }
 
-/// What the sets say of a table.
+/// The replication set entries that apply to a table.
 struct Found {
     sent_as: pg_sys::Oid,
     /// The tables above, from the nearest to the one that it is sent as.
@@ -61,7 +61,7 @@ struct Found {
     entries: Vec<Entry>,
 }
 
-/// A table's place in a wanted set.
+/// A table's entry in a subscribed set.
 struct Entry {
     actions: Membership,
     include_partitions: bool,
@@ -113,7 +113,7 @@ impl Found {
     }
 }
 
-/// Composes what is known of `relation` when it is sent as `named`.
+/// Builds the description of `relation` when it is sent as `named`.
 ///
 /// # Safety
 /// Both are open, under the historic snapshot.
@@ -209,8 +209,8 @@ unsafe fn published(
     }
 }
 
-/// The columns whose changes are counted, by name: the trigger that tells what updates found in them has their numbers in `root`,
-/// the table above all partitions.
+/// The names of the delta columns. The merge trigger's arguments are their attribute numbers in `root`, the partition
+/// root.
 ///
 /// # Safety
 /// The relation is open, under the historic snapshot.
@@ -236,7 +236,7 @@ unsafe fn counted_columns(relation: pg_sys::Relation, root: Option<pg_sys::Oid>)
     }
 }
 
-/// A number for what the subscriber is told of a table that several are sent as.
+/// A hash of the description of a table under whose name several partitions are sent.
 fn shape(table: &Published) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&table.namespace, &table.name, table.replica_identity).hash(&mut hasher);
@@ -261,7 +261,7 @@ fn filters(entries: &[Entry]) -> [Option<Vec<CString>>; 3] {
     ]
 }
 
-/// The place of a column, from 0.
+/// The index of a column, from 0.
 ///
 /// # Safety
 /// `desc` is a valid descriptor.
@@ -350,7 +350,7 @@ impl Catalog {
         }
     }
 
-    /// The places of a table in the wanted sets.
+    /// A table's entries in the subscribed sets.
     ///
     /// # Safety
     /// In a decoding callback.

@@ -1,4 +1,4 @@
-//! What a decoding session knows of one table.
+//! `Published`: a decoding session's description of one table.
 
 use super::session::Change;
 use crate::logical::catalog::row_filter::RowFilter;
@@ -17,15 +17,15 @@ pub(crate) struct Published {
     pub(crate) columns: Vec<Column>,
     pub(crate) membership: Membership,
     pub(crate) filter: Option<RowFilter>,
-    /// The partitioned tables above it, by oid: what is known here changes with them.
+    /// The oids of its partition ancestors, whose invalidation also invalidates this description.
     pub(crate) above: Vec<u32>,
-    /// Tells this description from any other in the session; 0: it has no number yet.
+    /// Identifies this description within the session; 0 if not assigned yet.
     pub(crate) number: u64,
-    /// As of when the subscriber has been told of it in this session, see [`super::session::streaming::Streams::era`]; 0: never.
+    /// The era in which the description was last sent, see [`super::session::streaming::Streams::era`]; 0 if never.
     pub(crate) announced: u64,
-    /// It has been said that its updates and deletes cannot be sent.
+    /// The warning about a missing replica identity was already issued.
     pub(crate) warned: bool,
-    /// For a table whose name stands for others too: what tells this description from another under the same number.
+    /// For a table under whose name partitions are sent: a hash that distinguishes descriptions with the same id.
     pub(crate) shape: Option<u64>,
 }
 
@@ -39,7 +39,7 @@ impl Published {
         }
     }
 
-    /// Says, once per description of the table, that updates and deletes cannot be sent although its sets want them.
+    /// Warns, once per description, that updates and deletes cannot be sent although the table's sets include them.
     pub(crate) fn warn_of_lost_identity(&mut self, change: Change) {
         let wanted = match change {
             Change::Insert => false,
@@ -64,7 +64,7 @@ impl Published {
 }
 
 pub(crate) struct Column {
-    /// Place in the provider's tuple descriptor, from 0.
+    /// Index in the provider's tuple descriptor, from 0.
     pub(crate) index: usize,
     pub(crate) name: String,
     pub(crate) type_oid: u32,

@@ -80,20 +80,20 @@ pub(crate) struct Session {
     forward: Forward,
     current: Option<(Transaction, Rc<Route>)>,
     began: bool,
-    /// Positions of filtered transactions by PostgreSQL's origin number, met since the last look-up of names: names
-    /// can be read only inside a transaction, which a filtered one does not open.
+    /// Positions of filtered transactions by origin number, collected since the last name lookup. Names can be read
+    /// only inside a transaction, which a filtered one does not open.
     met: HashMap<u16, (u64, i64)>,
     names: HashMap<u16, NodeId>,
     seen: HashMap<NodeId, (u64, i64)>,
     /// Entries of `seen` that changed since they were last sent.
     unsent: Vec<NodeId>,
-    /// What the subscriber was last told of tables that several are sent as.
+    /// The hash of the last description sent for each table under whose name partitions are sent.
     shapes: HashMap<u32, u64>,
     /// Transactions that are sent while they are in progress.
     streams: Streams,
     /// The frame as it was before the change that is being written.
     unfinished: Option<Mark>,
-    /// What the subscriber was last told of whether commits wait for it.
+    /// The synchronous state that was last reported to the subscriber.
     synchronous: bool,
 }
 
@@ -259,7 +259,7 @@ impl Session {
         self.forward.withholds(origin)
     }
 
-    /// A transaction that came from another origin and is not sent: the local node had applied it by now.
+    /// Records that the local node has applied a transaction of another origin.
     pub(crate) fn saw(&mut self, origin: u16, position: (u64, i64)) {
         let newest = self.met.entry(origin).or_default();
         *newest = position.max(*newest);
@@ -345,8 +345,8 @@ impl Session {
         Ok(())
     }
 
-    /// Starts what is told before a change, see [`codec::Prior`]; the caller then writes all columns, if there are old
-    /// values.
+    /// Starts the pre-image of a change, see [`codec::Prior`]. If there are old values, the caller then writes all
+    /// columns.
     pub(crate) fn start_prior(
         &mut self,
         table: &mut Published,
@@ -366,7 +366,7 @@ impl Session {
         self.encoder.finish_message()
     }
 
-    /// From here on everything is taken back if the change does not come to its end.
+    /// Marks the frame position to return to if the change is not completed.
     fn note_unfinished(&mut self) {
         if self.streams.in_chunk() && self.unfinished.is_none() {
             self.unfinished = Some(self.encoder.mark());
@@ -383,8 +383,8 @@ impl Session {
         self.encoder.finish_message()
     }
 
-    /// Takes back what an error has left of a change: a transaction that is sent in progress may be rolled back while
-    /// its rows are being read, and decoding goes on with others.
+    /// Removes a change that an error left incomplete. A streamed transaction may abort while its rows are being read,
+    /// and decoding continues with other transactions.
     fn take_back_unfinished(&mut self) {
         if let Some(mark) = self.unfinished.take() {
             self.encoder.truncate_to(mark);
@@ -463,8 +463,8 @@ impl Session {
         Ok(true)
     }
 
-    /// Between transactions: tells the subscriber whether commits wait for it, if that has changed; true if it was
-    /// written.
+    /// Reports to the subscriber whether commits wait for it, if that has changed. Returns whether a message was
+    /// written. Called between transactions.
     pub(crate) fn tell_synchronous(&mut self, synchronous: bool, lsn: u64) -> Result<bool, EncodeError> {
         if self.synchronous == synchronous {
             return Ok(false);
@@ -550,13 +550,13 @@ impl Session {
         }
     }
 
-    /// What the subscriber has not been told yet of what this node had seen.
+    /// Takes the entries of the version vector that have not been sent yet.
     fn take_unsent(&mut self) -> Vec<Seen> {
         self.unsent
             .drain(..)
             .map(|origin| {
                 let (lsn, timestamp) = self.seen.get(&origin).copied().unwrap_or_default();
-                // What is in quarantine counts in the WAL as if it had been applied.
+                // Quarantined changes appear in the WAL as if they had been applied.
                 let timestamp =
                     watermarks::held_back(origin).map_or(timestamp, |oldest| timestamp.min(oldest.0 - 1));
                 Seen {

@@ -1,4 +1,5 @@
-//! A bound in place of the version of a row that was written long ago, see [`pg_ha_replication::conflict::commit_ts_cache`].
+//! The commit timestamp cache: gives an upper bound for the version of an old row. See
+//! [`pg_ha_replication::conflict::commit_ts_cache`].
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -11,14 +12,14 @@ use super::row_versions;
 use crate::guc;
 use crate::logical::apply::exec::{Judge, Stamp, lookup};
 
-/// The commit times of so many transactions the server has in memory anyway.
+/// The server's own buffers hold the commit timestamps of this many recent transactions.
 const YOUNG: i32 = 4096;
 
 thread_local! {
     static WRITERS: RefCell<Writers> = RefCell::new(Writers::new(guc::commit_time_cache()));
 }
 
-/// As [`lookup::version_of`], but perhaps a later time of the same origin, where the change follows that too.
+/// Like [`lookup::version_of`], but may return a later time of the same origin if the change follows that too.
 ///
 /// # Safety
 /// `row` holds a row read from the table.
@@ -43,7 +44,7 @@ fn bound(xid: u32) -> Option<Stamp> {
     let next = unsafe { pg_sys::ReadNextFullTransactionId() }.value;
     let with_epoch = next.checked_sub((next as u32).wrapping_sub(xid).into())?;
     let look_up = |xid: u64| {
-        // The server refuses the number that no transaction has.
+        // The server rejects InvalidTransactionId.
         match (xid as u32 != 0).then(|| lookup::stamp_of((xid as u32).into()))? {
             Stamp::Transaction { timestamp, origin } => Some((origin, PgTimestamp(timestamp?))),
             _ => None,

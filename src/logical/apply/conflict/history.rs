@@ -1,5 +1,5 @@
-//! Writing to the table behind `ha.conflicts`, as fast as the server writes to its own catalogs: there may be a conflict
-//! with every row.
+//! The conflict history writer. It inserts into the table behind `ha.conflicts` with the catalog functions, which are
+//! fast: every row may have a conflict.
 #![allow(unsafe_code)]
 
 use pgrx::{IntoDatum, pg_sys};
@@ -11,7 +11,7 @@ unsafe extern "C-unwind" {
     fn nextval_internal(sequence: pg_sys::Oid, check_permissions: bool) -> i64;
 }
 
-/// What is written of a conflict.
+/// One row of the conflict history.
 pub(crate) struct Entry<'e> {
     /// Names are in the server's encoding, as all text here.
     pub(crate) subscription: &'e [u8],
@@ -20,14 +20,14 @@ pub(crate) struct Entry<'e> {
     pub(crate) conflict_type: &'static str,
     pub(crate) resolution: &'static str,
     pub(crate) rows: &'e Rows,
-    /// Of the local row; None where nobody knows.
+    /// The writer of the local row; None if unknown.
     pub(crate) local: Option<Writer<'e>>,
     pub(crate) remote: Writer<'e>,
     /// The position of the remote commit at its origin.
     pub(crate) remote_lsn: u64,
 }
 
-/// By whom a row was written, and when.
+/// The node that wrote a row, and the commit time.
 #[derive(Clone, Copy)]
 pub(crate) struct Writer<'w> {
     pub(crate) node: &'w [u8],
@@ -38,7 +38,7 @@ pub(crate) struct Writer<'w> {
 /// The columns of `ha.conflict_history`.
 const COLUMNS: usize = 16;
 
-/// Writes an entry with the open transaction; false if the table is not what this was made for.
+/// Inserts an entry in the current transaction. Returns false if the table is missing or has an unexpected layout.
 pub(crate) fn write(entry: &Entry<'_>) -> bool {
     // SAFETY: in a transaction; relations are closed before return, with their locks kept until its end, and the values
     // are of the types that the extension's script gives the columns, in memory that lives until the row is written.
@@ -102,7 +102,7 @@ unsafe fn next_number(sequence: pg_sys::Oid) -> i64 {
 }
 
 /// # Safety
-/// In a transaction; allocated in the current memory context, as by the following.
+/// In a transaction. The result is allocated in the current memory context.
 unsafe fn name(bytes: &[u8]) -> pg_sys::Datum {
     const LENGTH: usize = pg_sys::NAMEDATALEN as usize;
     // SAFETY: a name has that many bytes, of which the last is zero.

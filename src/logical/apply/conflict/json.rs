@@ -1,9 +1,9 @@
-//! The rows of a conflict as JSON, for its history.
+//! JSON rendering of a conflict's rows, for the conflict history.
 //!
-//! They are taken while the local row still stands in its slot, as the owner of the table: output functions, and casts
-//! to json, of types that are not built in are the owner's code. What such code raises must not stop a stream that goes
-//! on without a history, so it runs in a subtransaction, and a value that cannot be shown as JSON is shown as text, or
-//! left out and named. Values of built-in types cost no more than their text.
+//! Rows are rendered while the local row is still in its slot, and as the table owner: output functions and casts to
+//! json of user-defined types are the owner's code. An error in that code must not stop a stream that would continue
+//! without a history, so the code runs in a subtransaction. A value that cannot be rendered as JSON is rendered as
+//! text, or omitted and listed. Built-in types need no subtransaction.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -23,17 +23,17 @@ use crate::pg::compat;
 
 /// The rows of a conflict: JSON objects in the server's encoding, by the names of the local columns.
 pub(crate) struct Rows {
-    /// By what the row was looked for.
+    /// The search key.
     pub(crate) key: Vec<u8>,
-    /// As it stood here; None: it did not.
+    /// The local row; None if it did not exist.
     pub(crate) local: Option<Vec<u8>>,
-    /// As it came; None for a delete.
+    /// The remote row; None for a delete.
     pub(crate) remote: Option<Vec<u8>>,
-    /// Which columns these lack, and why; None: none.
+    /// The omitted columns with their reasons, if any.
     pub(crate) omitted: Option<Vec<u8>>,
 }
 
-/// A row that goes without a change having named it; None where nothing is wanted.
+/// Renders a local row that is removed without a row change, as by TRUNCATE. None if rows are not recorded.
 ///
 /// # Safety
 /// As [`object`]; the slot holds a row of the target.
@@ -68,23 +68,23 @@ pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot)
 
 thread_local! {
     // An applier has one thread.
-    /// The largest row that is wanted, in bytes; None: none is.
+    /// The size limit of a rendered row, in bytes; None if rows are not recorded.
     static LIMIT: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// A value that does not fit `ha.conflict_max_row_size`.
 pub(crate) const TOO_LARGE: &str = "too large";
-/// A value stored out of line that the update left alone, so that it did not come.
+/// An unchanged TOAST value, which the provider did not send.
 pub(crate) const UNCHANGED: &str = "unchanged";
-/// A value that its own type's functions refuse to read or to show.
+/// A value on which its type's input or output function fails.
 pub(crate) const UNREADABLE: &str = "unreadable";
 
-/// Sets whether the rows of conflicts are wanted in this process, and how large they may be.
+/// Sets the size limit of rendered rows in this process; None disables rendering.
 pub(crate) fn want(limit: Option<usize>) {
     LIMIT.set(limit);
 }
 
-/// For who wants all of a row: PostgreSQL's MaxAllocSize.
+/// The limit for callers that need the whole row: PostgreSQL's MaxAllocSize.
 const WHOLE: usize = 0x3FFF_FFFF;
 
 /// One column of a row.
@@ -100,7 +100,7 @@ enum Source<'m, 'a> {
 }
 
 impl OpenTable {
-    /// Tells of the conflict that a plan reports, with its rows.
+    /// Reports the plan's conflict, if any, with its rows.
     ///
     /// # Safety
     /// Within `apply`; where a row was found, `local_row` holds it.
@@ -120,10 +120,10 @@ impl OpenTable {
         judge.met(change.kind, conflict, rows);
     }
 
-    /// Tells of a conflict with a row of another key, which stands in `rival`.
+    /// Reports a unique conflict with a row of another key, which is in the slot `conflicting`.
     ///
     /// # Safety
-    /// As [`Self::tell`].
+    /// As [`Self::report_conflict`].
     pub(crate) unsafe fn tell_rival(
         &mut self,
         target: &Target,
@@ -141,10 +141,10 @@ impl OpenTable {
         judge.met(change.kind, conflict, rows);
     }
 
-    /// Lets the function decide that the table has for conflicts of this type; `judge` knows the answer from then on.
+    /// Calls the table's resolver function for this conflict type. `resolver` keeps the result.
     ///
     /// # Safety
-    /// As [`Self::tell`].
+    /// As [`Self::report_conflict`].
     pub(crate) unsafe fn ask(
         &self,
         target: &Target,
@@ -159,7 +159,7 @@ impl OpenTable {
     }
 
     /// # Safety
-    /// As [`Self::tell`].
+    /// As [`Self::report_conflict`].
     unsafe fn rows(
         &self,
         target: &Target,
@@ -257,7 +257,7 @@ unsafe fn remote_members<'m, 'a>(
             value: Source::Came(
                 column,
                 match value {
-                    // What did not change is in the old row, where that came as a whole.
+                    // A full old row has the unchanged value.
                     Value::Unchanged if kind == OldKind::Full => {
                         search.columns().nth(place).unwrap_or(Value::Unchanged)
                     }
@@ -303,7 +303,7 @@ unsafe fn object(
     text
 }
 
-/// What was left out, as JSON: for each row the columns, with the reason.
+/// Renders the omitted columns as JSON: for each row, the columns and their reasons.
 fn names(omitted: &[Omitted]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     let mut open = "";
@@ -354,11 +354,11 @@ impl Member<'_, '_> {
         Err(UNREADABLE)
     }
 
-    /// Whether nothing is run for it that could raise.
+    /// Whether the value can be rendered without running code that could raise an error.
     fn is_safe(&self) -> bool {
         let type_oid = self.attribute.atttypid;
         let shows = type_oid.to_u32() < pg_sys::FirstNormalObjectId
-            // A json that jsonb does not take: numbers out of its range, characters that text has not.
+            // jsonb rejects some json values: numbers out of range, and characters that text cannot hold.
             && type_oid != pg_sys::JSONOID
             && type_oid != pg_sys::JSONARRAYOID;
         let reads = match &self.value {
@@ -431,7 +431,7 @@ pub(crate) unsafe fn append_value(type_oid: pg_sys::Oid, datum: pg_sys::Datum, t
             }
             pg_sys::TEXTOID | pg_sys::VARCHAROID => append_string(printed(type_oid, datum), text),
             _ => {
-                // The function wants to know what it is called with.
+                // to_jsonb takes its argument type from the call expression.
                 let argument = pg_sys::makeNullConst(type_oid, -1, pg_sys::InvalidOid);
                 let mut function = pg_sys::FmgrInfo::default();
                 let to_jsonb = pg_sys::Oid::from_u32(pg_sys::F_TO_JSONB);
@@ -478,7 +478,7 @@ pub(crate) fn append_string(bytes: &[u8], text: &mut Vec<u8>) {
     text.push(b'"');
 }
 
-/// Runs work in a subtransaction; None: it raised something, and left nothing behind.
+/// Runs `work` in a subtransaction. Returns None if it raised an error and was rolled back.
 ///
 /// # Safety
 /// In a transaction; what the work opens it closes.
@@ -500,7 +500,7 @@ unsafe fn guarded<R>(work: impl FnOnce() -> R) -> Option<R> {
             pg_sys::ReleaseCurrentSubTransaction();
         } else {
             pg_sys::RollbackAndReleaseCurrentSubTransaction();
-            // Nobody is to be told of it.
+            // The error is not reported, so discard its context.
             error_context::take_place();
         }
         pg_sys::MemoryContextSwitchTo(memory);
@@ -509,7 +509,7 @@ unsafe fn guarded<R>(work: impl FnOnce() -> R) -> Option<R> {
     }
 }
 
-/// Whether an error is not about the value: the transaction was chosen to end, or the process is to.
+/// Whether an error concerns the transaction or the process rather than the value.
 fn concerns_the_worker(error: &pg_sys::panic::CaughtError) -> bool {
     use pg_sys::panic::CaughtError;
     let (CaughtError::PostgresError(report)

@@ -1,11 +1,12 @@
-//! Rows that wait: `ha.waiting_row_entries`, written and looked up past the executor, as what is remembered of rows.
+//! Parked rows: storage in `ha.waiting_row_entries`, accessed without the executor, like tombstones.
 //!
-//! A row waits while a newer one has a value of its in another unique or exclusion constraint
-//! (see docs/internals/parked-rows.md).
-//! Its values are kept as text with the names of their columns, so that a table may be altered meanwhile.
+//! A row is parked while a newer row holds one of its values in a secondary unique or exclusion constraint (see
+//! docs/internals/parked-rows.md). Its values are stored as text with their column names, so that the table can be
+//! altered meanwhile.
 //!
-//! A row is in its table, or waits, or neither. What moves it holds [`lock`] exclusively until its transaction ends; who
-//! finds no row in the table takes it shared, and looks again, before he calls the row missing.
+//! A row is in its table, parked, or absent. A transaction that parks or unparks a row holds [`lock`] exclusively until
+//! it ends. A process that finds no row in the table takes the lock in shared mode and searches again before it treats
+//! the row as missing.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -25,30 +26,30 @@ const TABLE: &CStr = c"waiting_row_entries";
 const INDEX: &CStr = c"waiting_row_entries_key";
 
 thread_local! {
-    /// The open transaction has met rows that wait, or that others have to wait for.
+    /// The current transaction has found or created parked rows.
     static MET: Cell<bool> = const { Cell::new(false) };
-    /// What it does may let others return.
+    /// The current transaction may allow rows to be unparked.
     static FREES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A row that waits, as it stands in the slot of its table.
+/// The metadata of a parked row that was loaded into a slot of its table.
 pub(crate) struct Waits {
     pub(crate) key: Vec<u8>,
     pub(crate) stamp: Stamp,
-    /// Counters that are NULL in its version, though others have counted.
+    /// Delta columns that are NULL in the row's version, although other nodes have added to them.
     pub(crate) null_columns: Vec<i16>,
     pub(crate) rivals: Vec<Vec<u8>>,
 }
 
-/// How a row is named: by the table above all partitions and a digest of its key.
+/// A row's identity: the partition root and the digest of the key.
 #[derive(Clone, Copy)]
 pub(crate) struct Named<'n> {
     pub(crate) root: pg_sys::Oid,
     pub(crate) key: &'n [u8],
 }
 
-/// Keeps rows of a table from going aside, or returning, until the transaction ends; `moves`: this transaction is about to
-/// do that, and keeps others from calling them missing. The server sees deadlocks.
+/// Prevents other transactions from parking or unparking rows of a table until this one ends. `moves`: this transaction
+/// will do so itself, and others must not treat the rows as missing meanwhile. Deadlocks are detected.
 pub(crate) fn lock(root: pg_sys::Oid, moves: bool) {
     let mode = if moves {
         pg_sys::ExclusiveLock
@@ -60,27 +61,27 @@ pub(crate) fn lock(root: pg_sys::Oid, moves: bool) {
         locktag_field3: root.to_u32(),
         ..claim_tag(0)
     };
-    // SAFETY: in a transaction, whose end gives the lock back.
+    // SAFETY: in a transaction, whose end releases the lock.
     unsafe { pg_sys::LockAcquire(&tag, mode as i32, false, false) };
 }
 
-/// The open transaction has met rows that wait, or made some wait.
+/// Records that the current transaction has found or created parked rows.
 pub(crate) fn met() {
     MET.set(true);
     FREES.set(true);
 }
 
-/// Whether it has, since the last call.
+/// Whether [`mark_touched`] was called since the last call of this function.
 pub(crate) fn take_met() -> bool {
     MET.take()
 }
 
-/// The open transaction changed rows of a table of which others wait.
+/// Records that the current transaction changed a table that has parked rows.
 pub(crate) fn may_free() {
     FREES.set(true);
 }
 
-/// Whether [`committed`] has anything to do. Panics never.
+/// Whether [`committed`] has anything to do. Never panics.
 pub(crate) fn awaits_commit() -> bool {
     FREES.get() || MET.get()
 }
@@ -99,7 +100,7 @@ pub(crate) fn forget_met() {
     MET.set(false);
 }
 
-/// Lets the row in a slot wait. In a transaction that holds [`lock`] exclusively.
+/// Parks the row in a slot. In a transaction that holds [`lock`] exclusively.
 ///
 /// # Safety
 /// `row` holds a row of the relation, which is open.
@@ -163,7 +164,7 @@ pub(crate) unsafe fn set_aside(
     met();
 }
 
-/// The row with this name that waits, put into a slot of its table.
+/// Loads the parked row with this identity into a slot of its table.
 ///
 /// # Safety
 /// In a transaction; `row` is a slot of the relation, which is open.
@@ -198,12 +199,12 @@ pub(crate) unsafe fn load(
     found
 }
 
-/// Lets a row wait no longer, if it does. Whoever else does the same is waited for.
+/// Deletes the parked row with this identity, if any. Waits for concurrent deletes.
 ///
 /// # Safety
 /// In a transaction.
 pub(crate) unsafe fn forget(name: Named<'_>) {
-    // SAFETY: places are of entries that were read a moment ago.
+    // SAFETY: the TIDs are of entries that were just read.
     unsafe {
         let Some(entries) = find(TABLE, INDEX) else { return };
         let mut left = true;
@@ -217,11 +218,11 @@ pub(crate) unsafe fn forget(name: Named<'_>) {
     }
 }
 
-/// Removes entries. Whoever is at one is waited for: if he gives up what he does, it would be there again. False if one was
-/// changed meanwhile, and stands elsewhere.
+/// Deletes entries. Waits for a concurrent writer, whose abort would bring the entry back. Returns false if an entry
+/// was updated concurrently and so has a new TID.
 ///
 /// # Safety
-/// In a transaction; places are of entries of the table that a snapshot has shown.
+/// In a transaction; the TIDs are of entries of the table that were visible to a snapshot.
 unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) -> bool {
     if places.is_empty() {
         return true;
@@ -242,7 +243,7 @@ unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) -> bo
     all
 }
 
-/// Whether a row waits that has the key of one which a session is about to write.
+/// Whether a parked row has the key of the row that a backend is about to write.
 ///
 /// # Safety
 /// In a transaction; the slot holds a row of the table, which is locked.
@@ -263,7 +264,7 @@ pub(crate) unsafe fn is_waiting(table: pg_sys::Oid, row: *mut pg_sys::TupleTable
     found
 }
 
-/// A session of this node has changed a row of a table; `left`: as it was, if its key has no row any more.
+/// Handles a local backend's change of a row. `left`: the old row, if its key no longer has a row.
 ///
 /// # Safety
 /// In a transaction; the slot holds a row of the table, which is locked.
@@ -276,7 +277,7 @@ pub(crate) unsafe fn session_changed(table: pg_sys::Oid, left: Option<*mut pg_sy
         if !tombstone_hints::has_waiting(root.to_u32()) {
             return;
         }
-        // One that waited with the key when this row was made has been replaced by it.
+        // This row superseded any row that was parked under its key when it was inserted.
         if let Some((root, key)) = left.and_then(|row| super::row_versions::name_of_slot(table, row)) {
             forget(Named { root, key: &key });
         }
@@ -284,7 +285,7 @@ pub(crate) unsafe fn session_changed(table: pg_sys::Oid, left: Option<*mut pg_sy
     may_free();
 }
 
-/// Lets no row of a table wait any longer, since a session has emptied it; or of a partition.
+/// Deletes all parked rows of a table or partition that a backend has truncated.
 ///
 /// # Safety
 /// In a transaction.
@@ -316,7 +317,7 @@ pub(crate) unsafe fn forget_all(relation: pg_sys::Oid) {
 }
 
 /// # Errors
-/// As many rows wait as may.
+/// `ha.max_waiting_rows` has been reached.
 ///
 /// # Safety
 /// In a transaction.
@@ -332,7 +333,7 @@ unsafe fn check_room() {
         let heap = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
         let blocks = pg_sys::RelationGetNumberOfBlocksInFork(heap, pg_sys::ForkNumber::MAIN_FORKNUM);
         let room = i64::from(blocks) * i64::from(pg_sys::BLCKSZ) / SMALLEST;
-        // Counted only where there is room for so many.
+        // Count only if the table is large enough to reach the limit.
         let mut count = 0;
         if room >= most {
             let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
@@ -426,7 +427,7 @@ unsafe fn members(slot: *mut pg_sys::TupleTableSlot, number: i32) -> Vec<Option<
     }
 }
 
-/// Puts a row into a slot; columns that the table has got since then have what it gives to rows of before.
+/// Builds a row in a slot. Columns that were added after it was parked get their missing value (`attmissingval`).
 ///
 /// # Safety
 /// `row` is a slot of the relation, which is open; texts are nul-terminated.

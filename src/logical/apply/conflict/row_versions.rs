@@ -1,12 +1,12 @@
-//! The true versions of rows that a copy brought, from `ha.row_versions`.
+//! Row versions: key digests, and the recorded versions of rows in `ha.row_versions`.
 //!
-//! All rows of a copy bear one commit time and one replication origin, those of the copy. Where a row is younger than the
-//! conflict horizon, its true version stands in `ha.row_versions`. It is looked up for no other rows: the origin number
-//! tells.
+//! All rows of a table copy have the copy's commit time and replication origin. The true version of a row that is
+//! younger than the conflict horizon is recorded in `ha.row_versions`. The origin shows whether a row was copied, so
+//! most rows need no lookup.
 //!
-//! A row is named there by the oid of its table (of the root, where that is a partition) and by a digest of its key: for
-//! each column of the replica identity or primary key its value's length in bytes, a colon and the value as text. Every
-//! server computes that alike; [`key_expression`] is the same in SQL, for the provider of a copy.
+//! A row is identified by the oid of its table (the root, for a partition) and a digest of its key. The digest covers,
+//! for each column of the replica identity or primary key, the value's length in bytes, a colon and the value as text.
+//! Every server computes the same digest; [`key_expression`] computes it in SQL for the provider of a copy.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -29,7 +29,7 @@ use crate::shmem::tombstone_hints;
 /// Bytes of a digest that are kept.
 const DIGEST: usize = 16;
 
-/// The columns by which a table's rows are named.
+/// The columns that identify a table's rows.
 pub(crate) struct KeyColumns {
     /// The table itself, or the root of the partitions that it is one of.
     pub(crate) root: pg_sys::Oid,
@@ -46,12 +46,12 @@ struct KeyColumn {
 
 thread_local! {
     // A backend has one thread, and nothing is called while one of these is borrowed.
-    /// Whether an origin number is one of copies. Numbers that are mapped are never given to another origin.
+    /// Whether each origin is a table sync origin. A mapped origin number is never reused.
     static COPIES: RefCell<HashMap<u16, bool>> = RefCell::new(HashMap::new());
-    /// The origin met last that is not one of copies.
+    /// The most recent origin that is not a table sync origin.
     static ORDINARY: Cell<u16> = const { Cell::new(0) };
     static KEYS: RefCell<HashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> = RefCell::new(HashMap::new());
-    /// As of when these keys are known.
+    /// The invalidation generation of `KEYS`.
     static GENERATION: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -73,8 +73,8 @@ fn is_of_copies(origin: u16) -> bool {
     is
 }
 
-/// The true version of a row that the transaction `xmin` wrote last, where that is another one and is noted: of rows that
-/// a copy brought, and of others in tables of which any is noted.
+/// The recorded version of a row that `xmin` wrote, if any. Only looked up for copied rows, and in tables that have
+/// recorded versions.
 ///
 /// # Safety
 /// In a transaction; `row` holds a row read from a table.
@@ -97,8 +97,7 @@ pub(crate) unsafe fn true_version(
     }
 }
 
-/// The counters of a row that are NULL in its newest version although they show a number here, by their numbers in the
-/// table.
+/// The attribute numbers of the row's delta columns that are NULL in its newest version but hold a number here.
 ///
 /// # Safety
 /// In a transaction; `row` holds a row read from a table.
@@ -119,8 +118,8 @@ pub(crate) unsafe fn noted_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
     }
 }
 
-/// The name of a row that a change brought: its table and digest. None where rows have no key, or the change does not
-/// hold it. In a transaction, with an active snapshot.
+/// The identity of a remote row: its table and key digest. None if the table has no key or the change lacks it. In a
+/// transaction, with an active snapshot.
 pub(crate) fn name_of(
     target: &Target,
     row: &Tuple<'_>,
@@ -132,7 +131,7 @@ pub(crate) fn name_of(
     name
 }
 
-/// As [`name_of`], while the table's owner is acted as. Of a key row too.
+/// Like [`name_of`], for callers that already run as the table owner. Also accepts a key-only row.
 pub(crate) fn name_as_owner(
     target: &Target,
     (kind, row): (OldKind, &Tuple<'_>),
@@ -169,7 +168,7 @@ pub(crate) fn name_as_owner(
     }
 }
 
-/// The name of a row that stands in a slot, as [`name_of`].
+/// The identity of the row in a slot, as in [`name_of`].
 ///
 /// # Safety
 /// In a transaction; `row` holds a row of the table, which is locked.
@@ -184,13 +183,13 @@ pub(crate) unsafe fn name_of_slot(
     }
 }
 
-/// The relation that the rows of a table are named by. In a transaction, with the table locked.
+/// The relation under which a table's rows are identified. In a transaction, with the table locked.
 pub(crate) fn root_of(table: pg_sys::Oid) -> Option<pg_sys::Oid> {
     // SAFETY: the caller's promise.
     unsafe { key_columns(table) }.map(|key| key.root)
 }
 
-/// Remembers that a session of this node deleted a row, or took it from its key. As [`name_of`].
+/// Records a tombstone for a row that a local backend deleted or whose key it changed.
 ///
 /// # Safety
 /// In a transaction; `row` holds a row of the table that its slot names.
@@ -211,11 +210,11 @@ pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::Tupl
     }
 }
 
-/// The newest delete that is remembered of a row which a session is about to write. `before`: the row that it replaces, if
-/// any; `newer`: which of two deletes it is.
+/// The newest tombstone for the key of a row that a backend is about to write. `before`: the row that it replaces, if
+/// any. `newer`: returns the newer of two tombstones.
 ///
-/// A row may come to its key only when the transaction is through that is deleting the one there. The server finds that
-/// out when it writes the row, which is too late to tell of the delete: so whoever is at it is waited for here.
+/// A row can take a key only after a concurrent delete of that key has ended. The server waits for that when it writes
+/// the row, which is too late for the pre-image, so this function waits for the deleting transaction.
 ///
 /// # Safety
 /// In a transaction; the slots hold rows of the table, which is locked.
@@ -233,7 +232,7 @@ pub(crate) unsafe fn newest_death(
         }
         let name = key.name_of_row(row)?;
         let found = tombstones::newest_death(key.root, table, &name, newer);
-        // What this transaction deleted itself others wait for, not it for them.
+        // If this transaction deleted the key, others wait for it, so it must not wait for them.
         let is_own = found.as_ref().is_some_and(|dead| dead.own.is_some());
         let arrives = before.is_none_or(|before| !key.is_same(before, row));
         if arrives && !is_own && tombstones::await_deaths(key.root, &name) {
@@ -243,7 +242,7 @@ pub(crate) unsafe fn newest_death(
     }
 }
 
-/// Whether an update takes a row from its key.
+/// Whether an update changes the key.
 ///
 /// # Safety
 /// In a transaction, with the table locked; both slots hold rows of it.
@@ -295,8 +294,8 @@ impl KeyColumns {
     }
 }
 
-/// The table under which the versions of a target's rows stand, and a row's key as SQL: the columns, and the digest over
-/// their names. None where rows have no key, or not all of it is sent. In a transaction.
+/// Builds the SQL for a target's key columns and key digest. None if the table has no key or the provider does not send
+/// all of it. In a transaction.
 pub(crate) fn key_expression(target: &Target) -> Option<KeyExpression> {
     // SAFETY: in a transaction; the table is locked.
     let key = unsafe { key_columns(target.oid) }?;
@@ -322,9 +321,9 @@ pub(crate) fn key_expression(target: &Target) -> Option<KeyExpression> {
     })
 }
 
-/// How the versions of a table's rows are asked for.
+/// The SQL fragments for querying the versions of a table's rows.
 pub(crate) struct KeyExpression {
-    /// The local table under which they stand.
+    /// The local table under which the versions are recorded.
     pub(crate) relation: pg_sys::Oid,
     /// The columns of the key, quoted, with commas between.
     pub(crate) columns: String,
@@ -356,7 +355,7 @@ fn digest(text: &[u8]) -> Vec<u8> {
     Sha256::digest(text)[..DIGEST].to_vec()
 }
 
-/// By what the rows of a table are named.
+/// The key columns of a table, cached.
 ///
 /// # Safety
 /// In a transaction, with the table locked.

@@ -1,8 +1,8 @@
-//! Versions in a copier, whose one transaction writes a snapshot's rows and the changes of many transactions, and will bear the
-//! version of none of them.
+//! Row versions in a tablesync worker. Its single transaction writes a snapshot's rows and the changes of many
+//! transactions, and commits with the version of none of them.
 //!
-//! So each delete is remembered with its version, and so is each row where anything may be compared with it. Those of rows
-//! are gathered here first: one that changes a thousand times meanwhile gets one entry, not a thousand to be read through.
+//! So every tombstone records its version, and so does every row that may later be compared. Row versions are buffered
+//! here first, so that a row that changes a thousand times gets only one entry.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -16,10 +16,10 @@ use crate::logical::apply::exec::{Stamp, truncate};
 use crate::pg::bgworker;
 use crate::shmem::tombstone_hints;
 
-/// Versions that are gathered before they are written.
+/// The number of versions that are buffered before a flush.
 const MOST: usize = 10_000;
 
-/// A row's version, as [`tombstones::note_version`] takes it.
+/// A row's version, in the form that [`tombstones::record_version`] takes.
 #[derive(Clone)]
 pub(super) struct Gathered {
     pub(crate) table: pg_sys::Oid,
@@ -28,36 +28,36 @@ pub(super) struct Gathered {
 }
 
 thread_local! {
-    // A copier ends with its transaction.
+    // A tablesync worker exits after its transaction.
     static CATCHES_UP: Cell<bool> = const { Cell::new(false) };
     static HORIZON: Cell<Option<i64>> = const { Cell::new(None) };
     static GATHERED: RefCell<HashMap<(pg_sys::Oid, Vec<u8>), Gathered>> = RefCell::new(HashMap::new());
 }
 
-/// Changes are applied to copied rows from now on. `horizon`: rows that came without a version are not later than this; None:
-/// versions of rows do not matter.
+/// Starts the catch-up phase. `horizon`: an upper bound for rows that were copied without a version; None if row
+/// versions are not needed.
 pub(crate) fn begin(horizon: Option<i64>) {
     CATCHES_UP.set(true);
     HORIZON.set(horizon);
 }
 
-/// Whether this process does that.
+/// Whether this process is in the catch-up phase.
 pub(crate) fn catches_up() -> bool {
     CATCHES_UP.get()
 }
 
-/// What a row of this transaction counts as unless its version is noted; None where versions are not noted.
+/// The version of this transaction's rows that have no recorded version; None if versions are not recorded.
 pub(crate) fn unnoted() -> Option<Stamp> {
     HORIZON.get().map(|timestamp| Stamp::NotAfter { timestamp })
 }
 
-/// What was gathered of a row.
+/// The buffered version of a row.
 pub(super) fn gathered(root: pg_sys::Oid, key: &[u8]) -> Option<Gathered> {
     unnoted()?;
     GATHERED.with_borrow(|gathered| gathered.get(&(root, key.to_owned())).cloned())
 }
 
-/// Notes the version of a row that is written.
+/// Buffers the version of a row that is being written.
 pub(super) fn gather(root: pg_sys::Oid, key: &[u8], version: Gathered) {
     if GATHERED.with_borrow(HashMap::len) >= MOST {
         write_gathered();
@@ -65,9 +65,9 @@ pub(super) fn gather(root: pg_sys::Oid, key: &[u8], version: Gathered) {
     GATHERED.with_borrow_mut(|gathered| gathered.insert((root, key.to_owned()), version));
 }
 
-/// Writes them to `ha.row_versions`, in place of what this transaction has there of their rows.
+/// Writes the buffer to `ha.row_versions`, replacing this transaction's earlier entries for the same rows.
 pub(crate) fn write_gathered() {
-    // SAFETY: in the copier's transaction, which has written.
+    // SAFETY: in the tablesync worker's transaction, which has written.
     let writer = unsafe { pg_sys::GetCurrentTransactionId() };
     for ((root, key), row) in GATHERED.take() {
         tombstones::forget_noted(root, &key);
@@ -75,14 +75,14 @@ pub(crate) fn write_gathered() {
     }
 }
 
-/// Versions of a table's rows were brought of which more matters than their time.
+/// Marks a table and its partitions as having copied row versions that carry more than a time.
 pub(crate) fn count_versions(table: &Target) {
     for oid in truncate::with_partitions(table) {
         tombstone_hints::count_version(oid.to_u32());
     }
 }
 
-/// Remembers that a table, and what is below it, was emptied at that time by that node. `step` tells it for each.
+/// Records a TRUNCATE with this version for a table and its partitions. `step` returns the step for each.
 pub(crate) fn remember_truncate(
     table: pg_sys::Oid,
     version: (i64, u16),

@@ -1,8 +1,9 @@
-//! What is remembered of rows beside their tables: `ha.dead_row_entries` and `ha.row_versions`, written and looked up past
-//! the executor, as the server does with its own catalogs.
+//! Tombstones and recorded row versions: `ha.dead_row_entries` and `ha.row_versions`, accessed without the executor,
+//! like system catalogs.
 //!
-//! Entries are only ever added (and taken away when they can make no difference any more): nobody waits for anybody. What
-//! counts is the newest; so what a transaction noted of a row is taken back when it makes another one with the same key.
+//! Entries are inserted and eventually pruned but never updated, so writers do not block each other. The newest entry
+//! wins. A transaction therefore removes the version that it recorded for a row when it creates another row with the
+//! same key.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -17,19 +18,19 @@ use crate::pg::compat;
 use crate::shmem::tombstone_hints;
 
 thread_local! {
-    /// The transaction that noted the version of a row of its own last.
+    /// The last transaction that recorded a version for one of its own rows.
     static NOTED: Cell<pg_sys::TransactionId> = const { Cell::new(pg_sys::InvalidTransactionId) };
-    /// The row that was looked up last, and its writer, if many entries about it are of rows that were there before.
+    /// The row that was looked up last and its xmin, if it has many obsolete entries.
     static CROWDED: Cell<Option<(pg_sys::Oid, Vec<u8>, pg_sys::TransactionId)>> = const { Cell::new(None) };
 }
 
-/// So many entries about one row that make no difference any more are removed by who meets them.
+/// A process that finds this many obsolete entries for one row removes them.
 const CROWD: usize = 8;
 
-/// Under this key stands what concerns all rows of a table: its TRUNCATE, or that they were written anew.
+/// The key of entries that cover a whole table: a TRUNCATE or a table rewrite.
 pub(super) const WHOLE_TABLE: &[u8] = &[];
 
-/// The relation of the extension's with this name and its index over (relation, key).
+/// Looks up a table of the extension and its index on (relation, key).
 ///
 /// # Safety
 /// In a transaction.
@@ -48,10 +49,10 @@ pub(crate) unsafe fn find(
     }
 }
 
-/// Shows all entries about one key that are committed, or of this transaction.
+/// Visits all entries for one key that are committed or belong to this transaction.
 ///
 /// # Safety
-/// In a transaction. `show` reads the columns of the slot as the table has them.
+/// In a transaction. `visit` reads the slot's columns with the table's types.
 pub(super) unsafe fn each(
     entries: (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
@@ -69,8 +70,8 @@ pub(super) unsafe fn each(
     }
 }
 
-/// Waits for everybody who is writing an entry about this key: only then is known whether there is one, and of when. False
-/// if nobody was.
+/// Waits for all transactions that are inserting an entry for this key: only then are its existence and commit time
+/// known. Returns false if there was none.
 ///
 /// # Safety
 /// In a transaction.
@@ -83,7 +84,7 @@ unsafe fn await_writers(entries: (pg_sys::Oid, pg_sys::Oid), relation: pg_sys::O
         };
         let snapshot = &raw mut dirty;
         let mut writer = pg_sys::InvalidTransactionId;
-        // SAFETY: the snapshot outlives the scan, which notes in it who is at the row that it shows.
+        // SAFETY: the snapshot outlives the scan, which stores the current row's in-progress writer in it.
         unsafe {
             scan(entries, relation, key, snapshot, |_| {
                 writer = (*snapshot).xmin;
@@ -100,10 +101,10 @@ unsafe fn await_writers(entries: (pg_sys::Oid, pg_sys::Oid), relation: pg_sys::O
     waited
 }
 
-/// Shows entries about one key that a snapshot sees, until `show` says false.
+/// Visits the entries for one key that a snapshot sees, until `visit` returns false.
 ///
 /// # Safety
-/// In a transaction. `show` reads the columns of the slot as the table has them; the snapshot is valid.
+/// In a transaction. `visit` reads the slot's columns with the table's types; the snapshot is valid.
 unsafe fn scan(
     (heap, index): (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
@@ -160,11 +161,11 @@ unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> Stamp {
     unsafe { stamp_of(writer_of(slot)) }
 }
 
-/// The newest delete of a row that is remembered, or of all rows of its table: of `root` and `table`, the relation that
-/// rows are named by and the one that holds this one. `newer` says which of two it is. In a transaction.
+/// The newest tombstone of a key, including a TRUNCATE of its table. `root` identifies the row, `table` holds it, and
+/// `newer` returns the newer of two tombstones. In a transaction.
 ///
-/// Where many are, those before the newest make no difference any more and are removed: else a key that is deleted again and
-/// again would cost more each time.
+/// If there are many, the older ones are obsolete and are removed. Otherwise a key that is deleted repeatedly would
+/// cost more each time.
 pub(crate) fn newest_death(
     root: pg_sys::Oid,
     table: pg_sys::Oid,
@@ -217,7 +218,7 @@ pub(crate) fn newest_death(
     newest.map(|newest| Dead { newest, own })
 }
 
-/// Which delete of a row in the open transaction was the last, if there was one. In a transaction.
+/// The step of the current transaction's last delete of a key, if any. In a transaction.
 pub(super) fn own_death(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
     let mut own = None;
     // SAFETY: columns are those of the extension's table.
@@ -232,8 +233,8 @@ pub(super) fn own_death(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
     own
 }
 
-/// Waits for those who are about to remember a delete of this row; false if there was nobody. In a transaction; the server
-/// sees deadlocks.
+/// Waits for transactions that are recording a tombstone for this key; false if there was none. In a transaction.
+/// Deadlocks are detected.
 pub(crate) fn await_deaths(root: pg_sys::Oid, key: &[u8]) -> bool {
     // SAFETY: in a transaction.
     unsafe {
@@ -242,8 +243,8 @@ pub(crate) fn await_deaths(root: pg_sys::Oid, key: &[u8]) -> bool {
     }
 }
 
-/// Remembers that a row was deleted; `version`: when and by which node, where that is not what the open transaction will
-/// bear. In a transaction.
+/// Records a tombstone. `version`: commit time and node, if they differ from the current transaction's. In a
+/// transaction.
 pub(crate) fn remember_death(root: pg_sys::Oid, key: &[u8], step: u32, version: Option<(i64, u16)>) {
     // SAFETY: as below.
     unsafe {
@@ -260,13 +261,13 @@ pub(crate) fn remember_death(root: pg_sys::Oid, key: &[u8], step: u32, version: 
         ];
         if let Some((table, _)) = find(c"dead_row_entries", c"dead_row_entries_key") {
             add(table, fields, || tombstone_hints::count_death(root.to_u32()));
-            // Once more, now that the entry can be found: who has read the number before looks for it again.
+            // Count again now that the entry can be found, so that a process that read the counter earlier rechecks.
             tombstone_hints::count_death(root.to_u32());
         }
     }
 }
 
-/// Remembers that a table was emptied by the open transaction.
+/// Records that the current transaction truncated a table.
 pub(crate) fn remember_truncate(table: pg_sys::Oid) {
     remember_death(table, WHOLE_TABLE, step_of_truncate(table), None);
 }
@@ -288,7 +289,7 @@ pub(crate) unsafe fn add<const COLUMNS: usize>(
     // SAFETY: the relation is closed again with its lock kept until the end of the transaction.
     unsafe {
         let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
-        // With the lock held, and before anybody can see the entry.
+        // Count while the lock is held, before the entry is visible.
         count();
         let desc = (*relation).rd_att;
         if (*desc).natts as usize == COLUMNS {
@@ -307,7 +308,7 @@ pub(crate) unsafe fn add<const COLUMNS: usize>(
 /// Removes entries.
 ///
 /// # Safety
-/// In a transaction; places are of rows of the table.
+/// In a transaction; the TIDs are of rows of the table.
 pub(crate) unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) {
     if places.is_empty() {
         return;
@@ -319,14 +320,14 @@ pub(crate) unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerD
             let mut failure = pg_sys::TM_FailureData::default();
             let command = pg_sys::GetCurrentCommandId(true);
             let none = core::ptr::null_mut();
-            // Without waiting for anybody who removes it too.
+            // Do not wait for a concurrent delete.
             pg_sys::heap_delete(heap, &mut place, command, none, false, &mut failure, false);
         }
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
     }
 }
 
-/// The true version of a row of `table`, which is named by `root`, that the transaction `xmin` wrote; if that is noted.
+/// The recorded version, if any, of a row that `xmin` wrote to `table`, whose partition root is `root`.
 ///
 /// # Safety
 /// In a transaction.
@@ -368,8 +369,8 @@ pub(super) unsafe fn noted_version(
     newest.map(stamp)
 }
 
-/// The counters of a row that are NULL in its newest version although they show a number here, by their places in the
-/// table from 1; of a row that the transaction `xmin` wrote.
+/// The attribute numbers of the delta columns that are NULL in a row's newest version but hold a number here, for the
+/// row that `xmin` wrote.
 ///
 /// # Safety
 /// In a transaction.
@@ -390,7 +391,7 @@ pub(crate) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::Tr
             let time = column::<i64>(slot, 3).unwrap_or(i64::MIN);
             let node = column::<i32>(slot, 4).unwrap_or(-1);
             let nulls = column::<Vec<i16>>(slot, 6).unwrap_or_default();
-            // Several changes of one transaction may have noted it: what one of them found still holds.
+            // One transaction may have recorded the same version several times; the last entry counts.
             match &mut newest {
                 Some((at, of, known)) if (*at, *of) == (time, node) => *known = nulls,
                 Some((at, of, _)) if (*at, *of) > (time, node) => {}
@@ -401,13 +402,13 @@ pub(crate) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::Tr
     newest.map(|(_, _, nulls)| nulls).unwrap_or_default()
 }
 
-/// Notes that the open transaction writes all rows of a table anew and changes none: they are not later than `time`.
+/// Records that the current transaction rewrites a table without changing its rows, none of which is later than `time`.
 pub(crate) fn note_rewrite(table: pg_sys::Oid, time: i64) {
     note_version((table, table), WHOLE_TABLE, time, None, Vec::new());
 }
 
-/// Notes the true version of a row that the open transaction writes to `table`, and that is named by `root`: when, and by which node; without a node the time is
-/// a bound. In a transaction.
+/// Records the true version of a row that the current transaction writes to `table`, whose partition root is `root`.
+/// Without a node, the time is an upper bound. In a transaction.
 pub(crate) fn note_version(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
@@ -439,8 +440,8 @@ pub(crate) fn note_version(
     note_version_of((root, table), key, (time, node), null_columns, writer);
 }
 
-/// Removes what is noted of rows with this key that stood before the one that `last` wrote: a counter that many nodes change
-/// would else cost more with each change.
+/// Removes the recorded versions of this key that predate the row that `last` wrote. Otherwise a counter that many
+/// nodes change would cost more with each change.
 ///
 /// # Safety
 /// In a transaction that has locked the row, whose writer is `last`.
@@ -461,7 +462,7 @@ unsafe fn forget_before(root: pg_sys::Oid, key: &[u8], last: pg_sys::Transaction
     }
 }
 
-/// The same for a row that another transaction wrote.
+/// Like [`record_version`], for the row that the transaction `writer` wrote.
 pub(crate) fn note_version_of(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
@@ -469,7 +470,7 @@ pub(crate) fn note_version_of(
     null_columns: Vec<i16>,
     writer: pg_sys::TransactionId,
 ) {
-    // SAFETY: as in `remember_death`.
+    // SAFETY: as in `record_tombstone`.
     unsafe {
         let fields = [
             Some(pg_sys::Datum::from(root)),
@@ -487,15 +488,15 @@ pub(crate) fn note_version_of(
     }
 }
 
-/// Whether the open transaction has noted the true version of any row that it writes.
+/// Whether the current transaction has recorded a version for any of its rows.
 pub(crate) fn has_noted() -> bool {
     // SAFETY: a variable of this process.
     let writer = unsafe { pg_sys::GetCurrentTransactionIdIfAny() };
     writer != pg_sys::InvalidTransactionId && NOTED.get() == writer
 }
 
-/// Takes back what the open transaction noted of a row: the one that it writes now with this key is another one, and may be
-/// older. In a transaction.
+/// Removes the versions that the current transaction recorded for a key: the row that it writes now is a different one,
+/// and may be older. In a transaction.
 pub(crate) fn forget_noted(root: pg_sys::Oid, key: &[u8]) {
     let mut places = Vec::new();
     // SAFETY: columns are those of the extension's table; nobody else sees the entries yet.
@@ -513,7 +514,7 @@ pub(crate) fn forget_noted(root: pg_sys::Oid, key: &[u8]) {
     }
 }
 
-/// The transaction whose row an entry of `ha.row_versions` is about.
+/// The xmin of the row that an entry of `ha.row_versions` describes.
 ///
 /// # Safety
 /// `slot` holds an entry.

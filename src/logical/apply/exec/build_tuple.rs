@@ -1,4 +1,4 @@
-//! Composing local rows from what came, and the datums of single values.
+//! Tuple building: converts remote values to datums and fills local slots with them.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::protocol::codec::{Column as Value, OldKind, Tuple};
@@ -12,8 +12,8 @@ use crate::pg::datum::identifier;
 use crate::pg::unguarded;
 
 impl OpenTable {
-    /// Composes the new row in its slot; over the local one where there is one, so that columns the provider does not
-    /// send, and values it left out because they did not change, stay. `lacks` then names such a value.
+    /// Builds the new row in its slot. With `over` it starts from the local row, which preserves unsent columns and
+    /// unchanged TOAST values. `missing_column` then identifies a column with such a value.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -40,7 +40,7 @@ impl OpenTable {
         }
     }
 
-    /// Composes a row of which only the key is known.
+    /// Builds a row that has only its key columns.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -94,7 +94,7 @@ impl OpenTable {
             }
             for (place, (column, value)) in target.columns.iter().zip(row.columns()).enumerate() {
                 if matches!(value, Value::Unchanged) {
-                    // What is merged by its difference does not need the value.
+                    // A merge column does not need an unchanged value.
                     if !target.is_merged(place) {
                         self.lacks = Some(place);
                     }
@@ -134,7 +134,7 @@ pub(crate) unsafe fn clear(slot: *mut pg_sys::TupleTableSlot) {
     }
 }
 
-/// The datum of a value that came; None is null. Allocated in the current memory context.
+/// Converts a remote value to a datum in the current memory context; None is null.
 ///
 /// # Safety
 /// In a transaction, with an active snapshot (input functions may need one).
@@ -199,7 +199,7 @@ pub(crate) unsafe fn datum_of(
     }
 }
 
-/// A value that came, as its local column's type writes it.
+/// Converts a remote value to the text form of the local column's type.
 ///
 /// # Safety
 /// As [`datum_of`].
@@ -215,8 +215,7 @@ pub(super) unsafe fn text_of(
     }
 }
 
-/// A value of the provider's type as the provider would write it: points in time with the offset of Greenwich, as a copy
-/// brings them.
+/// Converts a value of the provider's type to text. Timestamps use GMT, as they do in a table copy.
 ///
 /// # Safety
 /// The function is the type's output function.
@@ -240,7 +239,7 @@ unsafe fn written(output: pg_sys::Oid, datum: pg_sys::Datum) -> *mut core::ffi::
     }
 }
 
-/// A value in its binary form; None if the type's function leaves something of it unread.
+/// Decodes a value from its binary form; None if the receive function leaves bytes unread.
 ///
 /// # Safety
 /// The function is a type's receive function, with its own parameter.

@@ -1,4 +1,4 @@
-//! The changes of one row: found, judged and carried out.
+//! Row changes: finds the local row, resolves any conflict and executes the plan.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::{Death, Kind, Outcome, Plan, RowVersion, Write};
@@ -16,7 +16,7 @@ use crate::pg::run_as::Operation;
 use crate::shmem::tombstone_hints;
 
 impl OpenTable {
-    /// A row arrives at its key; `routed`: as it stands composed for the table above.
+    /// Applies an insert. `routed`: the row as already built for the partitioned parent.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -52,8 +52,8 @@ impl OpenTable {
         }
     }
 
-    /// A row changes and keeps its key. In a partition, with the slot of the table above: a row that does not belong here
-    /// any more is deleted, and what it becomes is put there.
+    /// Applies an update that keeps the key. For a partition, `routed` has the parent's slot: a row that no longer fits
+    /// the partition is deleted, and its new version is stored in that slot.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -82,7 +82,7 @@ impl OpenTable {
                 found = self.remembered(target, found, search, judge)?;
                 direct &= self.waits.is_none();
                 if judge.returns() && self.waits.is_none() {
-                    // A session has made a new row with its key, or somebody else has put it back.
+                    // A backend has inserted a new row with this key, or another process has unparked the row.
                     if let Some((root, key)) = row_versions::name_as_owner(target, search)? {
                         parked_rows::forget(Named { root, key: &key });
                     }
@@ -100,7 +100,7 @@ impl OpenTable {
                     return Ok(Updated::Done(outcome));
                 };
                 match plan.write {
-                    // Of a row that was replaced meanwhile the version is noted no more.
+                    // The recorded version may be gone if the row was replaced concurrently.
                     Write::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
                         direct = false;
                         continue;
@@ -108,7 +108,7 @@ impl OpenTable {
                     Write::Nothing => self.tell(target, &plan, found, change, judge),
                     Write::Delete => {
                         if direct {
-                            // It has to be locked first: look and judge again.
+                            // The row must be locked first: find it and resolve again.
                             direct = false;
                             continue;
                         }
@@ -143,7 +143,7 @@ impl OpenTable {
                             return Ok(Updated::Moves(plan));
                         }
                         if direct && !self.null_columns.is_empty() {
-                            // What is relayed in its place could not be taken back.
+                            // The relay message could not be retracted if the unlocked update failed.
                             direct = false;
                             continue;
                         }
@@ -153,7 +153,7 @@ impl OpenTable {
                         } else if self.update_row(target, judge) {
                             self.tell(target, &plan, found, change, judge);
                         } else {
-                            // Somebody changed the row since it was found: look and judge again.
+                            // The row changed concurrently: find it and resolve again.
                             incomplete = false;
                             continue;
                         }
@@ -165,7 +165,7 @@ impl OpenTable {
         }
     }
 
-    /// A row leaves its key.
+    /// Applies a delete.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -190,8 +190,8 @@ impl OpenTable {
         }
     }
 
-    /// A row leaves its key and arrives, whole, at another one: two changes. Where it is here as it was there, and nothing
-    /// is at its new key, the row itself gets the new key, so that columns which the provider does not send stay.
+    /// Applies a key change as a delete of the old key and an insert of the new one. If both win and the new key is
+    /// free, the row is updated in place, which preserves the columns that the provider does not send.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -247,7 +247,7 @@ impl OpenTable {
         }
     }
 
-    /// Carries out what is decided of a row that stands locked in its slot, or of none.
+    /// Resolves a change and executes the plan. The local row, if any, is locked and in its slot.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -297,7 +297,8 @@ impl OpenTable {
                     (Write::Insert, None) => self.put(target, change, plan.version, judge)?,
                     (Write::Update, _) => self.replace(target, change, plan.version, judge)?,
                     (Write::Delete, _) => {
-                        // First: whoever sees that the row is going finds the delete, and tells others of it.
+                        // Record the tombstone first, so that a backend that sees the delete also finds it for its
+                        // pre-image.
                         self.remember(target, &plan, change, judge)?;
                         self.remove();
                     }
@@ -313,12 +314,12 @@ impl OpenTable {
         }
     }
 
-    /// After a delete was remembered of a key where none stood: sees that nobody has put a row there since it was looked for.
-    /// Another stream may bring an older one at this very moment. Either it is found now (whoever writes it is waited for),
-    /// or whoever writes it finds the delete, see [`Self::nothing_died`].
+    /// After recording a tombstone for a missing row, checks that no row was inserted since the lookup. Another stream
+    /// may be applying an older insert right now. Either this check waits for that row and finds it, or its writer
+    /// finds the tombstone in [`Self::check_concurrent_delete`].
     ///
     /// # Errors
-    /// There is one: the transaction has to be tried again.
+    /// Raises a serialization failure if a row exists.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -340,8 +341,8 @@ impl OpenTable {
         Ok(())
     }
 
-    /// Keeps what a plan wants remembered beside the row: a delete; the true version, where the open transaction's is
-    /// another one.
+    /// Records the plan's conflict metadata: a tombstone, and the row's true version if it differs from the current
+    /// transaction's.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -356,11 +357,11 @@ impl OpenTable {
             && self.has_waiting()
             && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
         {
-            // One may have been waiting with this key when a session made the row that is gone now.
+            // A row may have been parked under this key when a backend inserted the row that is now deleted.
             // SAFETY: in a transaction.
             unsafe { parked_rows::forget(Named { root, key: &key }) };
         }
-        // What is noted of the row before it, of a life that ended in this transaction, is not true of this one.
+        // A version that was recorded for an earlier generation in this transaction does not apply to this row.
         let begins = plan.write == Write::Insert || plan.write == Write::Update && !plan.merge_local;
         if begins
             && tombstones::has_noted()
@@ -378,8 +379,8 @@ impl OpenTable {
                     || !self.null_columns.is_empty()
                     || sync_versions::unnoted().is_some())
         });
-        // In tables with lives each delete is noted, also where a later one is known: what follows it in its transaction
-        // belongs to the life after it.
+        // With merge columns every delete is recorded, even if a later one is known: the changes that follow it in its
+        // transaction belong to the next generation.
         let noted = (change.kind.deletes() && !target.merges.is_empty()).then(|| Death {
             version: own,
             step: judge.step(),
@@ -391,7 +392,7 @@ impl OpenTable {
         let death = plan
             .death
             .or(noted)
-            // A later life is told from an earlier one by it, also between two nodes.
+            // The tombstone separates row generations, even with only two nodes.
             .filter(|death| {
                 death.version != own || tombstone_hints::wants_remote() || !target.merges.is_empty()
             });
@@ -418,11 +419,11 @@ impl OpenTable {
         Ok(())
     }
 
-    /// After a row came to a key where none was found: sees that nobody has inserted and deleted one with its key since it
-    /// was looked for. The insert waited for whoever was at it, so that from here on nobody can.
+    /// After an insert, checks that no transaction inserted and deleted the same key since the lookup. The insert
+    /// waited for concurrent writers of the key, so none can do that from now on.
     ///
     /// # Errors
-    /// Somebody has, and that decides: the transaction has to be tried again.
+    /// Raises a serialization failure if such a delete wins.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -441,12 +442,12 @@ impl OpenTable {
         unsafe { self.judge_again(target, change, judge) }
     }
 
-    /// Whether a row came, and deletes were remembered since [`Self::deaths`] said `before`.
+    /// Whether a row was inserted and tombstones were recorded since [`Self::tombstone_count`] returned `before`.
     pub(super) fn may_have_died(&self, target: &Target, before: u64, outcome: Outcome) -> bool {
         matches!(outcome, Outcome::Do(plan) if plan.write == Write::Insert) && self.deaths(target) != before
     }
 
-    /// The look of [`Self::nothing_died`], by the table that holds the row.
+    /// The second half of [`Self::check_concurrent_delete`], called on the table that holds the row.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -474,7 +475,7 @@ impl OpenTable {
     }
 }
 
-/// The two changes that a changed key is.
+/// Splits a key change into its two halves.
 pub(crate) fn moves<'c, 't, 'a>(
     old: (OldKind, &'c Tuple<'a>),
     new: &'t Tuple<'a>,
@@ -493,8 +494,8 @@ pub(crate) fn moves<'c, 't, 'a>(
     )
 }
 
-/// Judges both halves of a changed key, the arriving one first: it may have to be asked for. `left`: what stands at the
-/// old key, if that is known yet.
+/// Resolves both halves of a key change. Returns the outcome for the new key first, since it may need a resolver call.
+/// `left`: the state of the old key, if already known.
 pub(super) fn judge_move(
     judge: &mut dyn Judge,
     there: Found,
@@ -504,7 +505,7 @@ pub(super) fn judge_move(
     let leaves = left.map(|left| judge.judge(Kind::MoveAway, left, false));
     let is_moved =
         matches!(leaves, Some(Outcome::Do(plan)) if plan.write == Write::Delete) && !there.stands();
-    // What the row had before it moved is here.
+    // The local row at the old key supplies the unchanged values.
     let taken = is_moved && left.is_some_and(|left| judge.same_before(left));
     (judge.judge(Kind::MoveHere, there, incomplete && !taken), leaves)
 }

@@ -32,7 +32,7 @@ fn fires(trigger: &pg_sys::Trigger) -> bool {
     enabled == pg_sys::TRIGGER_FIRES_ALWAYS || enabled == pg_sys::TRIGGER_FIRES_ON_REPLICA
 }
 
-/// Makes sure that what is not deferred cannot become so, and tells whether any trigger is.
+/// Makes triggers that are not initially deferred non-deferrable. Returns whether any deferred trigger fires.
 ///
 /// # Safety
 /// `triggers` is null or a copy that nobody else uses.
@@ -59,7 +59,7 @@ impl Deferred {
     /// Takes the deferred triggers out of a table's own copy of its triggers.
     ///
     /// # Safety
-    /// As [`settle`], which has been called; not null. In the memory of the open table.
+    /// As [`pin_deferral`], which has been called; not null. In the memory of the open table.
     pub(super) unsafe fn take_from(triggers: *mut pg_sys::TriggerDesc) -> Deferred {
         // SAFETY: the copy has as many triggers as the original, in the same order.
         unsafe {

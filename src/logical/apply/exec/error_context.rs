@@ -1,8 +1,7 @@
-//! Where an error was raised: which table, column and value.
+//! Error context: the table, column and value that were being applied when an error was raised.
 //!
-//! PostgreSQL's own errors know nothing of the change that led to them, and what the server keeps as an error's context
-//! does not come along with it. So what is being done is noted as the error passes: while nothing fails, that costs
-//! nothing.
+//! PostgreSQL's errors do not identify the change that caused them, and a caught error lacks the server's CONTEXT. The
+//! context is therefore recorded while the error unwinds, which costs nothing when there is no error.
 
 use std::cell::RefCell;
 
@@ -13,14 +12,14 @@ thread_local! {
 /// Longest part of a value that is shown, in characters.
 const SHOWN: usize = 100;
 
-/// What is being done, for as long as this lives.
+/// A guard that records the context if an error unwinds through it.
 pub(super) struct During<F: Fn() -> String>(pub(super) F);
 
 impl<F: Fn() -> String> Drop for During<F> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             PLACE.with_borrow_mut(|place| {
-                // The innermost knows best.
+                // The innermost context is the most specific.
                 if place.is_none() {
                     *place = Some((self.0)());
                 }
@@ -29,7 +28,7 @@ impl<F: Fn() -> String> Drop for During<F> {
     }
 }
 
-/// Where the error that was just caught had been raised, if a change was being applied.
+/// Takes the context of the error that was just caught, if a change was being applied.
 pub(crate) fn take_place() -> Option<String> {
     PLACE.take()
 }

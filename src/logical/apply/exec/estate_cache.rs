@@ -1,14 +1,13 @@
-//! Tables that stay prepared from one transaction to the next.
+//! The executor state cache: keeps tables prepared from one transaction to the next.
 //!
-//! Most transactions change a row or two, of the same few tables. Half of what it costs to open a table is to build what
-//! depends on its definition alone: the executor's state, slots, what is known of each index. So that is kept, apart from
-//! the transaction's memory, while everything that belongs to a transaction is closed and opened again as always: the
-//! references to relations and the locks, through which one hears of changes. Any change of any relation's definition
-//! puts an end to all that was kept before it: cheaper than to tell which one matters (an index that becomes ready for
-//! inserts is not announced as a change of its table), and definitions do not change often.
+//! Most transactions change a row or two in the same few tables. Half the cost of opening a table goes into structures
+//! that depend only on its definition: executor state, slots and index information. These are cached outside the
+//! transaction's memory. Relation references and locks are released and taken again as usual, which delivers
+//! invalidations. Any invalidation of any relation discards the cache. Definitions rarely change, and finding the
+//! relevant ones is harder: an index that becomes ready for inserts does not invalidate its table.
 //!
-//! Only of plain tables, with nothing that holds more than it shows: no triggers that fire, no checks, generated columns or
-//! defaults that have to be computed here, no partitions, and only B-tree indexes of columns.
+//! Only plain tables without hidden state are cached: no triggers that fire, no checks, no generated columns or
+//! defaults to compute, no partitions, and only B-tree indexes on plain columns.
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys;
@@ -18,10 +17,10 @@ use super::target::{Key, Target};
 use crate::logical::apply::conflict::parked_rows;
 use crate::pg::{inval, unguarded};
 
-/// The most memory of one that is kept on, in bytes; beyond it a table is opened anew. (What is fresh takes some 16 KiB.)
+/// A state that has grown beyond this many bytes is not cached. A new one takes about 16 KiB.
 const MAX_MEMORY: usize = 128 << 10;
 
-/// A table between two transactions.
+/// The executor state of a table between two transactions.
 pub(crate) struct Kept {
     table: Box<OpenTable>,
     /// When it was opened, see [`inval::generation`].
@@ -29,8 +28,8 @@ pub(crate) struct Kept {
 }
 
 impl Kept {
-    /// Locks a table in a new transaction ([`super::lock_table`]) and opens it, if one is kept and nothing has changed
-    /// since. Otherwise nothing is kept any more; but where the lock could not be had, that raises, and all stays.
+    /// Locks a table in a new transaction ([`super::lock_table`]) and opens it, if its cached state is still valid.
+    /// Otherwise discards the state. An error while locking leaves the cache intact.
     pub(crate) fn resume(kept: &mut Option<Kept>, target: &Target) -> Option<super::Opened> {
         let (oid, generation) = (target.oid, kept.as_ref()?.generation);
         // SAFETY: in a transaction. Once the table is locked its definition stays; where it is what it was, so is all that is
@@ -55,13 +54,13 @@ impl Kept {
         }
     }
 
-    /// Lets go of it.
+    /// Frees the cached state.
     pub(crate) fn forget(self) {
         self.table.abandon();
     }
 }
 
-/// Whether an open table may be kept, as far as its relation shows.
+/// Whether the relation's definition allows caching its executor state.
 ///
 /// # Safety
 /// The relation is open.
@@ -97,7 +96,7 @@ unsafe fn triggers_matter(triggers: *const pg_sys::TriggerDesc) -> bool {
 }
 
 impl OpenTable {
-    /// Closes it, and keeps what can be kept. Before the commit.
+    /// Closes the table and returns its state if that can be cached. Called before the commit.
     pub(crate) fn close_and_keep(mut self: Box<Self>) -> Option<Kept> {
         if !self.lasts {
             self.close();
@@ -171,8 +170,8 @@ impl OpenTable {
         }
     }
 
-    /// Opens those that were open in an earlier transaction; what is known of them stands. False if that is not so any
-    /// more, since taking the locks may tell of changes: then none is open.
+    /// Reopens the indexes of an earlier transaction and reuses their information. Returns false, with no index open,
+    /// if taking the locks delivered an invalidation.
     ///
     /// # Safety
     /// As [`Self::open_indexes`].
@@ -194,7 +193,7 @@ impl OpenTable {
         }
     }
 
-    /// Whether what is known of the indexes is all there is to them.
+    /// Whether all indexes are B-trees without expressions, predicates or exclusion operators.
     ///
     /// # Safety
     /// The arrays are those that ExecOpenIndices made, or there are none.
@@ -210,7 +209,7 @@ impl OpenTable {
     }
 }
 
-/// Lets go of the indexes, whose locks stay until the end of the transaction.
+/// Closes the indexes; their locks stay until the end of the transaction.
 ///
 /// # Safety
 /// In the transaction that opened that many of them; within [`unguarded::guarded`].
@@ -224,7 +223,7 @@ unsafe fn release(result: *mut pg_sys::ResultRelInfo, count: usize) {
 }
 
 impl super::Opened {
-    /// Closes it, and keeps what can be kept for the next transaction.
+    /// Closes the table and returns its state if that can be cached.
     pub(crate) fn close_and_keep(self) -> Option<Kept> {
         match self {
             super::Opened::Plain(table) => table.close_and_keep(),
@@ -235,7 +234,7 @@ impl super::Opened {
         }
     }
 
-    /// After an abort: gives back what the transaction did not own.
+    /// Frees, after an abort, the memory that the transaction did not own.
     pub(crate) fn abandon(self) {
         if let super::Opened::Plain(table) = self {
             table.abandon();

@@ -1,4 +1,4 @@
-//! Finding the local row that a remote change is about.
+//! Row lookup: finds the local row that a remote change refers to.
 //!
 //! A scan with a dirty snapshot sees uncommitted rows too, so that the applier waits for their writers instead of
 //! missing them. But it can miss a row that is there all the time: it reads an index page, then a concurrent update
@@ -92,7 +92,7 @@ pub(super) unsafe fn has_values(
     })
 }
 
-/// Finds the row with the index's keys and locks it, if wanted; it then stands in `row`.
+/// Finds the row that matches the index's scan keys, optionally locks it, and stores it in `row`.
 ///
 /// # Safety
 /// In a transaction with an active snapshot; `row` is a slot of the table.
@@ -136,7 +136,7 @@ pub(super) unsafe fn by_index(
     }
 }
 
-/// A key of a table's rows, to look there later in the transaction.
+/// The key of one row, saved for a lookup later in the transaction.
 pub(crate) struct Key {
     index: pg_sys::Oid,
     /// The numbers of its columns.
@@ -147,7 +147,7 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// Gives its memory back. It is not to be used any more.
+    /// Frees the key's memory. The key must not be used afterwards.
     ///
     /// # Safety
     /// Once, in the transaction in which it was taken.
@@ -158,7 +158,7 @@ impl Key {
         }
     }
 
-    /// Whether a row has it, by the bytes of its columns.
+    /// Whether a row has this key, by binary comparison.
     ///
     /// # Safety
     /// In that transaction; `row` holds a row of the table.
@@ -168,7 +168,7 @@ impl Key {
         unsafe { has_values(row, values) }
     }
 
-    /// Shows a row that has the key and nothing else.
+    /// Calls `visit` with a row that has only the key columns.
     ///
     /// # Safety
     /// In that transaction; the relation is the table, open and locked.
@@ -196,8 +196,8 @@ impl Key {
     }
 }
 
-/// The key that a session is about to write a row to, unless one of its own stands there, which is nobody else's to delete.
-/// Whoever is writing or deleting one there is waited for, as the server will do. (One that is being moved may be missed.)
+/// Saves the key that a backend is about to write. None if this transaction already has a row there, which no other can
+/// delete. Waits for concurrent writers of the key, as the server will, but may miss a row that is being moved.
 ///
 /// # Safety
 /// In a transaction; the relation is open and locked, `new` holds a row of it.
@@ -243,7 +243,7 @@ pub(crate) unsafe fn free_key(relation: pg_sys::Relation, new: *mut pg_sys::Tupl
                 continue;
             }
             *value = if length == -1 {
-                // Whole: before a commit nothing can be fetched that is stored out of line.
+                // Detoast now: TOAST values cannot be fetched at pre-commit.
                 pg_sys::Datum::from(pg_sys::pg_detoast_datum_copy(value.cast_mut_ptr()))
             } else {
                 pg_sys::ffi::pg_guard_ffi_boundary(|| datumCopy(*value, false, length))
@@ -260,14 +260,14 @@ pub(crate) unsafe fn free_key(relation: pg_sys::Relation, new: *mut pg_sys::Tupl
     }
 }
 
-/// Whether a row of the open transaction stands at a key.
+/// Whether the row with this key was written by the current transaction.
 ///
 /// # Safety
 /// In the transaction in which the key was taken; the relation is the same one, open and locked.
 pub(crate) unsafe fn is_own(relation: pg_sys::Relation, key: &Key) -> bool {
     // SAFETY: the caller's promise.
     unsafe {
-        // Without the index nobody can tell.
+        // The index was dropped, so this cannot be determined.
         if pg_sys::get_rel_relkind(key.index) == 0 {
             return true;
         }
@@ -276,8 +276,8 @@ pub(crate) unsafe fn is_own(relation: pg_sys::Relation, key: &Key) -> bool {
     }
 }
 
-/// Shows the row at a key, uncommitted ones too, by who wrote it and who is at it; again where `show` says None. None if there
-/// is none.
+/// Calls `visit` with the xmin and the in-progress writer of the row with this key, which may be uncommitted. Repeats
+/// while `visit` returns None. Returns None if there is no row.
 ///
 /// # Safety
 /// In a transaction; the relation is open and locked, and the index one of its own, with values of its columns' types.
@@ -317,7 +317,7 @@ unsafe fn scan_key(
             };
             pg_sys::ExecClearTuple(row);
             if busy != pg_sys::InvalidTransactionId {
-                // Nothing of the pages is held while somebody is waited for.
+                // Release the buffer pins before waiting.
                 pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
             }
             shown = show(writer, busy);
@@ -393,7 +393,7 @@ unsafe fn exists_by_index(
     }
 }
 
-/// Finds a row by comparing all columns that the provider sends, and locks it; it then stands in `row`.
+/// Finds a row by comparing all columns that the provider sends, locks it, and stores it in `row`.
 ///
 /// # Safety
 /// As [`by_index`]; `search` holds the row to look for.
@@ -559,7 +559,7 @@ unsafe fn rows_equal(
 /// `row` holds a row of the relation.
 pub(crate) unsafe fn lock(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlot) -> bool {
     let mut failure = pg_sys::TM_FailureData::default();
-    // SAFETY: an active snapshot stands for as long as the lock call needs it.
+    // SAFETY: a snapshot is active for the whole lock call.
     unsafe {
         pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
         let result = pg_sys::table_tuple_lock(
@@ -578,7 +578,7 @@ pub(crate) unsafe fn lock(relation: pg_sys::Relation, row: *mut pg_sys::TupleTab
     }
 }
 
-/// The number of the transaction that wrote the row in the slot last.
+/// The xmin of the row in the slot.
 ///
 /// # Safety
 /// `row` holds a row read from the table.
@@ -591,7 +591,7 @@ pub(crate) unsafe fn writer_of(row: *mut pg_sys::TupleTableSlot) -> pg_sys::Tran
     }
 }
 
-/// Who wrote the row in the slot last.
+/// The commit information of the row in the slot, or its recorded version if it has one.
 ///
 /// # Safety
 /// `row` holds a row read from the table.
@@ -605,7 +605,7 @@ pub(super) unsafe fn version_of(row: *mut pg_sys::TupleTableSlot) -> Stamp {
     }
 }
 
-/// Who a transaction was.
+/// The commit information of a transaction.
 pub(crate) fn stamp_of(xid: pg_sys::TransactionId) -> Stamp {
     // SAFETY: answers for any number.
     unsafe {

@@ -1,7 +1,7 @@
-//! Merging columns: what a plan says of each becomes a value, by the column's type.
+//! Merge columns: computes each column's value from the plan, according to its type.
 //!
-//! Whole numbers are added up without an intermediate overflow; only a sum that the type cannot hold is refused. Other
-//! types are added by their own operators. See docs/internals/merge-columns.md for what NULL means.
+//! Integers are added without intermediate overflow; only a result outside the type's range is an error. Other types
+//! use their own operators. See docs/internals/merge-columns.md for the meaning of NULL.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::{MergeRule, Plan, Take, Whose, Write, shown_sum};
@@ -16,21 +16,21 @@ use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
 use crate::pg::error::Report;
 
-/// A merge column among those that come.
+/// A merge column that the provider sends.
 pub(crate) struct MergePlace {
-    /// Its place among the columns that come.
+    /// Its index among the remote columns.
     place: usize,
-    /// Its place in the local row, from 0.
+    /// Its index in the local row, from 0.
     index: usize,
     typmod: i32,
     column: MergeColumn,
-    /// The provider tells what its updates found there. One that does not has no rule for it yet, or not any more: what it sends
-    /// is a value like any other.
+    /// The provider sends the column's old values. If not, it has no delta rule for the column, which is then treated
+    /// as an ordinary one.
     pub(super) counted: bool,
 }
 
-/// The merge columns of a table that come. In a transaction, with the table open and locked; `indexes`: for each column
-/// that comes its local place and type modifier.
+/// The merge columns of a table that the provider sends. In a transaction. `indexes`: the local index and type modifier
+/// of each remote column.
 ///
 /// # Safety
 /// `relation` is open and locked.
@@ -59,7 +59,7 @@ pub(crate) unsafe fn places(
 }
 
 impl MergePlace {
-    /// Its place among the columns that come.
+    /// Its index among the remote columns.
     pub(crate) fn place(&self) -> usize {
         self.place
     }
@@ -73,10 +73,10 @@ impl MergePlace {
 }
 
 impl OpenTable {
-    /// Composes what a plan writes, merged.
+    /// Builds the row that a plan writes, including merged values.
     ///
     /// # Safety
-    /// Within [`Self::apply`]; where the plan updates, `local_row` holds the row.
+    /// Within [`Self::apply`]; if the plan updates, `local_row` holds the row.
     pub(super) unsafe fn compose_plan(
         &mut self,
         target: &Target,
@@ -97,10 +97,10 @@ impl OpenTable {
         }
     }
 
-    /// Puts merged values into the row that is composed in its slot.
+    /// Stores the merged values in the new row's slot.
     ///
     /// # Safety
-    /// As [`Self::compose_plan`].
+    /// As [`Self::build_planned_row`].
     pub(super) unsafe fn merge(
         &mut self,
         target: &Target,
@@ -119,7 +119,7 @@ impl OpenTable {
             return Ok(());
         }
         self.counts_on = plan.merge_local;
-        // Counters that are NULL in the version which is the newest so far, and show a number all the same.
+        // Delta columns that are NULL in the newest version so far but hold a number.
         let noted = if plan.plain == Whose::Local && plan.write == Write::Update {
             match &self.waits {
                 Some(waits) => waits.null_columns.clone(),
@@ -144,7 +144,7 @@ impl OpenTable {
     }
 
     /// # Safety
-    /// As [`Self::compose_plan`].
+    /// As [`Self::build_planned_row`].
     unsafe fn merged(
         &mut self,
         target: &Target,
@@ -155,7 +155,7 @@ impl OpenTable {
         (prior, noted): (Option<&Prior<'_>>, bool),
     ) -> Result<Option<pg_sys::Datum>, ApplyError> {
         let column = &target.columns[merged.place];
-        // SAFETY: values are of the column's type; where the plan looks at the local row, it stands in its slot.
+        // SAFETY: values are of the column's type; if the plan reads the local row, that row is in its slot.
         unsafe {
             let here = plan.merge_local && plan.write == Write::Update;
             let local = if here {
@@ -191,7 +191,7 @@ impl OpenTable {
                         && remote.is_some()
                         && same(&merged.column, local, old)
                     {
-                        // What the writer saw is here: its value is the sum, as it wrote it.
+                        // The local value equals the writer's old value, so the remote value is the sum.
                         return Ok(remote);
                     }
                     let (sum, is_zero) =
@@ -209,8 +209,9 @@ impl OpenTable {
         }
     }
 
-    /// For each counter, by its number, the old value of an update that adds what the composed row adds here: to its value
-    /// there, or to NULL where its newest version has that. `replaces`: it takes the place of `local_row`.
+    /// For each delta column, by attribute number: the old value that gives a forwarded update the same delta as the
+    /// new row has here. The update's new value is the row's, or NULL if its newest version has NULL. `replaces`: the
+    /// new row replaces `local_row`.
     ///
     /// # Safety
     /// Within [`Self::apply`]; the slots hold these rows.
@@ -247,10 +248,10 @@ impl OpenTable {
         told
     }
 
-    /// Composes the row as it stands here.
+    /// Builds the new row as a copy of the local row.
     ///
     /// # Safety
-    /// `local_row` holds a row; what is composed points into it.
+    /// `local_row` holds a row; the new row points into it.
     unsafe fn keep_local(&mut self) {
         self.lacks = None;
         // SAFETY: both slots have as many columns as the table.
@@ -275,7 +276,7 @@ impl OpenTable {
     }
 }
 
-/// A column of a row that came.
+/// A column of a remote row.
 fn sent<'a>(row: &Tuple<'a>, place: usize) -> Value<'a> {
     row.columns().nth(place).unwrap_or(Value::Unchanged)
 }

@@ -1,8 +1,8 @@
-//! A partitioned table as the target of changes: which partition a row belongs to, and rows that move.
+//! Partitioned targets: tuple routing, and row movement between partitions.
 //!
-//! Every partition is a target of its own, with its own columns, indexes and triggers; the server's tuple routing says
-//! which one a new row goes to. Where the table has a unique index rows can be found by, that holds the partition key,
-//! so that a row's key leads to its partition too; otherwise the partitions are searched one after the other.
+//! Every partition is a target of its own, with its own columns, indexes and triggers. The server's tuple routing
+//! chooses the partition of a new row. A usable unique index includes the partition key, so a row's key also determines
+//! its partition. Without such an index, the partitions are searched in turn.
 #![allow(unsafe_code)]
 
 pub(crate) mod tuple_map;
@@ -51,12 +51,12 @@ unsafe extern "C-unwind" {
 
 /// A partitioned table, opened for the current transaction; released as an [`OpenTable`] is.
 pub(crate) struct PartitionedTable {
-    /// The table itself: rows are composed here to be routed.
+    /// The partitioned table itself; rows are built here for routing.
     root: OpenTable,
     state: *mut pg_sys::ModifyTableState,
     routing: *mut pg_sys::PartitionTupleRouting,
     leaves: Vec<Leaf>,
-    /// Where among them a partition is.
+    /// Each open partition's index in `leaves`.
     opened: HashMap<pg_sys::Oid, usize>,
     /// All partitions that hold rows, once they had to be searched.
     all: Option<Vec<pg_sys::Oid>>,
@@ -65,12 +65,12 @@ pub(crate) struct PartitionedTable {
 struct Leaf {
     target: Rc<Target>,
     table: OpenTable,
-    /// For each column of the table above its place in the partition.
+    /// For each column of the parent, its index in the partition.
     places: Vec<Option<usize>>,
 }
 
 impl PartitionedTable {
-    /// Opens the table in the current transaction; its partitions as rows come to them.
+    /// Opens the table in the current transaction. Partitions are opened on demand.
     ///
     /// # Errors
     /// As [`OpenTable::open`].
@@ -229,7 +229,7 @@ impl PartitionedTable {
                     }
                     plan
                 }
-                // The old row is deleted, the new one stands in the root's slot.
+                // The old row is deleted, and the new one is in the root's slot.
                 Updated::Moves(plan) => plan,
             };
             self.put(target, change, &plan, judge)?;
@@ -371,8 +371,7 @@ impl PartitionedTable {
         }
     }
 
-    /// Puts the row that stands in the root's slot into its partition, unless it has to wait, with what is to be
-    /// remembered of it there.
+    /// Inserts the row in the root's slot into its partition, or parks it, and records its conflict metadata.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -407,7 +406,7 @@ impl PartitionedTable {
         }
     }
 
-    /// As for a plain table, by the row's partition: only that one knows when it was emptied by itself.
+    /// As for a plain table, but checks the row's partition, which may have been truncated separately.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -435,7 +434,7 @@ impl PartitionedTable {
         }
     }
 
-    /// What stands at a key, locked, and in which partition.
+    /// Finds and locks the row of a key. Returns the key's state and its partition.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -463,7 +462,7 @@ impl PartitionedTable {
         }
     }
 
-    /// As [`OpenTable::ask`], about the row that stands at a key, in this partition.
+    /// Like [`OpenTable::call_resolver`], for the row of a key in this partition.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -488,7 +487,7 @@ impl PartitionedTable {
         }
     }
 
-    /// A change of a key for which there is no partition, so that no row stands there; an insert is left to the caller.
+    /// Applies a change of a key that has no partition and therefore no row. An insert is left to the caller.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -511,7 +510,7 @@ impl PartitionedTable {
         }
     }
 
-    /// The partition in which the row with a key stands, or would stand; None if there is none.
+    /// The partition that holds, or would hold, the row with this key; None if there is none.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -539,7 +538,7 @@ impl PartitionedTable {
                 }
                 searchable = true;
                 let entered = leaf.table.enter();
-                // Locked, so that nobody moves it to another partition before it is looked at again.
+                // Lock the row, so that it cannot move to another partition before the next lookup.
                 let found = leaf.table.find(&leaf.target, kind, row, true);
                 leaf.table.leave(entered);
                 if found?.stands() {

@@ -1,9 +1,9 @@
-//! What subscribers with `forward_origins` need to know of a change beyond what it did here.
+//! Relay messages: WAL messages that carry the original change for subscribers with `forward_origins`.
 //!
-//! They are sent what the WAL has of an applied transaction, and mostly that is the change as it came. It is not where a
-//! counter was merged, a delete found no row, a row waits, or a TRUNCATE spared newer rows: then a [`Relay`] in the WAL
-//! tells the output plugin the rest. It is written whether or not anybody forwards: a subscription may begin to ask for
-//! that at a position which is long past.
+//! Those subscribers receive the WAL of an applied transaction, which usually equals the original change. It differs
+//! when a counter was merged, a delete found no row, a row was parked, or a TRUNCATE spared newer rows. A [`Relay`]
+//! then gives the output plugin the rest. It is written even if nothing is forwarded now, because a subscription may
+//! later request forwarding from an earlier position.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::types::Operation;
@@ -18,7 +18,7 @@ use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::pg::error::Report;
 use crate::pg::{compat, origin};
 
-/// Does nothing where what this process writes is sent to nobody.
+/// Writes a relay message, unless this process's changes are never sent.
 fn log(relay: &Relay<'_>) {
     let Some(origin) = origin::of_changes() else {
         return;
@@ -31,18 +31,18 @@ fn log(relay: &Relay<'_>) {
         )
         .raise();
     }
-    // Only so it is signed.
+    // The message is signed only when it is written as a local one.
     origin::as_local(|| compat::log_message(RELAY_MESSAGE, &content, true));
 }
 
-/// Lets `delete` remove rows of a table in place of a TRUNCATE, which is what is forwarded: rows that are not here
-/// yet have to go elsewhere too. `partial`: it spares newer ones. In a transaction that applies.
+/// Runs `delete` in place of a TRUNCATE, but forwards the TRUNCATE: other nodes must also remove rows that have not
+/// arrived here. `partial`: it spares newer rows. In an apply transaction.
 pub(crate) fn as_truncate<T, E>(
     table: &Target,
     partial: bool,
     delete: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
-    // Without a key nothing is remembered of it, and what went here is all that it means.
+    // A table without a key has no tombstones, so the local deletes are the whole effect.
     if !matches!(table.key, Key::Index { .. }) {
         return delete();
     }
@@ -60,14 +60,14 @@ pub(crate) fn as_truncate<T, E>(
     Ok(done)
 }
 
-/// At the beginning of a transaction that had been set aside, and ends at this position of its origin.
+/// Marks the start of a retried quarantined transaction, which ends at this origin LSN.
 pub(crate) fn retried(position: u64) {
     log(&Relay::Retried { position });
 }
 
 impl OpenTable {
-    /// Before the composed row is written as the change that is forwarded: what its writer's trigger would tell, had it
-    /// been written here. `replaces`: it takes the place of `local_row`.
+    /// Writes the pre-image that the merge trigger would have written, before the new row is written as the forwarded
+    /// change. `replaces`: the new row replaces `local_row`.
     ///
     /// # Safety
     /// Within [`Self::apply`]; the slots hold these rows.
@@ -96,11 +96,11 @@ impl OpenTable {
         }));
     }
 
-    /// Tells of the composed row in place of a write to the table. Counters that its newest version has as NULL are told
-    /// so, whatever they show.
+    /// Relays the new row in place of a write to the table. Delta columns that are NULL in its newest version are
+    /// relayed as NULL, whatever they hold.
     ///
     /// # Safety
-    /// As [`Self::relay_note`].
+    /// As [`Self::relay_pre_image`].
     pub(super) unsafe fn relay_row(&mut self, target: &Target, replaces: bool, judge: &dyn Judge) {
         if origin::of_changes().is_none() {
             return;
@@ -108,7 +108,7 @@ impl OpenTable {
         // SAFETY: the caller's promise.
         unsafe {
             self.relay_note(target, replaces, judge);
-            // An insert cannot tell a difference beside a NULL.
+            // An insert cannot carry both a delta and a NULL.
             let updates = replaces || !self.null_columns.is_empty();
             let before = if replaces { self.local_row } else { self.new_row };
             let has_old = updates
@@ -126,7 +126,7 @@ impl OpenTable {
         }
     }
 
-    /// Tells of the delete of a row that does not stand in the table.
+    /// Relays the delete of a row that is not in the table.
     ///
     /// # Safety
     /// Within [`Self::apply`]; the slot holds the row, as far as its identity.
@@ -141,11 +141,11 @@ impl OpenTable {
         });
     }
 
-    /// The same where no more of it is known than what came. It beats older changes that are still to come here, which
-    /// may stand already where it is forwarded to.
+    /// Relays a delete that found no row, using the remote key. It wins over older changes that have not arrived here
+    /// but may already be applied downstream.
     ///
     /// # Safety
-    /// Within [`Self::apply`]; nothing is composed that is still needed.
+    /// Within [`Self::apply`]; `new_row` may be overwritten.
     pub(super) unsafe fn relay_missed_delete(
         &mut self,
         target: &Target,
@@ -156,7 +156,7 @@ impl OpenTable {
         };
         // SAFETY: the caller's promise; the relation is open.
         unsafe {
-            // Where rows are sent on by other columns than they come by, nobody could tell which one is meant.
+            // With another local replica identity, downstream nodes could not identify the row.
             let identity = pg_sys::RelationGetReplicaIndex(self.relation);
             if identity == oid || identity == pg_sys::InvalidOid {
                 self.fill_key(target, kind, row)?;

@@ -1,8 +1,8 @@
-//! Rules (`CREATE RULE`) that are `ENABLE REPLICA` or `ENABLE ALWAYS`.
+//! Rewrite rules (`CREATE RULE`) that are `ENABLE REPLICA` or `ENABLE ALWAYS`.
 //!
-//! Rules rewrite statements, and rows are written here without any. So for a table that has such a rule the statement that
-//! would write the one row is made and rewritten by the server. What the rules add to it is run. The statement itself is not: it
-//! only tells whether `INSTEAD` rules have left anything of it, and the row is written as all others are.
+//! Rules rewrite statements, but the applier runs none. For a table with such a rule, it builds the statement that
+//! would write the row and has the server rewrite it. The rule actions are executed. The original statement only shows
+//! whether `INSTEAD` rules suppress the write; the row itself is written in the usual way.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
@@ -18,8 +18,8 @@ use super::target::Target;
 use crate::pg::run_as::Actor;
 use crate::pg::{compat, datum, unguarded};
 
-/// A table with rules that act where changes are applied. As in SQL, they are those of the table that is named: for all its
-/// partitions, and none of theirs.
+/// A table with rules that fire during apply. As in SQL, the named table's rules cover all its partitions, and the
+/// partitions' own rules are ignored.
 pub(super) struct Ruled {
     name: String,
     partitioned: bool,
@@ -66,7 +66,7 @@ impl Ruled {
 struct Parameters(Vec<pg_sys::ParamExternData>);
 
 impl Parameters {
-    /// What stands for the value in the statement.
+    /// Adds a value and returns its placeholder.
     fn add(&mut self, ptype: pg_sys::Oid, value: Option<pg_sys::Datum>) -> String {
         self.0.push(pg_sys::ParamExternData {
             value: value.unwrap_or(pg_sys::Datum::null()),
@@ -78,18 +78,19 @@ impl Parameters {
     }
 }
 
-/// What rules have made of a statement; in the memory of the present change.
+/// The result of rewriting a statement, allocated in the current change's memory.
 struct Rewritten {
     text: CString,
     parameters: pg_sys::ParamListInfo,
-    /// What is left of the statement, as a query that finds a row if that is to be written.
+    /// The remainder of the original statement, as a query that returns a row if the write should happen.
     own: Option<*mut pg_sys::Query>,
     actions: Vec<*mut pg_sys::Query>,
     actor: Actor,
 }
 
 impl OpenTable {
-    /// Does `write` unless a rule acts instead, and what rules add: as the server does, after an insert and before all else.
+    /// Calls `write` unless an `INSTEAD` rule applies, and runs the rule actions. As in the server, they run after an
+    /// insert and before an update or delete.
     ///
     /// # Safety
     /// Within [`Self::apply`]; the slots hold what `operation` needs, and the old row is locked.
@@ -119,7 +120,7 @@ impl OpenTable {
         }
     }
 
-    /// An action may have updated the old row: what follows means its newest version, and finds it by the slot's place.
+    /// Moves `local_row` to its newest version, since an action may have updated it and later steps use the slot's TID.
     ///
     /// # Safety
     /// As [`Self::by_rules`].

@@ -1,4 +1,4 @@
-//! A target table, opened for the current transaction, and the three changes of a row.
+//! `OpenTable`: a target opened for the current transaction, with its executor state and row lookup.
 #![allow(unsafe_code)]
 
 use std::hash::Hasher;
@@ -30,58 +30,56 @@ pub(crate) struct OpenTable {
     pub(crate) estate: *mut pg_sys::EState,
     pub(crate) result: *mut pg_sys::ResultRelInfo,
     pub(super) epq: *mut pg_sys::EPQState,
-    /// The row as it will be.
+    /// The row to write.
     pub(super) new_row: *mut pg_sys::TupleTableSlot,
-    /// The row as it stands here.
+    /// The existing local row.
     pub(crate) local_row: *mut pg_sys::TupleTableSlot,
-    /// What to look for, when whole rows are compared.
+    /// The row to search for, when whole rows are compared.
     pub(super) search_row: *mut pg_sys::TupleTableSlot,
-    /// What rows are found by, from the first search on.
+    /// The lookup index, opened by the first search.
     pub(crate) index: Option<OpenIndex>,
-    /// The last search by it.
+    /// The last index search.
     pub(crate) search: Search,
     pub(super) defaults: Vec<(usize, *mut pg_sys::ExprState)>,
-    /// A column whose value did not come with the row composed last, by its place among those that come.
+    /// The remote index of a column whose value is missing from `new_row`.
     pub(super) lacks: Option<usize>,
-    /// Counters of the row composed last that are NULL in its newest version and show a number, by their numbers in the
-    /// table.
+    /// The attribute numbers of the delta columns of `new_row` that are NULL in its newest version but hold a number.
     pub(crate) null_columns: Vec<i16>,
-    /// What was counted in `local_row` is part of the row composed last.
+    /// `new_row` includes the counter values of `local_row`.
     pub(super) counts_on: bool,
-    /// What `local_row` holds does not stand in the table but waits.
+    /// Set if `local_row` holds a parked row.
     pub(super) waits: Option<Waits>,
-    /// The row composed last was not written, since it has to wait.
+    /// `new_row` was parked instead of written.
     pub(super) steps_aside: bool,
-    /// As whom its rows are changed.
+    /// The role that changes the rows.
     actor: Actor,
     has_triggers: bool,
-    /// Those of them that are kept apart.
+    /// The deferred triggers, if they are queued separately.
     pub(super) deferred: Option<Deferred>,
-    /// The rules that act on its rows: of a partition those of the table that it was opened for.
+    /// The rewrite rules; for a partition, those of the table that it was opened through.
     pub(super) rules: Option<Rc<Ruled>>,
-    /// Updates may go straight to the table: nothing of the table's definition wants to see them first.
+    /// Updates need no prior row lock, because no trigger or generated column needs the row first.
     pub(super) direct_updates: bool,
     pub(super) indexes_open: bool,
-    /// Its memory is its own, so that it can be kept for the next transaction, see `kept.rs`.
+    /// The state has its own memory context and can be cached, see `estate_cache.rs`.
     pub(super) lasts: bool,
-    /// Of which definitions it was opened.
+    /// The invalidation generation at which the table was opened.
     pub(crate) generation: u64,
-    /// The indexes of which it is known what they are.
+    /// The indexes whose information is cached.
     pub(crate) indexes: Vec<pg_sys::Oid>,
-    /// By which relation its rows are named where something is remembered of them.
+    /// The relation under which the rows' conflict metadata is recorded.
     pub(crate) root: Option<pg_sys::Oid>,
 }
 
-/// Whether an insert looks for the row that it may collide with.
+/// Whether an insert first looks up its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Look {
     First,
-    /// It does not, which saves two scans of the index: a unique violation then says that the row is there, and the
-    /// transaction has to be tried again with a look.
+    /// Skips the lookup, which saves two index scans. After a unique violation the transaction is retried with lookups.
     Never,
 }
 
-/// A change of one row, as it came.
+/// A remote row change.
 #[derive(Clone, Copy)]
 pub(crate) enum RowChange<'t, 'a> {
     Insert(&'t Tuple<'a>, Look),
@@ -107,7 +105,7 @@ impl<'t, 'a> RowChange<'t, 'a> {
         }
     }
 
-    /// The old and the new row, as far as they came.
+    /// The old and the new row, where present.
     pub(crate) fn rows(&self) -> (Option<(OldKind, &'t Tuple<'a>)>, Option<&'t Tuple<'a>>) {
         match *self {
             RowChange::Insert(new, _) => (None, Some(new)),
@@ -117,17 +115,17 @@ impl<'t, 'a> RowChange<'t, 'a> {
     }
 }
 
-/// Whether a column's value did not come.
+/// Whether the row lacks an unchanged TOAST value.
 pub(super) fn is_incomplete(row: &Tuple<'_>) -> bool {
     row.columns().any(|value| matches!(value, Column::Unchanged))
 }
 
-/// What became of an update.
+/// The result of an update.
 pub(super) enum Updated {
     Done(Outcome),
     /// The row is to be inserted, in a partition that has to be found.
     ToInsert(Plan),
-    /// The row was deleted here, and what it becomes stands in the slot of the table above.
+    /// The row was deleted from this partition, and its new version is in the parent's slot.
     Moves(Plan),
 }
 
@@ -135,9 +133,9 @@ pub(super) enum Updated {
 #[derive(Clone, Copy)]
 pub(crate) struct KeyChange<'c, 't, 'a> {
     pub(crate) kind: Kind,
-    /// What the row is looked for by.
+    /// The search key.
     pub(crate) search: (OldKind, &'c Tuple<'a>),
-    /// What it becomes; None for a delete.
+    /// The new row; None for a delete.
     pub(crate) new: Option<&'t Tuple<'a>>,
 }
 
@@ -153,7 +151,7 @@ impl OpenTable {
     /// ([`super::lock_table`]).
     ///
     /// # Errors
-    /// Its deferred triggers and those of another owner cannot be told apart.
+    /// The table and one of another owner both have deferred triggers, which the server cannot separate.
     pub(crate) fn open(target: &Target, locked: bool) -> Result<OpenTable, ApplyError> {
         let acting = target.actor.begin();
         let opened = Self::open_as_owner(target, locked);
@@ -200,7 +198,7 @@ impl OpenTable {
                 pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
             let epq: *mut pg_sys::EPQState = pg_sys::palloc0(core::mem::size_of::<pg_sys::EPQState>()).cast();
             compat::eval_plan_qual_init(epq, estate);
-            // What lasts must not hold on to the relation's own description.
+            // A cached state must not reference the relation's own tuple descriptor.
             let desc = if lasts {
                 pg_sys::CreateTupleDescCopyConstr((*relation).rd_att)
             } else {
@@ -293,11 +291,11 @@ impl OpenTable {
         }
     }
 
-    /// Applies one change. `judge` is told what stands where it goes and decides; it may be asked again when that
-    /// changed meanwhile. Nothing is done where it says neither [`Outcome::Do`] nor anything to write.
+    /// Applies one change. `resolver` decides from the local state of the key, and is called again if that changes
+    /// concurrently. Nothing is written unless it returns [`Outcome::Execute`] with a write.
     ///
     /// # Errors
-    /// What the change cannot be applied to; PostgreSQL's own errors come as panics.
+    /// The change cannot be applied. PostgreSQL's own errors arrive as panics.
     pub(crate) fn apply(
         &mut self,
         target: &Target,
@@ -382,7 +380,7 @@ impl OpenTable {
         }
     }
 
-    /// Finds the row with the key of `row`, and locks it if wanted; it then stands in `local_row`.
+    /// Finds the row with the key of `row`, optionally locks it, and stores it in `local_row`.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -397,7 +395,7 @@ impl OpenTable {
         unsafe { self.find_for(target, (kind, row), lock, None) }
     }
 
-    /// The same. With a judge the row's version is only as exact as its verdict needs it.
+    /// Like [`Self::find`]. With a resolver, the row's version is only as exact as the decision requires.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -409,7 +407,7 @@ impl OpenTable {
         judge: Option<&mut dyn Judge>,
     ) -> Result<Found, ApplyError> {
         self.waits = None;
-        // A change of another life is a conflict whatever its writer had seen, and is told of with the version.
+        // A change of another row generation is always a conflict, and its report needs the exact version.
         let judge = judge.filter(|_| target.merges.is_empty() || self.deaths(target) == 0);
         // SAFETY: called with the row that was found.
         let version = |row| unsafe {
@@ -475,13 +473,13 @@ impl OpenTable {
         }
     }
 
-    /// Whether rows of the table may be waiting.
+    /// Whether the table may have parked rows.
     pub(crate) fn has_waiting(&self) -> bool {
         self.root
             .is_some_and(|root| tombstone_hints::has_waiting(root.to_u32()))
     }
 
-    /// Looks for a row that does not stand in the table among those that wait.
+    /// Searches the parked rows for a key that is not in the table.
     ///
     /// # Safety
     /// Within [`Self::find`], with the keys set.
@@ -500,7 +498,7 @@ impl OpenTable {
         unsafe {
             for moves in [false, true] {
                 parked_rows::lock(root, moves);
-                // It may have returned a moment ago.
+                // The row may have just been unparked.
                 let previous = pg_sys::MemoryContextSwitchTo((*self.estate).es_query_cxt);
                 let found = lookup::by_index(self.relation, index, self.local_row, lock);
                 pg_sys::MemoryContextSwitchTo(previous);
@@ -523,7 +521,7 @@ impl OpenTable {
 }
 
 impl OpenTable {
-    /// Something that changes when a delete of the table's rows is remembered, 0 as long as none is.
+    /// A counter that changes when a tombstone is recorded for the table; 0 while there is none.
     pub(crate) fn deaths(&self, target: &Target) -> u64 {
         self.root.map_or(0, |root| {
             let whole = tombstone_hints::deaths(target.oid.to_u32());
@@ -534,7 +532,7 @@ impl OpenTable {
         })
     }
 
-    /// What was found, with what is remembered of deletes of its key.
+    /// Adds the key's tombstones to a lookup result.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -557,7 +555,7 @@ impl OpenTable {
         })
     }
 
-    /// What is to be said of a key without a row: whether its delete is remembered.
+    /// The state of a key without a row: deleted if it has a tombstone, otherwise missing.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -573,7 +571,7 @@ impl OpenTable {
         let Some((_, key)) = row_versions::name_as_owner(target, search)? else {
             return Ok(Found::Missing);
         };
-        // Another stream may be bringing one: when that was, its commit tells.
+        // Another stream may be recording a tombstone, whose time is known only after its commit.
         tombstones::await_deaths(root, &key);
         let mut newest = |one, other| judge.newest(one, other);
         let death = tombstones::newest_death(root, target.oid, &key, &mut newest);
@@ -581,8 +579,7 @@ impl OpenTable {
     }
 }
 
-/// Sets what to look for in an index over these of the columns that come, and returns a hash of it. None: a null, which is never
-/// found.
+/// Sets the scan keys from these remote columns and returns their hash. None if a value is null, which never matches.
 ///
 /// # Safety
 /// Within [`OpenTable::apply`].
@@ -617,9 +614,9 @@ unsafe fn set_keys(
     Ok(Some(hash.finish() as u32))
 }
 
-/// Adapts a table's own copy of its triggers to changes that come from elsewhere: which columns an update set is not
-/// known, so that triggers of certain columns fire at every update; and deferrable unique constraints are checked also
-/// under `session_replication_role = replica`, or duplicates would stand in a unique index.
+/// Adapts a private copy of a table's triggers to remote changes. Column-specific triggers fire on every update,
+/// because the SET list is unknown. Deferrable unique constraints are checked even under `session_replication_role =
+/// replica`, since a unique index could otherwise get duplicates.
 ///
 /// # Safety
 /// `triggers` is null or a copy that nobody else uses (InitResultRelInfo makes one).

@@ -1,4 +1,4 @@
-//! How a remote table's columns map to a local table's, and how its rows are found there.
+//! `Target`: the mapping of a remote table's columns to a local table, and the key by which rows are found.
 #![allow(unsafe_code)]
 
 use std::cell::{OnceCell, RefCell};
@@ -31,13 +31,13 @@ pub(crate) struct RemoteColumn {
     pub(crate) type_name: String,
     pub(crate) typmod: i32,
     pub(crate) key: bool,
-    /// The provider tells what its updates found there.
+    /// The provider sends the column's old values.
     pub(crate) counted: bool,
 }
 
 /// A local table that remote changes go to.
 pub(crate) struct Target {
-    /// Holds what functions keep between calls; deleted with the target.
+    /// Holds the functions' cached state; deleted with the target.
     memory: pg_sys::MemoryContext,
     pub(crate) oid: pg_sys::Oid,
     /// Schema and name, for messages.
@@ -50,18 +50,18 @@ pub(crate) struct Target {
     /// Which of the remote columns a key row has, in order.
     pub(crate) key_columns: Vec<usize>,
     pub(crate) partitioned: bool,
-    /// What came with a copy and will come again, where rows have no key to be known by.
+    /// The changes that a table copy already covers and that will arrive again, for tables without a key.
     pub(crate) came: Came,
-    /// Whether triggers or rules of users' run when its rows, or those of its partitions, are changed here; once that was asked.
+    /// Whether user triggers or rules fire on the table or its partitions during apply; computed on first use.
     pub(crate) runs_triggers: OnceCell<bool>,
-    /// Those of the columns that are merged.
+    /// The merge columns.
     pub(crate) merges: Vec<MergePlace>,
-    /// Who decides its conflicts, where that is not for the setting.
+    /// The table's conflict resolvers, which override the setting.
     pub(crate) resolvers: Rc<TableResolvers>,
-    /// As whom its rows are changed, and with which rights.
+    /// The role that changes the rows, and its privileges.
     pub(crate) actor: Actor,
     rights: Rights,
-    /// What is sent, as partitions need it to be targets themselves.
+    /// The remote description, from which the partitions' targets are built.
     remote: Rc<RemoteTable>,
     partitions: RefCell<Partitions>,
 }
@@ -69,13 +69,13 @@ pub(crate) struct Target {
 /// The partitions of a target that were needed so far.
 #[derive(Default)]
 struct Partitions {
-    /// As of when they are known: any change of any relation since then puts them all in doubt.
+    /// The invalidation generation of the entries; any invalidation discards them all.
     generation: u64,
     known: HashMap<pg_sys::Oid, Rc<Target>>,
 }
 
 pub(crate) struct LocalColumn {
-    /// Place in the local tuple descriptor, from 0.
+    /// Index in the local tuple descriptor, from 0.
     pub(crate) index: usize,
     pub(crate) name: String,
     /// The plain form can be taken as it is: same type, and no length to enforce.
@@ -92,9 +92,9 @@ pub(crate) struct LocalColumn {
 
 /// A built-in type of the provider that is not, or not exactly, the local column's.
 pub(super) struct Foreign {
-    /// How it comes: plain,
+    /// Set if values arrive in plain form.
     pub(crate) plain: Option<Plain>,
-    /// or binary.
+    /// Set if values arrive in binary form.
     pub(crate) receive: Option<*mut pg_sys::FmgrInfo>,
     pub(crate) io_param: pg_sys::Oid,
     pub(crate) output: pg_sys::Oid,
@@ -102,8 +102,8 @@ pub(super) struct Foreign {
 
 /// How rows are found.
 pub(crate) enum Key {
-    /// By a unique index: its oid, for each of its columns the place in the remote row, and as many scan keys (in the
-    /// target's memory).
+    /// By a unique index: its oid, the remote index of each of its columns, and as many scan keys (in the target's
+    /// memory).
     Index {
         oid: pg_sys::Oid,
         columns: Vec<usize>,
@@ -202,7 +202,7 @@ impl Target {
             if !partitioned && form.relkind as u8 != pg_sys::RELKIND_RELATION {
                 return Err(ApplyError::NotATable(name, kind_name(form.relkind as u8)));
             }
-            // What a partitioned one says of itself has no effect.
+            // The persistence of a partitioned table has no effect.
             if !partitioned && form.relpersistence as u8 != pg_sys::RELPERSISTENCE_PERMANENT {
                 return Err(ApplyError::NotLogged(name));
             }
@@ -292,7 +292,7 @@ impl Target {
         // SAFETY: the partition was found by routing or in the catalog, and is closed before return.
         unsafe {
             let relation = pg_sys::table_open(oid, pg_sys::RowExclusiveLock as i32);
-            // Taking the lock has told of every change.
+            // Taking the lock has processed all invalidations.
             let generation = inval::generation();
             let known = {
                 let mut partitions = self.partitions.borrow_mut();
@@ -351,7 +351,7 @@ impl Target {
         text
     }
 
-    /// What the row was found by if an update gives it another key; None: it keeps its key, or there is none.
+    /// The old key if an update changes it; None if the key is unchanged or the table has none.
     pub(crate) fn leaves_key<'t, 'a>(
         &self,
         old: Option<(OldKind, &'t codec::Tuple<'a>)>,
@@ -368,7 +368,7 @@ impl Target {
         self.remote.qualified_name()
     }
 
-    /// Whether a column that comes is merged.
+    /// Whether a remote column is a merge column.
     pub(crate) fn is_merged(&self, place: usize) -> bool {
         self.merges.iter().any(|merged| merged.place() == place)
     }
@@ -386,7 +386,7 @@ impl Target {
         Ok(self.rights.check(self.actor, &self.name, operation)?)
     }
 
-    /// Begins to act as whoever changes the table.
+    /// Switches to the role that changes the table.
     pub(crate) fn act(&self) -> Acting {
         self.actor.begin()
     }
@@ -462,8 +462,7 @@ impl LocalColumn {
     }
 }
 
-/// Whether columns of a type have a default although none is set for them, or may get one: tables are not told when a
-/// domain does.
+/// Whether a type has a default or may get one. Tables are not invalidated when a domain's default changes.
 ///
 /// # Safety
 /// In a transaction; the type exists.
@@ -563,7 +562,8 @@ unsafe fn key_by_index(
         let usable = form.indisunique
             && form.indimmediate
             && form.indisvalid
-            // Asked like this since to read the predicate is to run functions in it, and its owner's code must not run here.
+            // Test the catalog column: loading the predicate could run the owner's functions, which is not allowed
+            // here.
             && pg_sys::heap_attisnull(
                 (*index).rd_indextuple,
                 pg_sys::Anum_pg_index_indpred as i32,

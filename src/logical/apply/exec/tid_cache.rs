@@ -1,8 +1,8 @@
-//! Where this process put the rows that it updated last.
+//! The TID cache: the locations of the rows that this process updated last.
 //!
-//! A row that is updated again and again, a counter say, is found through its index only at the end of a chain of its dead
-//! versions. So its place is remembered. That is a guess, which nobody has to take back: a live row of the table that has the
-//! key is the row, however it was found, and anything else there means that the index is asked.
+//! An index lookup of a frequently updated row, such as a counter, must follow a chain of dead versions. A cached TID
+//! avoids that. It is only a hint and needs no invalidation: a live row with the right key is the row, however it was
+//! found, and in any other case the index is searched.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -11,7 +11,7 @@ use pgrx::pg_sys;
 
 use crate::pg::{compat, unguarded};
 
-/// How many places are remembered, of all tables together: few enough to stay in the processor's cache.
+/// The number of entries for all tables together: few enough to stay in the processor's cache.
 const PLACES: usize = 1024;
 
 #[derive(Clone, Copy)]
@@ -27,21 +27,21 @@ thread_local! {
 /// The search for one row.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Search {
-    /// Of its table and key.
+    /// The hash of the table and the key.
     pub(super) hash: u32,
-    /// In which it was found; 0: not known.
+    /// The buffer in which the row was found; 0 if unknown.
     pub(crate) buffer: pg_sys::Buffer,
 }
 
 impl Search {
-    /// The row that was found stands here now.
+    /// Records the new TID of the row that was found.
     pub(super) fn moved_to(self, row: pg_sys::ItemPointerData) {
         let place = (self.buffer > 0).then_some(Place { search: self, row });
         KNOWN.with(|known| known[self.hash as usize % PLACES].set(place));
     }
 
-    /// Puts into `row` what stands where the row was left, if that is alive and nobody else is at it. Whether it has the key
-    /// is for the caller to see.
+    /// Fetches the tuple at the cached TID into `row`, if it is live and has no in-progress writer. The caller must
+    /// check the key.
     ///
     /// # Safety
     /// In a transaction; the relation is open and locked, and `row` a slot of it.
@@ -69,7 +69,7 @@ impl Search {
                 return false;
             }
             unguarded::guarded(|| {
-                // As the index would have it done: else there is no room for the next version.
+                // Prune as an index scan would, or the page has no space for the next version.
                 unguarded::heap_page_prune_opt(relation, buffer);
                 unguarded::ReleaseBuffer(buffer);
             });

@@ -1,4 +1,4 @@
-//! TRUNCATE, as one command and as the tables' owners.
+//! TRUNCATE: applies it as one command, running as the tables' owners.
 #![allow(unsafe_code)]
 
 pub(crate) mod delete_rows;
@@ -16,8 +16,8 @@ use crate::pg::compat;
 use crate::pg::run_as::{Actor, Operation};
 use crate::shmem::tombstone_hints;
 
-/// Whether foreign keys of others lead to one of these tables: those are not emptied with them, since their rows are nobody's that
-/// sent this.
+/// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
+/// the provider did not ask for that.
 pub(crate) fn is_referenced_by_others(tables: &[&Target]) -> bool {
     let mut oids: Vec<pg_sys::Oid> = Vec::new();
     for table in tables {
@@ -38,7 +38,7 @@ pub(crate) fn is_referenced_by_others(tables: &[&Target]) -> bool {
 /// Truncates tables as one command.
 ///
 /// # Errors
-/// What the acting user may not do; PostgreSQL's own errors come as panics.
+/// The acting role lacks a privilege. PostgreSQL's own errors arrive as panics.
 pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<(), ApplyError> {
     for table in tables {
         table.check(Operation::Truncate)?;
@@ -74,7 +74,7 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
     Ok(())
 }
 
-/// Locks a table, and what is below it, as its TRUNCATE does: from then on nobody else writes to it.
+/// Locks a table and its partitions as TRUNCATE does, which blocks all other writers.
 pub(crate) fn lock_to_truncate(table: &Target) {
     let lock = pg_sys::AccessExclusiveLock as i32;
     // SAFETY: in a transaction; locking an oid that is gone is harmless.
@@ -84,8 +84,7 @@ pub(crate) fn lock_to_truncate(table: &Target) {
     }
 }
 
-/// Remembers that a table, and what is below it, was emptied by the open transaction, where older changes of its rows may
-/// still come.
+/// Records a TRUNCATE tombstone for a table and its partitions, if older changes may still arrive.
 pub(crate) fn remember_truncated(table: &Target) {
     if !tombstone_hints::wants_remote() && table.merges.is_empty() {
         return;
@@ -95,7 +94,7 @@ pub(crate) fn remember_truncated(table: &Target) {
         .for_each(tombstones::remember_truncate);
 }
 
-/// A table and what is below it.
+/// A table and its partitions.
 pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
     if table.partitioned {
         inheritors(table.oid, pg_sys::AccessShareLock as i32)
@@ -104,8 +103,8 @@ pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
     }
 }
 
-/// Which relations are truncated together, and as whom. Where the server itself switches to their owners (from 16 on),
-/// and where no trigger of theirs fires, all of them as the worker: nothing else of theirs is run.
+/// Groups the relations by the role that truncates them. The worker truncates all of them together if the server
+/// switches to the owners itself (from 16 on) or if no trigger fires, since no other code of the owners runs.
 ///
 /// # Safety
 /// In a transaction.

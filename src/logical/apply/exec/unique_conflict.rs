@@ -1,8 +1,8 @@
-//! Rows of other keys that have a value which a row wants, in another unique or exclusion constraint.
+//! Unique conflicts: rows of other keys that hold a new row's value in a secondary unique or exclusion constraint.
 //!
-//! Nobody looks for them as long as all goes well: the server's own check raises an error, and the transaction is tried
-//! again with a look before each row is written ([`look`]). The newest stand, and the others wait (`waiting.rs`); which
-//! ones those are is the judge's to say.
+//! Normally there is no search for them. When the server's own check raises an error, the transaction is retried with a
+//! check before each write ([`set_precheck`]). The resolver decides which rows stay in the table, and the others are
+//! parked (`parked_rows.rs`).
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -31,17 +31,17 @@ thread_local! {
     static LOOKS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this process looks, before it writes a row, who has its unique values.
+/// Sets whether this process searches for conflicting rows before each write.
 pub(crate) fn look(looks: bool) {
     LOOKS.set(looks);
 }
 
-/// Whether it does.
+/// Returns the setting of [`set_precheck`].
 pub(crate) fn looks() -> bool {
     LOOKS.get()
 }
 
-/// A row in the way of another one.
+/// A row that holds a unique value of the new row.
 pub(crate) struct Rival {
     pub(crate) version: RowVersion,
     /// Its key's digest.
@@ -50,19 +50,19 @@ pub(crate) struct Rival {
     pub(crate) own: bool,
 }
 
-/// The same, with the row locked in a slot of its own.
+/// A conflicting row, locked in a slot of its own.
 struct Held {
     slot: *mut pg_sys::TupleTableSlot,
     stamp: Stamp,
     writer: pg_sys::TransactionId,
 }
 
-/// Tries to get hold of all rivals before the server is left to refuse the row.
+/// Attempts to lock all conflicting rows, before the row is left to the server's own check.
 const TRIES: usize = 100;
 
 impl OpenTable {
-    /// Whether the row that is composed may stand. If so, those that had its values wait from now on, if not, it does.
-    /// `replaces`: the row in `local_row` is the one that it will be put in place of.
+    /// Resolves the unique conflicts of the new row. Parks the conflicting rows and returns true, or parks the new row
+    /// and returns false. `replaces`: the new row replaces `local_row`.
     ///
     /// # Safety
     /// Within [`Self::apply`].
@@ -112,7 +112,7 @@ impl OpenTable {
                             vec![key.clone()],
                         );
                         let local = core::mem::replace(&mut self.local_row, held.slot);
-                        // Nobody else has to hear of it: each node finds out by itself.
+                        // The delete is not replicated: each node reaches the same result by itself.
                         origin::unsent(|| self.delete_locked_row());
                         self.local_row = local;
                     }
@@ -130,7 +130,7 @@ impl OpenTable {
     }
 
     /// # Safety
-    /// As [`Self::may_stand`].
+    /// As [`Self::resolve_unique_conflicts`].
     unsafe fn waits_for(
         &self,
         target: &Target,
@@ -142,7 +142,7 @@ impl OpenTable {
         // SAFETY: the caller's promise.
         unsafe {
             for (rival, held) in rivals.iter().zip(held) {
-                // The server may forget who wrote it, and then it would count as newer than it is.
+                // The server may discard the commit timestamp, and the row would then count as newer than it is.
                 if let (Stamp::Transaction { .. }, RowVersion::Known(known)) = (held.stamp, rival.version) {
                     let node = Some(known.origin.get());
                     let time = known.timestamp.0;
@@ -167,11 +167,10 @@ impl OpenTable {
         }
     }
 
-    /// Finds and locks the rows that have values which the composed row wants; None: there are none, or they do not stand
-    /// still.
+    /// Finds and locks the rows that conflict with the new row. None if there are none, or if they keep changing.
     ///
     /// # Safety
-    /// As [`Self::may_stand`].
+    /// As [`Self::resolve_unique_conflicts`].
     unsafe fn hold_rivals(
         &mut self,
         target: &Target,
@@ -219,10 +218,10 @@ impl OpenTable {
         }
     }
 
-    /// Where rows stand that have a value which the composed row wants.
+    /// The TIDs of the rows that conflict with the new row.
     ///
     /// # Safety
-    /// As [`Self::may_stand`].
+    /// As [`Self::resolve_unique_conflicts`].
     unsafe fn rivals(
         &mut self,
         target: &Target,
@@ -260,7 +259,7 @@ impl OpenTable {
     }
 
     /// # Safety
-    /// As [`Self::may_stand`]; the index is one of the table's, which keeps rows apart.
+    /// As [`Self::resolve_unique_conflicts`]; the index is a unique or exclusion index of the table.
     unsafe fn rivals_by(
         &self,
         index: pg_sys::Relation,
@@ -356,11 +355,11 @@ impl OpenTable {
         }
     }
 
-    /// Shows what an index has for these keys, committed or not; ends with whom to wait for, if `matters` says so of a row
-    /// that somebody is at.
+    /// Scans an index for these keys, including uncommitted rows. Returns the transaction to wait for if a row that
+    /// `matters` accepts has an in-progress writer.
     ///
     /// # Safety
-    /// As [`Self::rivals_by`].
+    /// As [`Self::conflicts_in_index`].
     unsafe fn scan(
         &self,
         index: pg_sys::Relation,

@@ -1,4 +1,4 @@
-//! Putting a composed row into its table, or taking a found one out of it.
+//! Row writes: inserts, updates and deletes through the executor.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::RowVersion;
@@ -14,7 +14,8 @@ use crate::logical::apply::conflict::parked_rows::{self, Named};
 use crate::pg::{compat, origin, unguarded};
 
 impl OpenTable {
-    /// Inserts the composed row. `note` comes directly before that, so that it is not taken for one of a rule's changes.
+    /// Inserts the new row. `log_pre_image` runs directly before the insert, so that the pre-image is not attributed to
+    /// a rule's change.
     ///
     /// # Safety
     /// Within [`Self::apply`]; `new_row` holds a row.
@@ -31,7 +32,7 @@ impl OpenTable {
         }
     }
 
-    /// Inserts the composed row, unless it has to wait.
+    /// Inserts the new row, or parks it.
     ///
     /// # Safety
     /// Within [`Self::apply`]; `new_row` holds a row, with this version.
@@ -57,7 +58,7 @@ impl OpenTable {
         Ok(())
     }
 
-    /// The same for a row that was composed for the table above.
+    /// Like [`Self::insert_or_park`], for a row that was built for the partitioned parent.
     ///
     /// # Safety
     /// Within [`Self::apply`] of that table.
@@ -76,10 +77,10 @@ impl OpenTable {
         }
     }
 
-    /// Puts the composed row in place of the one that was found, or lets it wait.
+    /// Replaces the row that was found with the new row, or parks the new row.
     ///
     /// # Safety
-    /// Within [`Self::apply`]; `local_row` holds a row that is locked, or waits.
+    /// Within [`Self::apply`]; `local_row` holds a locked or parked row.
     pub(crate) unsafe fn replace(
         &mut self,
         target: &Target,
@@ -97,7 +98,7 @@ impl OpenTable {
                 self.update_after(|table| table.relay_note(target, true, judge));
                 return Ok(());
             }
-            // Who waits, and what a counter shows, each node finds out by itself.
+            // Each node determines parked rows and counter values by itself.
             self.relay_row(target, true, judge);
             origin::unsent(|| match (stands, waited) {
                 (true, false) => self.update_after(|_| ()),
@@ -112,10 +113,10 @@ impl OpenTable {
         Ok(())
     }
 
-    /// Takes away the row that was found.
+    /// Deletes the row that was found.
     ///
     /// # Safety
-    /// Within [`Self::apply`]; `local_row` holds a row that is locked, or waits.
+    /// Within [`Self::apply`]; `local_row` holds a locked or parked row.
     pub(crate) unsafe fn remove(&mut self) {
         // SAFETY: the slots belong to the open table.
         unsafe {
@@ -132,7 +133,7 @@ impl OpenTable {
         }
     }
 
-    /// `note` as for [`Self::insert_after`].
+    /// Updates the row. `log_pre_image` is as for [`Self::insert_after`].
     ///
     /// # Safety
     /// Within [`Self::apply`]; `local_row` holds a locked row, `new_row` what it becomes.

@@ -1,5 +1,5 @@
-//! What triggers of tables with merge columns (see `merge_trigger.rs`) and appliers (`apply/relay.rs`) wrote into the WAL
-//! before a change, until that change comes.
+//! Pre-images: holds the WAL messages of the merge trigger (`capture/merge_trigger.rs`) and of appliers
+//! (`apply/exec/relay.rs`) until their change is decoded.
 #![allow(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
@@ -15,17 +15,17 @@ use crate::logical::output::relation::Published;
 use crate::logical::output::session::{Change, Session};
 use crate::pg::compat;
 
-/// A [`Note`] with values of its own.
+/// A [`PreImageMessage`] that owns its values.
 pub(super) struct Kept {
     kind: NoteKind,
-    /// An applier wrote it. It is sent even if it says nothing, since a forwarded update without one is refused.
+    /// An applier wrote it. It is sent even if empty, since a forwarded update without a pre-image is rejected.
     relayed: bool,
     after: Option<Death>,
     old: Vec<(u16, Option<Vec<u8>>)>,
 }
 
-/// By transaction and table: a transaction may be sent in pieces, with others in between, and a note and its change may
-/// come in different ones.
+/// Pending pre-images by transaction and table. Streamed transactions interleave, and a pre-image and its change may be
+/// in different chunks.
 #[derive(Default)]
 pub(super) struct Notes {
     kept: HashMap<(u32, u32), Kept>,
@@ -49,8 +49,8 @@ impl Notes {
         );
     }
 
-    /// The note of a change of this table, which is its next one since the note came. One that another change follows
-    /// was of a row that was not written after all.
+    /// Takes the pre-image for the table's next change. A pre-image of another kind belongs to a row that was never
+    /// written, and is discarded.
     #[inline]
     pub(super) fn take(&mut self, xid: u32, relation: u32, change: Change) -> Option<Kept> {
         if self.kept.is_empty() {
@@ -64,12 +64,13 @@ impl Notes {
         fits.then_some(note)
     }
 
-    /// A transaction has ended, or what was sent of it does not count.
+    /// Discards the state of a transaction that has ended or was aborted.
     pub(super) fn forget(&mut self, xid: u32) {
         self.rolled_back(xid, xid);
     }
 
-    /// The same of a subtransaction. A note stands directly before its change: one that has not met it belongs to it.
+    /// Discards the state of an aborted subtransaction. A pre-image directly precedes its change, so any pending one
+    /// belongs to that subtransaction.
     pub(super) fn rolled_back(&mut self, xid: u32, subtransaction: u32) {
         if !self.kept.is_empty() {
             self.kept.retain(|(of, _), _| *of != xid);
@@ -100,7 +101,7 @@ impl Notes {
     }
 }
 
-/// Writes what is told before a change; the change follows. `with_old`: old values mean something there.
+/// Encodes the pre-image that precedes a change. `with_old`: include the old values.
 ///
 /// # Safety
 /// `desc` is the descriptor of the table that has the row, which `published` describes.

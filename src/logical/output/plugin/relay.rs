@@ -1,5 +1,4 @@
-//! What appliers wrote into the WAL for those to whom their transactions are forwarded (see `apply/relay.rs`): it is sent
-//! like the change that it stands for.
+//! Relay decoding: sends an applier's relay message (see `apply/exec/relay.rs`) as the change that it represents.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::types::Operation;
@@ -89,7 +88,7 @@ unsafe fn row(bytes: &[u8], memory: pg_sys::MemoryContext) -> pg_sys::HeapTuple 
     }
 }
 
-/// Better an end of the stream than a change that is left out.
+/// Raises an error: ending the stream is better than omitting a change.
 fn unreadable(why: &str) -> ! {
     Report::new(
         PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,

@@ -1,4 +1,4 @@
-//! Rows of the WAL become columns of the stream.
+//! Tuple encoding: converts WAL rows to columns of the stream.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::protocol::codec::Encoder;
@@ -58,7 +58,7 @@ pub(super) unsafe fn write_row(
     }
 }
 
-/// Writes a value that is there.
+/// Writes a non-null value.
 ///
 /// # Safety
 /// `datum` is a value of the column.

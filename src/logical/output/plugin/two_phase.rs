@@ -20,8 +20,8 @@ pub(super) fn register(callbacks: &mut pg_sys::OutputPluginCallbacks) {
     callbacks.rollback_prepared_cb = Some(rollback_prepared);
 }
 
-/// Has prepared transactions decoded when they are prepared, or not. Raises if the slot was used for that and shall not
-/// be any more: what was prepared so far would come again, whole, when it commits.
+/// Enables or disables two-phase decoding. Raises an error if the slot has used it and the subscriber disables it:
+/// transactions that are already prepared would be sent again in full at their commit.
 ///
 /// # Safety
 /// In the startup callback of a session that streams from a slot.
@@ -55,24 +55,24 @@ unsafe fn gid(txn: *mut pg_sys::ReorderBufferTXN) -> String {
     unsafe { crate::pg::datum::identifier((*txn).gid) }
 }
 
-/// Whether a prepared transaction is sent; else it was prepared by something else that applies changes of others, under
-/// their origin.
+/// Whether a prepared transaction is sent. It is not if another replication system prepared it under a withheld origin.
 ///
 /// # Safety
 /// `txn` is a prepared transaction.
 unsafe fn is_sent(session: &Session, txn: *mut pg_sys::ReorderBufferTXN) -> bool {
     // SAFETY: the caller's promise.
     unsafe {
-        // One that has changed nothing, and only locked rows, say, is prepared without a word (before 18), but not ended so.
+        // Before 18, the server skips the PREPARE of a transaction without changes (only row locks, say), but not its
+        // end.
         !(*txn).base_snapshot.is_null() && session.sends_prepared((*txn).origin_id)
     }
 }
 
-/// How the names of transactions begin that native logical replication has prepared (TwoPhaseTransactionGid).
+/// The GID prefix of native logical replication (TwoPhaseTransactionGid).
 const NATIVE_GID_PREFIX: &[u8] = b"pg_gid_";
 
-/// True: this one comes when it commits. What this node has prepared for another does, and what came by native logical
-/// replication: only then is it known whose it is. (The name is all that is the same whenever this is asked.)
+/// Returns true to decode the transaction at commit instead. That applies to transactions that pg_ha or native logical
+/// replication prepared for another node, whose origin is known only then. Only the GID is the same in every call.
 #[pg_guard]
 unsafe extern "C-unwind" fn filter_prepare(
     _ctx: *mut pg_sys::LogicalDecodingContext,

@@ -1,9 +1,9 @@
 //! Transactions that are sent before they commit: while they are in progress, and when they are prepared.
 //!
-//! They come in chunks, between which others are sent, and end in a commit or an abort. What the subscriber is told of
-//! tables inside a transaction counts for that transaction alone, since it is read at its commit: each describes its
-//! tables itself. At its commit the subscriber reads those descriptions, and takes them for the newest; a new *era*
-//! then begins, in which whole transactions describe their tables again.
+//! They are sent in chunks, interleaved with other transactions, and end in a commit or an abort. The subscriber reads
+//! a transaction's table descriptions only at its commit, so each transaction describes its own tables. At the commit
+//! those descriptions become the subscriber's newest. A new *era* then begins, in which ordinary transactions describe
+//! their tables again.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -15,9 +15,9 @@ use pg_ha_replication::protocol::codec::{self, EncodeError};
 use super::{Session, Transaction};
 use crate::logical::output::relation::Published;
 
-/// All of a session.
+/// The streamed transactions of a session.
 pub(super) struct Streams {
-    /// Those of which something has been sent, by transaction id.
+    /// The transactions that were partly sent, by xid.
     open: HashMap<u32, Stream>,
     chunk: Option<Chunk>,
     era: u64,
@@ -25,9 +25,9 @@ pub(super) struct Streams {
     numbered: u64,
 }
 
-/// One of which something has been sent.
+/// A transaction that was partly sent.
 struct Stream {
-    /// How it has described tables: by the tables' numbers in the stream.
+    /// The descriptions that it has sent, by table id.
     announced: HashMap<u32, u64>,
     /// By the origin of its first change: an applier marks its changes with the origin of all of them.
     route: Rc<Route>,
@@ -35,12 +35,12 @@ struct Stream {
     origin: u16,
 }
 
-/// The transaction whose changes are coming.
+/// The transaction whose changes are being decoded.
 struct Chunk {
     xid: u32,
     /// The subtransaction that the current change belongs to.
     subxid: u32,
-    /// What the origin of the current change means.
+    /// The route for the current change's origin.
     route: Rc<Route>,
     /// The origin of the current change; 0: none.
     origin: u16,
@@ -74,7 +74,7 @@ impl Streams {
         self.era
     }
 
-    /// Whether the transaction has to describe a table before its next change of it; notes that it does.
+    /// Whether the transaction must describe a table before its next change. Marks the table as described.
     pub(super) fn announces(&mut self, table: &mut Published) -> bool {
         let Some(chunk) = &self.chunk else { return true };
         if table.number == 0 {
@@ -107,14 +107,14 @@ impl Session {
         }
     }
 
-    /// Whether a transaction that was prepared under this origin (0: none) is sent. What pg_ha prepares for others comes
-    /// at its commit; other means of replication bring what is either the provider's own to everybody else, or nothing.
+    /// Whether a transaction that was prepared under this origin (0: none) is sent. pg_ha's own are decoded at commit
+    /// instead. Those of other replication systems are either sent as the provider's own or not at all.
     pub(crate) fn sends_prepared(&self, origin: u16) -> bool {
         origin == 0 || self.forward.wants_all()
     }
 
-    /// The next change belongs to this subtransaction of the transaction in progress, and bears this origin, 0 for the
-    /// local node's own. `name` reads an origin's name from the catalog.
+    /// Sets the subtransaction and origin (0: local) of the next change. `name` reads an origin's name from the
+    /// catalog.
     pub(crate) fn in_subtransaction(
         &mut self,
         subxid: u32,
@@ -164,8 +164,8 @@ impl Session {
         self.encoder.stream_start(start)
     }
 
-    /// A transaction, or a subtransaction of one, was rolled back. True if that has to be sent now: what is rolled
-    /// back of a transaction is only looked at when it commits, and can wait for company.
+    /// Encodes the abort of a transaction or subtransaction. Returns whether to send the frame now: a subtransaction's
+    /// abort matters only at commit and can stay buffered.
     pub(crate) fn stream_abort(&mut self, xid: u32, subxid: u32) -> Result<bool, EncodeError> {
         if xid == subxid {
             if self.streams.open.remove(&xid).is_none() {
@@ -211,7 +211,7 @@ impl Session {
         Ok(true)
     }
 
-    /// One that came from another origin and is not sent.
+    /// Records the progress of a remote transaction that is not sent.
     fn saw_applied(&mut self, transaction: &Transaction) {
         if transaction.origin != 0 {
             self.saw_commit(transaction);
@@ -268,7 +268,7 @@ impl Session {
         !self.encoder.is_empty()
     }
 
-    /// Says who speaks, if that has not been said: in a frame of its own before frames about transactions in progress.
+    /// Writes the hello message, if not yet sent. It needs its own frame before frames of streamed transactions.
     pub(crate) fn greet(&mut self) -> Result<(), EncodeError> {
         self.ensure_hello()
     }

@@ -1,25 +1,25 @@
-//! Rows between a partitioned table and its partitions, whose columns may stand in other places.
+//! Tuple conversion between a partitioned table and its partitions, whose column order may differ.
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys;
 
 use crate::logical::apply::exec::build_tuple::clear;
 
-/// A row composed for the table above, on its way to a partition.
+/// A row in the parent's format that is being routed to a partition.
 pub(crate) struct Routed<'r> {
     pub(crate) slot: *mut pg_sys::TupleTableSlot,
     pub(crate) places: &'r [Option<usize>],
-    /// A column that it lacks, by its place among the columns that come.
+    /// The remote index of a column whose value is missing.
     pub(crate) lacks: Option<usize>,
 }
 
 impl Routed<'_> {
-    /// Puts a row of the partition into the slot of the table above.
+    /// Copies a row of the partition into the parent's slot.
     ///
     /// # Safety
     /// `row` is a virtual slot of the partition, with a row in it.
     pub(crate) unsafe fn take(&self, row: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: places are columns of the partition; the slot keeps copies of its own.
+        // SAFETY: the mapped indexes are columns of the partition; the slot keeps its own copies.
         unsafe {
             clear(self.slot);
             for (index, place) in self.places.iter().enumerate() {
@@ -33,12 +33,12 @@ impl Routed<'_> {
         }
     }
 
-    /// Puts the row of the table above into a slot of the partition; it lives as long as the row above.
+    /// Stores the parent's row in a slot of the partition. It is valid as long as the parent's row.
     ///
     /// # Safety
     /// `row` is a virtual slot of the partition.
     pub(crate) unsafe fn give(&self, row: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: places are columns of the partition.
+        // SAFETY: the mapped indexes are columns of the partition.
         unsafe {
             clear(row);
             for (index, place) in self.places.iter().enumerate() {

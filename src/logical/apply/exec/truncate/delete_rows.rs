@@ -1,4 +1,4 @@
-//! Removing a table's rows where a copy or a TRUNCATE wants it: all of them, or those that are older than it.
+//! Row deletion for table copies and TRUNCATE: removes all rows of a table, or only the older ones.
 
 use pg_ha_replication::conflict::types::Version;
 
@@ -16,7 +16,7 @@ use crate::shmem;
 /// Whether foreign keys of other tables lead to the table or its partitions.
 pub(crate) fn is_referenced(qualified_name: &str) -> Result<bool, Error> {
     read_one(
-        // By what depends on them: no index leads to constraints by the table that they refer to.
+        // Use pg_depend: pg_constraint has no index on the referenced table.
         &format!(
             "SELECT pg_catalog.count(*) > 0 FROM pg_catalog.pg_depend d \
               WHERE refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND refobjid = ANY ({}) \
@@ -58,9 +58,9 @@ pub(crate) fn empty(qualified_name: &str) -> Result<(), EmptyError> {
     as_owner(qualified_name, operation, &statement)
 }
 
-/// Gives back the room of an ordinary table that holds no rows, where it is much: what a copy that failed left behind
-/// would otherwise stand before the rows of the next one. False if it holds rows after all: those of a transaction that
-/// was open when somebody looked.
+/// Reclaims the space of a large ordinary table without live rows, so that the dead rows of a failed copy do not
+/// precede those of the next. Returns false if it has rows after all, from a transaction that was open during the
+/// earlier check.
 pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
     let large = read_one(
         "SELECT relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 1048576 FROM pg_catalog.pg_class \
@@ -86,27 +86,27 @@ pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
     Ok(true)
 }
 
-/// Runs a statement on a table as whoever its changes are applied as: triggers of the table run by it.
+/// Runs a statement as the role that applies the table's changes, because it fires the table's triggers.
 fn as_owner(qualified_name: &str, operation: Operation, statement: &str) -> Result<(), EmptyError> {
     let oid = oid_of(qualified_name)?.ok_or_else(|| ApplyError::MissingTable(qualified_name.to_owned()))?;
     run_as::as_owner_of(oid, qualified_name, operation, || execute(statement, &[]))??;
     Ok(())
 }
 
-/// The true versions of a table's rows, where their writers do not tell them, as far as it matters what is newer than a time.
+/// The recorded versions of a table's rows, as far as they affect which rows are newer than a given time.
 pub(crate) struct Noted {
     /// Digest and writer of rows that are newer, as hexadecimal and decimal digits. With the expression for a row's digest.
     newer: Vec<String>,
-    /// The same of rows that are older than their writer: those that returned after they had waited, for instance.
+    /// The same for older rows whose writing transaction is newer, such as unparked rows.
     older: Vec<String>,
     digest: String,
-    /// Transactions that wrote all rows anew: these are older.
+    /// Transactions that rewrote the table; their rows count as older.
     rewriters: Vec<String>,
     /// The replication origins that win where times are equal; 0: what is written here.
     winners: Vec<i64>,
 }
 
-/// Looks what is noted of a table's rows.
+/// Reads the recorded versions of a table's rows.
 pub(crate) fn noted(
     qualified_name: &str,
     key: Option<&KeyExpression>,
@@ -181,7 +181,7 @@ impl Noted {
         condition
     }
 
-    /// What a row is called in these lists.
+    /// The SQL expression that identifies a row in these lists.
     fn named(&self) -> String {
         format!("pg_catalog.encode({}, 'hex') || xmin::text", self.digest)
     }
@@ -205,11 +205,11 @@ pub(crate) fn empty_of_older(
     if noted.newer.is_empty() && noted.older.is_empty() {
         return as_owner(qualified_name, Operation::Delete, &statement);
     }
-    // The digests are of keys as they are written so. Triggers may raise: the abort gives the settings back too.
+    // Digests require canonical output settings. If a trigger raises an error, the abort restores the settings.
     server::with_canonical(|| as_owner(qualified_name, Operation::Delete, &statement))
 }
 
-/// Removes the rows of the local table but those of later lives, as the table's owner. `digest`: of a row's key, as SQL.
+/// Deletes all rows except those of later generations, as the table's owner. `digest`: the SQL for a row's key digest.
 pub(crate) fn empty_of_others(
     qualified_name: &str,
     digest: &str,
@@ -232,6 +232,6 @@ pub(crate) fn empty_of_others(
         keys.join(", "),
         tables.join(", ")
     );
-    // The digests are of keys as they are written so. Triggers may raise: the abort gives the settings back too.
+    // Digests require canonical output settings. If a trigger raises an error, the abort restores the settings.
     server::with_canonical(|| as_owner(qualified_name, Operation::Delete, &statement))
 }

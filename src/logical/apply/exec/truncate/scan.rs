@@ -1,4 +1,4 @@
-//! The rows that a TRUNCATE meets: whether some have to stay, and what is lost with the others.
+//! The scan before a TRUNCATE: visits each row, to find those that must stay and to report those that are lost.
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys;
@@ -8,7 +8,7 @@ use crate::logical::apply::conflict::row_versions;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, Stamp, lookup, truncate};
 
-/// A row that stands in a table or in one of its partitions.
+/// A row of a table or of one of its partitions.
 pub(crate) struct StandingRow<'r> {
     table: &'r Target,
     slot: *mut pg_sys::TupleTableSlot,
@@ -48,7 +48,7 @@ impl StandingRow<'_> {
     }
 }
 
-/// Shows each row of a table that [`truncate::lock_to_truncate`] has locked, until `meet` fails.
+/// Visits each row of a table that [`truncate::lock_to_truncate`] has locked, until `visit` fails.
 pub(crate) fn each_row<E: From<ApplyError>>(
     target: &Target,
     mut meet: impl FnMut(&StandingRow<'_>) -> Result<(), E>,
