@@ -3,12 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
 use crate::process;
+
+/// `sha256sum` of every released file. A release adds its upgrade script here.
+const RELEASED: &str = include_str!("released.sha256");
+
+/// Released directories, which may not gain files either.
+const RELEASED_DIRECTORIES: &[&str] = &["crates/replication/tests/golden/v1"];
+
+/// The module that embeds the scripts for cargo-pgrx.
+const EMBEDDED: &str = "src/api/install_script.rs";
 
 pub(crate) fn check(repository: &Path) -> Result<Vec<String>> {
     let control =
@@ -24,10 +33,17 @@ pub(crate) fn check(repository: &Path) -> Result<Vec<String>> {
         .filter(|name| name.ends_with(".sql"))
         .collect();
     let mut found = chain(&scripts, &current);
-    let changelog = fs::read_to_string(repository.join("CHANGELOG.md")).unwrap_or_default();
-    for (version, heading) in released(&changelog) {
-        found.extend(unchanged(repository, &scripts, &version, &heading)?);
+    let embedded =
+        fs::read_to_string(repository.join(EMBEDDED)).with_context(|| format!("cannot read {EMBEDDED}"))?;
+    for script in scripts
+        .iter()
+        .filter(|script| !embedded.contains(&format!("/{script}\"")))
+    {
+        found.push(format!(
+            "{EMBEDDED}: sql/{script} is not listed, so `cargo pgrx install` would leave it out"
+        ));
     }
+    found.extend(changed(RELEASED, &checksums(repository)?));
     Ok(found)
 }
 
@@ -98,60 +114,39 @@ fn chain(scripts: &[String], current: &str) -> Vec<String> {
     found
 }
 
-/// Versions under a dated heading, such as `## 0.1.0 - 2027-01-31`.
-fn released(changelog: &str) -> Vec<(String, String)> {
-    changelog
-        .lines()
-        .filter(|line| {
-            line.starts_with("## ") && line.split(|c: char| !c.is_ascii_digit() && c != '-').any(is_date)
-        })
-        .filter_map(|line| {
-            let version = line.split_whitespace().nth(1)?.trim_matches(['[', ']', 'v']);
-            version
-                .starts_with(|c: char| c.is_ascii_digit())
-                .then(|| (version.to_owned(), line.to_owned()))
+/// The lines of `sha256sum`, as a map from path to checksum.
+fn parse(sums: &str) -> BTreeMap<&str, &str> {
+    let entries = sums.lines().filter_map(|line| line.split_once("  "));
+    entries.map(|(sum, path)| (path, sum)).collect()
+}
+
+/// `sha256sum` of the released files that exist, and of everything in the released directories.
+fn checksums(repository: &Path) -> Result<String> {
+    let mut paths: BTreeSet<PathBuf> = parse(RELEASED).into_keys().map(PathBuf::from).collect();
+    for directory in RELEASED_DIRECTORIES {
+        let entries = fs::read_dir(repository.join(directory))
+            .into_iter()
+            .flatten()
+            .flatten();
+        paths.extend(entries.map(|entry| Path::new(directory).join(entry.file_name())));
+    }
+    paths.retain(|path| repository.join(path).is_file());
+    process::answer(Command::new("sha256sum").args(paths).current_dir(repository))
+}
+
+/// The differences between two outputs of `sha256sum`.
+fn changed(released: &str, present: &str) -> Vec<String> {
+    let (released, present) = (parse(released), parse(present));
+    let paths: BTreeSet<&str> = released.keys().chain(present.keys()).copied().collect();
+    paths
+        .into_iter()
+        .filter_map(|path| match (released.get(path), present.get(path)) {
+            (Some(was), Some(is)) if was == is => None,
+            (Some(_), Some(_)) => Some(format!("{path}: was released and must not change")),
+            (Some(_), None) => Some(format!("{path}: was released and is gone")),
+            (None, _) => Some(format!("{path}: is new in a released directory")),
         })
         .collect()
-}
-
-fn is_date(text: &str) -> bool {
-    let parts: Vec<&str> = text.split('-').collect();
-    parts.iter().map(|part| part.len()).eq([4, 2, 2])
-        && parts.iter().all(|part| part.bytes().all(|b| b.is_ascii_digit()))
-}
-
-/// Compares the scripts that lead to a version with what they were in the commit that dated it.
-fn unchanged(repository: &Path, scripts: &[String], version: &str, heading: &str) -> Result<Vec<String>> {
-    let git = |words: &[&str]| process::answer(Command::new("git").args(words).current_dir(repository));
-    if git(&["rev-parse", "--verify", "--quiet", "HEAD"]).is_err() {
-        // An unpacked archive: nothing to compare with.
-        return Ok(Vec::new());
-    }
-    let pick = format!("-S{heading}");
-    let commits = git(&["log", "--reverse", "--format=%H", &pick, "--", "CHANGELOG.md"])?;
-    // Not committed yet: this is the commit that will date it.
-    let Some(commit) = commits.lines().next() else {
-        return Ok(Vec::new());
-    };
-    let names = git(&["ls-tree", "--name-only", commit, "sql/"])?;
-    let end = format!("--{version}.sql");
-    let mut found = Vec::new();
-    for name in names.lines().filter(|name| name.ends_with(&end)) {
-        if !scripts.iter().any(|script| name == format!("sql/{script}")) {
-            found.push(format!(
-                "{name}: belongs to released version {version} and is gone"
-            ));
-        } else if !process::succeeds(
-            Command::new("git")
-                .args(["diff", "--quiet", commit, "--", name])
-                .current_dir(repository),
-        ) {
-            found.push(format!(
-                "{name}: belongs to released version {version} and was changed since"
-            ));
-        }
-    }
-    Ok(found)
 }
 
 #[cfg(test)]
@@ -205,14 +200,17 @@ mod tests {
     }
 
     #[test]
-    fn only_dated_headings_are_releases() {
-        let changelog =
-            "# Changes\n## Unreleased\n## [0.2.0] - 2027-03-01\n- x\n## 0.1.0 (2027-01-31)\n## 0.0.1\n";
-        let versions: Vec<String> = released(changelog)
-            .into_iter()
-            .map(|(version, _)| version)
-            .collect();
-        assert_eq!(versions, ["0.2.0", "0.1.0"]);
+    fn released_files_are_frozen() {
+        let released = "aa  same\nbb  edited\ncc  removed\n";
+        assert_eq!(changed(released, released), [""; 0]);
+        assert_eq!(
+            changed(released, "aa  same\nb0  edited\ndd  added\n"),
+            [
+                "added: is new in a released directory",
+                "edited: was released and must not change",
+                "removed: was released and is gone"
+            ]
+        );
     }
 
     #[test]
