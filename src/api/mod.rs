@@ -7,6 +7,7 @@ mod doctor;
 mod entry;
 mod error;
 mod group;
+mod install_script;
 pub(crate) mod node;
 mod repset;
 mod status;

@@ -1,0 +1,11 @@
+//! The SQL scripts, embedded for `cargo pgrx install` and `cargo pgrx package`.
+//!
+//! These commands write the install script of the current version from what they find in the library, and copy only the
+//! upgrade scripts from `sql/`. So the library lists the whole chain in order; `cargo xtask rules` checks the list.
+
+pgrx::extension_sql_file!("../../sql/pg_ha--0.1.0.sql", name = "v0_1_0", bootstrap);
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.1.0--0.2.0.sql",
+    name = "v0_2_0",
+    requires = ["v0_1_0"]
+);
