@@ -27,6 +27,8 @@ pub(crate) struct Plan {
     pub(crate) on_disk: bool,
     nodes: Vec<NodeSpec>,
     namespaces: bool,
+    private_copies: bool,
+    extension_files: Option<Vec<PathBuf>>,
 }
 
 impl Plan {
@@ -37,8 +39,7 @@ impl Plan {
         };
         Self {
             nodes: vec![node; count],
-            namespaces: false,
-            on_disk: false,
+            ..Self::default()
         }
     }
 
@@ -51,6 +52,13 @@ impl Plan {
     /// Data on a real disk, where others may have theirs in memory.
     pub(crate) fn on_disk(mut self) -> Self {
         self.on_disk = true;
+        self
+    }
+
+    /// Each node with its own copy of the server's files, and with these files of pg_ha instead of the current ones.
+    pub(crate) fn private_copies(mut self, extension_files: Option<Vec<PathBuf>>) -> Self {
+        self.private_copies = true;
+        self.extension_files = extension_files;
         self
     }
 
@@ -92,8 +100,16 @@ impl Cluster {
                 spec.namespace = Some(network.namespace(number)?.to_owned());
                 spec.address = Network::address(number);
             }
+            let mut install = Arc::clone(install);
+            if plan.private_copies {
+                let name = format!("{scenario}-files-{:x}", fastrand::u32(..));
+                install = Arc::new(install.private_copy(&install.on_disk.join(name))?);
+            }
+            if let Some(files) = &plan.extension_files {
+                install.replace_extension(files)?;
+            }
             nodes.push(Node::create(
-                install,
+                &install,
                 scenario,
                 &directory.join(format!("n{number}")),
                 number,

@@ -1,5 +1,7 @@
 //! The server's files: where the binaries are, who runs them, what they know.
 
+pub(crate) mod private_copy;
+
 use std::collections::BTreeSet;
 use std::env;
 use std::fs;
@@ -46,6 +48,8 @@ pub(crate) struct Install {
     pub(crate) keep: bool,
     /// A server of another major version, for clusters of both.
     pub(crate) other: Option<Arc<Install>>,
+    /// The files are one node's own; the directories belong to the installation that they were copied from.
+    pub(crate) is_private_copy: bool,
     registrations: Vec<Registration>,
 }
 
@@ -128,6 +132,7 @@ impl Install {
             base,
             keep,
             other: None,
+            is_private_copy: false,
             on_disk,
             registrations,
         };
@@ -285,6 +290,9 @@ impl Install {
 
 impl Drop for Install {
     fn drop(&mut self) {
+        if self.is_private_copy {
+            return;
+        }
         for directory in [&self.base, &self.on_disk] {
             cleanup::release(&Resource::Directory(directory.clone()), self.keep);
         }

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use crate::faults;
 use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::install::{Install, PG_CTLCLUSTER};
+use crate::harness::install::{Install, PG_CTLCLUSTER, private_copy};
 use crate::runner::report;
 
 /// What a scenario cannot do without. Where it is missing the scenario is skipped, and says why.
@@ -25,6 +25,8 @@ pub(crate) enum Need {
     Locales,
     /// A second server, of another major version.
     OtherVersion,
+    /// The files of the previous release of pg_ha.
+    Release,
     /// Debian's way of starting its servers.
     Debian,
 }
@@ -39,6 +41,7 @@ impl Need {
             Need::Openssl => answers("openssl", "version"),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
+            Need::Release => private_copy::release_files().is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
         };
         let reason = match self {
@@ -48,6 +51,7 @@ impl Need {
             Need::Openssl => "needs the openssl command to make certificates",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
+            Need::Release => "needs the files of the previous release in PG_HA_RELEASE",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
         };
         (!there).then_some(reason)

@@ -6,8 +6,10 @@ mod house_rules;
 mod imports;
 mod packages;
 mod parts;
+mod pgrx_package;
 mod program;
 mod regress;
+mod release;
 mod report;
 mod scenarios;
 mod simulation;
@@ -170,6 +172,9 @@ pub(crate) fn run(arguments: &VerifyArguments) -> bool {
         run.server_part(name, version.major, |run, major| {
             run.scenarios(major, version.scenarios)
         });
+    }
+    if tier == Tier::Full {
+        run.server_part("package", arguments.build.pg.unwrap_or(Major::FULL), Run::package);
     }
     run.finish()
 }

@@ -4,9 +4,9 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::Verdict;
 use super::counting::Counting;
 use super::parts::Run;
+use super::{Verdict, release};
 use crate::extension::plain_cargo;
 use crate::server::Major;
 use crate::{prerequisites, process};
@@ -51,6 +51,10 @@ impl Run {
         {
             command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
         }
+        if upgrades_release(selection)? {
+            let server = self.server(major).map_err(anyhow::Error::msg)?;
+            command.env("PG_HA_RELEASE", release::files(&server)?);
+        }
         let verdict = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
         Ok(match verdict {
             Verdict::Passed(tally) if tally.passed == 0 => {
@@ -67,7 +71,7 @@ impl Run {
     }
 }
 
-fn pg_ha_test(command: &str) -> Command {
+pub(super) fn pg_ha_test(command: &str) -> Command {
     plain_cargo(&[
         "run",
         "--quiet",
@@ -92,13 +96,22 @@ fn partner(major: Major) -> Option<Major> {
 fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
     Ok(match selection {
         Selection::Smoke => false,
-        Selection::Named(name) => needs_other_version(&process::answer(&mut pg_ha_test("list"))?, name),
+        Selection::Named(name) => needs(&process::answer(&mut pg_ha_test("list"))?, name, "otherversion"),
         _ => true,
     })
 }
 
+/// Whether a selected scenario needs the previous release, which is not built otherwise.
+fn upgrades_release(selection: Selection<'_>) -> Result<bool> {
+    Ok(match selection {
+        Selection::All => true,
+        Selection::Named(name) => needs(&process::answer(&mut pg_ha_test("list"))?, name, "release"),
+        _ => false,
+    })
+}
+
 /// `list` is the output of `pg_ha_test list`. A full name selects only that scenario.
-fn needs_other_version(list: &str, name: &str) -> bool {
+fn needs(list: &str, name: &str, need: &str) -> bool {
     let exact = format!("{name} ");
     let start = if list.lines().any(|line| line.starts_with(&exact)) {
         &exact
@@ -106,7 +119,7 @@ fn needs_other_version(list: &str, name: &str) -> bool {
         name
     };
     list.lines()
-        .any(|line| line.starts_with(start) && line.contains("otherversion"))
+        .any(|line| line.starts_with(start) && line.contains(need))
 }
 
 #[cfg(test)]
@@ -117,8 +130,8 @@ mod tests {
     fn the_second_version_is_built_only_for_scenarios_that_need_it() {
         let list =
             "types_every (default)\n    story\ntypes_every_version (default) [needs otherversion]\n    story";
-        assert!(needs_other_version(list, "types"));
-        assert!(needs_other_version(list, "types_every_version"));
-        assert!(!needs_other_version(list, "types_every"));
+        assert!(needs(list, "types", "otherversion"));
+        assert!(needs(list, "types_every_version", "otherversion"));
+        assert!(!needs(list, "types_every", "otherversion"));
     }
 }

@@ -8,11 +8,13 @@ pub(crate) mod provider_gone;
 pub(crate) mod slots;
 pub(crate) mod slots_readable;
 pub(crate) mod slow_and_full;
+pub(crate) mod upgrade;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    upgrade::SCENARIOS,
     crash_anything::SCENARIOS,
     backlog::SCENARIOS,
     crash_apply::SCENARIOS,

@@ -1,0 +1,108 @@
+//! A copy of the server's files for one node, whose pg_ha or PostgreSQL can be replaced as a package manager would.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::{Install, run};
+
+/// Names a directory with the library, control file and script of the previous release.
+const RELEASE: &str = "PG_HA_RELEASE";
+
+/// The files of the previous release, if the environment names them.
+pub(crate) fn release_files() -> Result<Vec<PathBuf>> {
+    let directory = std::env::var_os(RELEASE).with_context(|| format!("{RELEASE} is not set"))?;
+    extension_files_in(Path::new(&directory))
+}
+
+fn extension_files_in(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with("pg_ha.") || name.starts_with("pg_ha--") {
+            files.push(entry.path());
+        }
+    }
+    Ok(files)
+}
+
+impl Install {
+    /// Copies the server into `directory`, by hard links where possible.
+    pub(crate) fn private_copy(&self, directory: &Path) -> Result<Install> {
+        let root = self.bin.ancestors().nth(4).context("not Debian's layout")?;
+        for tree in ["lib", "share"].map(|top| format!("{top}/postgresql/{}", self.major)) {
+            let (from, to) = (root.join(&tree), directory.join(&tree));
+            if from.exists() {
+                fs::create_dir_all(&to)?;
+                let copy = |how| run(Command::new("cp").arg(how).arg(from.join(".")).arg(&to));
+                copy("-al").or_else(|_| copy("-a"))?;
+            }
+        }
+        // A link, so that `use_programs_of` can redirect it. The server follows it to find its other files.
+        let bin = directory.join("bin");
+        symlink(directory.join(self.bin.strip_prefix(root)?), &bin)?;
+        Ok(Install {
+            bin,
+            chroot: self.chroot.clone(),
+            settings: self.settings.clone(),
+            pgbench: self.pgbench.clone(),
+            base: self.base.clone(),
+            on_disk: self.on_disk.clone(),
+            other: None,
+            is_private_copy: true,
+            registrations: Vec::new(),
+            ..*self
+        })
+    }
+
+    /// The directories of libraries and of extension scripts.
+    fn extension_directories(&self) -> Result<(PathBuf, PathBuf)> {
+        let ask =
+            |option| run(self.command("pg_config", None).arg(option)).map(|path| PathBuf::from(path.trim()));
+        Ok((ask("--pkglibdir")?, ask("--sharedir")?.join("extension")))
+    }
+
+    /// The library, control file and scripts of pg_ha.
+    pub(crate) fn extension_files(&self) -> Result<Vec<PathBuf>> {
+        let (libraries, scripts) = self.extension_directories()?;
+        Ok([extension_files_in(&libraries)?, extension_files_in(&scripts)?].concat())
+    }
+
+    /// Replaces pg_ha in a private copy. A running server keeps its library until it restarts.
+    pub(crate) fn replace_extension(&self, files: &[PathBuf]) -> Result<()> {
+        anyhow::ensure!(self.is_private_copy, "other scenarios use these files");
+        let (libraries, scripts) = self.extension_directories()?;
+        for old in self.extension_files()? {
+            fs::remove_file(old)?;
+        }
+        for file in files {
+            let is_library = file.extension().is_some_and(|extension| extension == "so");
+            let directory = if is_library { &libraries } else { &scripts };
+            let to = directory.join(file.file_name().context("a file without a name")?);
+            fs::hard_link(file, &to).or_else(|_| fs::copy(file, &to).map(drop))?;
+        }
+        Ok(())
+    }
+
+    /// Adds a script or control file to a private copy, or replaces it.
+    pub(crate) fn add_extension_file(&self, name: &str, text: &str) -> Result<()> {
+        anyhow::ensure!(self.is_private_copy, "other scenarios use these files");
+        let path = self.extension_directories()?.1.join(name);
+        // It may be a hard link to the shared file.
+        if path.exists() {
+            fs::remove_file(&path)?;
+        }
+        Ok(fs::write(path, text)?)
+    }
+
+    /// From now on this private copy runs the programs of another installation.
+    pub(crate) fn use_programs_of(&self, other: &Install) -> Result<()> {
+        anyhow::ensure!(self.is_private_copy, "other scenarios use these files");
+        fs::remove_file(&self.bin)?;
+        Ok(symlink(&other.bin, &self.bin)?)
+    }
+}

@@ -1,0 +1,305 @@
+//! Failure story: a cluster that runs 0.1.0 is upgraded node by node, as docs/guides/upgrade.md says, and loses rows,
+//! stops replicating, cannot fail over, or ends with other definitions than a new installation.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::harness::cluster::Plan;
+use crate::harness::group;
+use crate::harness::install::private_copy::release_files;
+use crate::harness::node::{Node, Stop};
+use crate::harness::region::{self, Region, Writer};
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "upgrade_catalog",
+        "an updated extension differs from a new one, or lacks something that programs for 0.1.0 use",
+        catalog,
+    ),
+    Scenario::new(
+        "upgrade_rolling",
+        "a group and its peers are upgraded from 0.1.0 under load, and rows, counters, tombstones or \
+         quarantined changes are lost",
+        rolling,
+    )
+    .needs(&[Need::Release])
+    .weight(2)
+    .full_only(),
+];
+
+const DB: &str = "demo";
+
+fn lines(node: &Node, database: &str, query: &str) -> Result<BTreeSet<String>> {
+    Ok(node
+        .rows(database, query)?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect())
+}
+
+/// One of the views of upgrade_catalog.sql.
+fn describe(node: &Node, database: &str, view: &str) -> Result<BTreeSet<String>> {
+    let views = include_str!("upgrade_catalog.sql");
+    let found = lines(node, database, &format!("{views} SELECT line FROM {view}"))?;
+    ensure!(found.len() > 500, "{view} has only {} lines", found.len());
+    Ok(found)
+}
+
+fn nothing_missing(what: &str, wanted: &BTreeSet<String>, found: &BTreeSet<String>) -> Result<()> {
+    let missing: Vec<&str> = wanted.difference(found).map(String::as_str).collect();
+    ensure!(missing.is_empty(), "{what} lacks:\n{}", missing.join("\n"));
+    Ok(())
+}
+
+/// The extension in `DB` equals a new installation.
+fn equals_new_installation(node: &Node) -> Result<()> {
+    node.exec("postgres", "CREATE DATABASE fresh")?;
+    node.exec("fresh", "CREATE EXTENSION pg_ha")?;
+    let fresh = describe(node, "fresh", "definitions")?;
+    let updated = describe(node, DB, "definitions")?;
+    nothing_missing("the updated extension", &fresh, &updated)?;
+    nothing_missing("a new installation", &updated, &fresh)
+}
+
+fn catalog(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1).private_copies(None))?;
+    let node = cluster.node(1)?;
+    // A package made by cargo-pgrx has no install scripts of earlier versions.
+    let script = include_str!("../../../../sql/pg_ha--0.1.0.sql");
+    node.install.add_extension_file("pg_ha--0.1.0.sql", script)?;
+    cluster.create_database()?;
+    node.exec(DB, "CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    cluster.create_node(node)?;
+    node.exec(DB, RULES)?;
+    let contract = describe(node, DB, "contract")?;
+    let rules = lines(node, DB, SHOW_RULES)?;
+    // With this publication, 0.1.0's event triggers fail on every ALTER TABLE.
+    node.exec(DB, "CREATE PUBLICATION cdc FOR ALL TABLES")?;
+
+    node.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+    let version = node.text(DB, "SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'")?;
+    ensure!(version == env!("CARGO_PKG_VERSION"), "updated to {version}");
+    nothing_missing("the SQL interface", &contract, &describe(node, DB, "contract")?)?;
+    nothing_missing("the list of rules", &rules, &lines(node, DB, SHOW_RULES)?)?;
+    equals_new_installation(node)?;
+    node.exec(DB, "SELECT ha.node_drop('n1'); DROP EXTENSION pg_ha")
+}
+
+/// Tables for conflicts, tombstones and the quarantine, with a merge rule and a resolver function.
+const RULES: &str = "
+    CREATE TABLE contested (id int PRIMARY KEY, writer text, best int NOT NULL DEFAULT 0);
+    CREATE TABLE checked (id int PRIMARY KEY, amount int);
+    CREATE TABLE resolved (id int PRIMARY KEY, rank int);
+    CREATE FUNCTION higher_rank(text, l jsonb, timestamptz, name, r jsonb, timestamptz, name) RETURNS text
+        IMMUTABLE RETURN CASE WHEN r -> 'rank' > l -> 'rank' THEN 'apply_remote' ELSE 'keep_local' END;
+    SELECT ha.repset_add_table('default', t) FROM unnest('{contested,checked,resolved}'::regclass[]) t;
+    SELECT ha.column_set_merge('contested', 'best', 'max');
+    SELECT ha.table_set_conflict('resolved', 'insert_exists', 'public.higher_rank');
+    SELECT ha.table_set_conflict('resolved', 'update_origin_differs', 'last_update_wins')";
+
+const SHOW_RULES: &str = "SELECT r::text FROM ha.conflict_resolvers r
+    UNION ALL SELECT r::text FROM ha.column_merge_rules r
+    UNION ALL SELECT r::text FROM ha.replication_set_tables r
+    UNION ALL SELECT r::text FROM ha.rules_of('{}') r";
+
+const SETTINGS: &str = "SELECT concat_ws(' ', name, vartype, unit, value)
+    FROM pg_settings LEFT JOIN unnest(enumvals) value ON true WHERE name LIKE 'ha.%'";
+
+/// A group of three (n1 to n3) and two single nodes (n4, n5) in a mesh.
+fn rolling(stage: &Stage) -> Result<()> {
+    let release = release_files()?;
+    let regions = region::start_as(stage, &[3, 1, 1], |plan| plan.private_copies(Some(release)))?;
+    let [group, early, late] = regions.as_slice() else {
+        bail!("three regions were asked for")
+    };
+    let &[n1, n2, n3] = group.nodes()?.as_slice() else {
+        bail!("three members were asked for")
+    };
+    let (n4, n5) = (early.founder()?, late.founder()?);
+    let version = n1.text(DB, "SELECT extension_version FROM ha.node_info()")?;
+    ensure!(version == "0.1.0", "the cluster starts with {version}");
+    let settings = lines(n1, DB, SETTINGS)?;
+    for region in &regions {
+        region.primary()?.exec(DB, RULES)?;
+    }
+    for (here, from) in pairs(&regions) {
+        here.subscribe(from)?;
+    }
+    let writers = (1..)
+        .zip(&regions)
+        .map(|(share, region)| Writer::start(region, share))
+        .collect::<Result<Vec<_>>>()?;
+    let stored = store_state(&regions)?;
+    let mut round = 0;
+    let mut all_write = |step: &str| {
+        round += 1;
+        let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
+        progress
+            .and_then(|()| conflict(&regions, round))
+            .with_context(|| format!("after {step}"))
+    };
+    all_write("the start")?;
+
+    let files = stage.install.extension_files()?;
+    let upgrade = |node: &Node| {
+        node.install
+            .replace_extension(&files)
+            .and_then(|()| node.restart())
+    };
+    upgrade(n4)?;
+    upgrade(n2)?;
+    group.wait_whole()?;
+    all_write("the upgrade of a peer and a standby")?;
+
+    group::switch_over(DB, group.primary()?, n2)?;
+    group.primary_but(Some(n1))?;
+    group.wait_whole()?;
+    all_write("a switchover from 0.1.0 to the new version")?;
+
+    // Only members with 0.1.0 are left to elect a primary.
+    group.wait_copied()?;
+    n2.kill_server()?;
+    group.primary_but(Some(n2))?;
+    n2.start()?;
+    group.wait_whole()?;
+    all_write("a failover from the new version to 0.1.0")?;
+
+    let last = group.primary()?;
+    upgrade(if last.number == n1.number { n3 } else { n1 })?;
+    group.wait_whole()?;
+    group.wait_copied()?;
+    last.stop(Stop::Immediate)?;
+    group.primary_but(Some(last))?;
+    last.install.replace_extension(&files)?;
+    last.start()?;
+    group.wait_whole()?;
+    all_write("a failover from 0.1.0 to the new version")?;
+
+    for region in [group, early] {
+        region.primary()?.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+    }
+    all_write("the update of the catalogs beside a peer with 0.1.0")?;
+    n5.rows(DB, "SELECT * FROM ha.doctor()")?;
+    upgrade(n5)?;
+    n5.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+    all_write("the last upgrade")?;
+
+    let mut acknowledged = BTreeSet::new();
+    for writer in writers {
+        acknowledged.extend(writer.finish()?);
+    }
+    stage.measured(format!("{} rows acknowledged", acknowledged.len()));
+    use_stored_state(&regions, &stored)?;
+    for region in &regions {
+        region.check(&acknowledged)?;
+        ensure!(region.sum()? == group.sum()?, "the regions differ");
+        wait_healthy(region.primary()?)?;
+    }
+    nothing_missing("the list of settings", &settings, &lines(n5, DB, SETTINGS)?)?;
+    equals_new_installation(n5)
+}
+
+fn pairs(regions: &[Region]) -> impl Iterator<Item = (&Region, &Region)> {
+    let all = regions
+        .iter()
+        .flat_map(|here| regions.iter().map(move |from| (here, from)));
+    all.filter(|(here, from)| !std::ptr::eq(*here, *from))
+}
+
+fn sync_all(regions: &[Region]) -> Result<()> {
+    pairs(regions).try_for_each(|(here, from)| here.sync(from))
+}
+
+fn expect(regions: &[Region], query: &str, wanted: &str) -> Result<()> {
+    for region in regions {
+        let node = region.primary()?;
+        let found = sql::show(&node.rows(DB, query)?);
+        ensure!(
+            found == wanted,
+            "{} has {found:?}, not {wanted:?}: {query}",
+            node.name
+        );
+    }
+    Ok(())
+}
+
+/// Runs one transaction in each region, none of which sees the others, and commits them in order.
+fn concurrently(regions: &[Region], statement: impl Fn(usize) -> String) -> Result<()> {
+    let mut sessions = Vec::new();
+    for (index, region) in regions.iter().enumerate() {
+        let mut session = region.primary()?.session(DB)?;
+        session.exec(&format!("BEGIN; {}", statement(index)))?;
+        sessions.push(session);
+    }
+    sessions
+        .iter_mut()
+        .try_for_each(|session| session.exec("COMMIT"))?;
+    sync_all(regions)
+}
+
+/// All regions insert the same keys. The last commit wins, except where a merge rule or the resolver decides.
+fn conflict(regions: &[Region], round: usize) -> Result<()> {
+    concurrently(regions, |index| {
+        let value = 10 - index;
+        format!(
+            "INSERT INTO contested VALUES ({round}, 'region {index}', {value});
+             INSERT INTO resolved VALUES ({round}, {value})"
+        )
+    })?;
+    let query =
+        format!("SELECT writer, best, rank FROM contested JOIN resolved USING (id) WHERE id = {round}");
+    expect(regions, &query, "region 2 | 10 | 10")
+}
+
+const CONFLICTS: &str = "SELECT c::text FROM ha.conflicts c WHERE relation = 'contested'::regclass";
+
+/// Leaves in the group, under 0.1.0: conflict history, and a quarantined update of a row that is deleted afterwards.
+/// Only the tombstone keeps a retry from restoring that row. Returns the conflict history.
+fn store_state(regions: &[Region]) -> Result<BTreeSet<String>> {
+    let (here, there) = (regions[0].primary()?, regions[1].primary()?);
+    conflict(regions, 0)?;
+    here.exec(
+        DB,
+        "ALTER TABLE checked ADD CONSTRAINT small CHECK (amount < 100); INSERT INTO checked VALUES (1, 1)",
+    )?;
+    sync_all(regions)?;
+    there.exec(DB, "UPDATE checked SET amount = 100 WHERE id = 1")?;
+    there.exec(DB, "INSERT INTO checked VALUES (2, 200)")?;
+    sync_all(regions)?;
+    here.exec(DB, "DELETE FROM checked WHERE id = 1")?;
+    sync_all(regions)?;
+    expect(&regions[..1], STORED, "2 | 1")?;
+    let conflicts = lines(here, DB, CONFLICTS)?;
+    ensure!(!conflicts.is_empty(), "no conflict was recorded");
+    Ok(conflicts)
+}
+
+const STORED: &str = "SELECT (SELECT count(*) FROM ha.exceptions WHERE state = 'pending'),
+    (SELECT count(*) FROM ha.dead_rows WHERE relation = 'checked'::regclass)";
+
+fn use_stored_state(regions: &[Region], conflicts: &BTreeSet<String>) -> Result<()> {
+    let here = regions[0].primary()?;
+    nothing_missing("ha.conflicts", conflicts, &lines(here, DB, CONFLICTS)?)?;
+    expect(&regions[..1], STORED, "2 | 1")?;
+    here.exec(DB, "ALTER TABLE checked DROP CONSTRAINT small")?;
+    expect(&regions[..1], "SELECT ok FROM ha.exception_retry()", "t\nt")?;
+    sync_all(regions)?;
+    expect(regions, "SELECT id, amount FROM checked", "2 | 200")
+}
+
+/// Waits until `ha.doctor()` finds nothing.
+pub(super) fn wait_healthy(node: &Node) -> Result<()> {
+    wait::until(
+        &format!("ha.doctor() finds nothing on {}", node.name),
+        PATIENCE,
+        || {
+            let findings = node.rows(DB, "SELECT check_name, found FROM ha.doctor() WHERE NOT ok")?;
+            Ok(Probe::when(findings.is_empty(), sql::show(&findings)))
+        },
+    )
+}
