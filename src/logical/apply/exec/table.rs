@@ -187,6 +187,7 @@ impl OpenTable {
             (*result).type_ = pg_sys::NodeTag::T_ResultRelInfo;
             pg_sys::InitResultRelInfo(result, relation, 1, core::ptr::null_mut(), 0);
             fire_as_replica((*result).ri_TrigDesc);
+            look_up_trigger_functions(result);
             let defers = !target.partitioned && deferred_triggers::settle((*result).ri_TrigDesc);
             let deferred =
                 (defers && target.actor.restricted).then(|| Deferred::take_from((*result).ri_TrigDesc));
@@ -631,6 +632,29 @@ pub(super) unsafe fn fire_as_replica(triggers: *mut pg_sys::TriggerDesc) {
             trigger.tgnattr = 0;
             if trigger.tgfoid.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK {
                 trigger.tgenabled = pg_sys::TRIGGER_FIRES_ALWAYS as core::ffi::c_char;
+            }
+        }
+    }
+}
+
+/// Prepares the calls of the triggers that fire here. The server would do it at the first call, in the memory of that row,
+/// and a function that caches its state there, such as one that is SECURITY DEFINER, would crash at the second row.
+///
+/// # Safety
+/// `result` is initialized, and the current memory context lasts as long as it does.
+unsafe fn look_up_trigger_functions(result: *mut pg_sys::ResultRelInfo) {
+    // SAFETY: both arrays have as many members as the descriptor says.
+    unsafe {
+        let Some(triggers) = (*result).ri_TrigDesc.as_ref() else {
+            return;
+        };
+        for index in 0..triggers.numtriggers as usize {
+            let trigger = &*triggers.triggers.add(index);
+            if matches!(
+                trigger.tgenabled as u8,
+                pg_sys::TRIGGER_FIRES_ALWAYS | pg_sys::TRIGGER_FIRES_ON_REPLICA
+            ) {
+                pg_sys::fmgr_info(trigger.tgfoid, (*result).ri_TrigFunctions.add(index));
             }
         }
     }
