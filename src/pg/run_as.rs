@@ -14,6 +14,8 @@
 //! Policies of row security cannot be applied to changes that come row by row; where they apply to the acting user, the
 //! change is refused, as native replication does.
 
+pub(crate) mod search_path;
+
 use std::cell::Cell;
 use std::ffi::c_int;
 
@@ -127,6 +129,19 @@ pub(crate) struct Acting {
 /// Sets as whom this worker applies changes.
 pub(crate) fn run_as(role: RunAs) {
     RUN_AS.set(role);
+    search_path::enable();
+}
+
+fn role_name(role: pg_sys::Oid) -> String {
+    // SAFETY: a catalog look-up; the result is null or nul-terminated.
+    unsafe {
+        let name = pg_sys::GetUserNameFromId(role, true);
+        if name.is_null() {
+            role.to_u32().to_string()
+        } else {
+            datum::identifier(name)
+        }
+    }
 }
 
 impl Actor {
@@ -212,15 +227,7 @@ impl Actor {
     }
 
     fn name(self) -> String {
-        // SAFETY: a catalog look-up; the result is null or nul-terminated.
-        unsafe {
-            let name = pg_sys::GetUserNameFromId(self.user, true);
-            if name.is_null() {
-                self.user.to_u32().to_string()
-            } else {
-                datum::identifier(name)
-            }
-        }
+        role_name(self.user)
     }
 
     /// A table with deferred triggers that fire is about to change.

@@ -102,7 +102,7 @@ pub(super) fn create_structure(script: &str) -> Answer<()> {
                  that do not: prepare the database, or create the structure by hand.",
             )
         },
-        || crate::pg::spi::run_script(script),
+        || crate::pg::run_as::search_path::enabled_for(|| crate::pg::spi::run_script(script)),
     )??;
     Ok(())
 }

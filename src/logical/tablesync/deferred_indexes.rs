@@ -42,9 +42,15 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
         if with_latest_snapshot(|| server::holds_rows(oid)) {
             continue;
         }
+        // Not those with functions that may need a search_path: REINDEX and its parallel workers give them none.
         indexes.extend(crate::pg::spi::write(
             "UPDATE pg_catalog.pg_index SET indisready = false, indisvalid = false \
               WHERE indrelid = $1 AND indisready AND indisvalid AND indislive \
+                AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_proc p ON p.oid = d.refobjid \
+                                  JOIN pg_catalog.pg_language l ON l.oid = p.prolang \
+                                 WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = indexrelid \
+                                   AND d.refclassid = 'pg_catalog.pg_proc'::regclass \
+                                   AND l.lanname NOT IN ('c', 'internal')) \
           RETURNING indexrelid",
             &[oid.into()],
             |row| row.get::<Oid>(1),

@@ -221,7 +221,7 @@ fn code(stage: &Stage) -> Result<()> {
     let left = "SELECT DISTINCT who, path, dates FROM after_log";
     let found = sql::show(&two.rows(database, left)?);
     ensure!(
-        found == "postgres |  | ISO, MDY" || found == "postgres | \"\" | ISO, MDY",
+        found == "postgres | pg_catalog, pg_temp | ISO, MDY",
         "what a trigger had set reached the next table: {found}"
     );
 
