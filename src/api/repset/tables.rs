@@ -408,11 +408,18 @@ fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> An
             'p' => relation::leaf_partitions(table.oid)?,
             _ => Vec::new(),
         };
-        if let Some(refusal) = unsuitable(&table).or_else(|| unlogged(&partitions)) {
+        let skipped = match unsuitable(&table).or_else(|| unlogged(&partitions)) {
+            Some(refusal) => Some(refusal.message().to_owned()),
+            // CREATE EXTENSION fills such a table on every node. One that was added by name stays.
+            None if members::contains(set.id, table.oid)? => None,
+            None => members::extension_of(table.oid)?
+                .map(|extension| format!("table {} belongs to extension \"{extension}\"", table.quoted())),
+        };
+        if let Some(why) = skipped {
             outcomes.push(Outcome {
                 relation: table.oid,
                 set_name: None,
-                reason: format!("skipped: {}", refusal.message()),
+                reason: format!("skipped: {why}"),
             });
             continue;
         }

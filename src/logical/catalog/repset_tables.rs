@@ -18,6 +18,16 @@ pub(crate) fn contains(set_id: i32, relation: Oid) -> Result<bool, Error> {
     .is_some())
 }
 
+/// The extension that a table belongs to.
+pub(crate) fn extension_of(relation: Oid) -> Result<Option<String>, Error> {
+    read_one(
+        "SELECT e.extname::text FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_extension e ON e.oid = d.refobjid \
+          WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = $1 AND d.deptype = 'e'",
+        &[relation.into()],
+        |row| row.get(1),
+    )
+}
+
 /// The tables of a set, as far as they exist.
 pub(crate) fn of_set(set_id: i32) -> Result<Vec<Oid>, Error> {
     read(
