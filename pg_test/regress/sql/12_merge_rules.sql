@@ -154,7 +154,7 @@ SELECT column_name, column_number = (SELECT attnum FROM pg_attribute WHERE attre
   FROM ha.column_merge_rules;
 SELECT c.oid::regclass, condition FROM pg_extension e
  CROSS JOIN unnest(e.extconfig, e.extcondition) AS k (oid, condition) JOIN pg_class c ON c.oid = k.oid
- WHERE e.extname = 'pg_ha' AND c.relname IN ('column_merge_rules', 'conflict_resolvers') ORDER BY 1;
+ WHERE e.extname = 'pg_ha' AND c.relname IN ('column_merge_rules', 'resolver_catalog') ORDER BY 1;
 
 -- The greater (lesser) value stays on the node that writes, too; what counts is told before the change.
 CREATE TABLE bounds (id integer PRIMARY KEY, high integer, low numeric, late date, plain integer);

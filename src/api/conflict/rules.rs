@@ -13,6 +13,7 @@ use crate::logical::catalog::conflict_rules::{self as rules, Column, Described, 
 use crate::node::peer::connection::Peer;
 use crate::pg::error::{Answer, Report, rephrasing};
 use crate::pg::relation::{self, Relation};
+use crate::pg::server;
 
 /// Sets the rule of a column.
 pub(crate) fn column_set_merge(
@@ -226,6 +227,10 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
 /// Refuses a change of a table's definition after which one of its rules would mean nothing.
 pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
     let Some(oid) = relation else { return Ok(()) };
+    // A dump turns this off. It restores keys after the rules, and with --clean drops them before the table.
+    if server::setting("check_function_bodies").as_deref() == Some("off") {
+        return Ok(());
+    }
     let Some(relation) = relation::by_oid(oid)? else {
         return Ok(());
     };

@@ -120,8 +120,16 @@ const TELLS: &str = "ARRAY(SELECT n.column_number FROM ha.column_merge_rules n \
               WHERE o.attrelid = g.tgrelid AND NOT o.attisdropped AND o.attnum::text = ANY ( \
                     pg_catalog.string_to_array(pg_catalog.encode(g.tgargs, 'escape'), E'\\\\000')) ORDER BY 1)";
 
-/// Makes the triggers of all tables anew that do not.
+/// Creates the triggers that pg_upgrade left out, and re-creates those with outdated column numbers.
 pub(crate) fn mend_triggers() -> Result<(), Error> {
+    let is_updated = read_one(
+        "SELECT pg_catalog.to_regproc('ha.create_missing_triggers') IS NOT NULL",
+        &[],
+        |row| row.get::<bool>(1),
+    )?;
+    if is_updated == Some(true) {
+        execute("SELECT ha.create_missing_triggers()", &[])?;
+    }
     let tables: Vec<(Oid, String)> = read(
         &format!(
             "SELECT g.tgrelid, pg_catalog.format('%I.%I', s.nspname, c.relname) FROM pg_catalog.pg_trigger g \
@@ -179,6 +187,34 @@ pub(crate) fn set_trigger(table: &str, counted: Option<&[i16]>) -> Result<(), Er
         &[],
     )?;
     Ok(())
+}
+
+/// Drops the table's own internal trigger that calls this function of schema `ha`, if it has one.
+pub(crate) fn drop_internal_trigger(relation: Oid, function: &str) -> Result<(), Error> {
+    let statements: Vec<String> = read(
+        "SELECT pg_catalog.format('DROP TRIGGER %I ON %s', g.tgname, g.tgrelid::regclass) \
+           FROM pg_catalog.pg_trigger g JOIN pg_catalog.pg_proc p ON p.oid = g.tgfoid \
+          WHERE g.tgrelid = $1 AND g.tgisinternal AND g.tgparentid = 0 \
+            AND p.pronamespace = 'ha'::regnamespace AND p.proname = $2::text::name",
+        &[relation.into(), function.into()],
+        |row| row.get(1),
+    )?;
+    statements
+        .iter()
+        .try_for_each(|statement| execute(statement, &[]).map(drop))
+}
+
+/// Whether the table and its partitions have internal triggers, and all of those are pg_ha's.
+pub(crate) fn has_only_our_internal_triggers(relation: Oid) -> Result<bool, Error> {
+    let only_ours = read_one(
+        "SELECT pg_catalog.bool_and(p.pronamespace = 'ha'::regnamespace) IS TRUE \
+           FROM pg_catalog.pg_trigger g JOIN pg_catalog.pg_proc p ON p.oid = g.tgfoid \
+          WHERE g.tgisinternal \
+            AND g.tgrelid IN (SELECT $1 UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::oid::regclass))",
+        &[relation.into()],
+        |row| row.get(1),
+    )?;
+    Ok(only_ours == Some(true))
 }
 
 /// Keeps writers of the table out until the transaction ends: no transaction shall write under two rules.

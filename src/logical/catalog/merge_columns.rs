@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
 use std::collections::HashMap;
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::types::ConflictType;
@@ -15,7 +15,7 @@ use pgrx::pg_sys;
 
 use crate::guc;
 use crate::pg::systable::{get_partition_ancestors, scan};
-use crate::pg::{compat, inval};
+use crate::pg::{compat, datum, inval};
 
 /// A merge column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -206,7 +206,13 @@ pub(crate) unsafe fn resolvers_of(relation: pg_sys::Relation) -> Rc<TableResolve
     unsafe {
         let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
         let of = |name: &CStr| pg_sys::get_relname_relid(name.as_ptr(), schema);
-        let (table, index) = (of(c"conflict_resolvers"), of(c"conflict_resolvers_pkey"));
+        // The 0.1.0 catalog has functions by OID, in a table that has since become a view.
+        let by_name = of(c"resolver_catalog") != pg_sys::InvalidOid;
+        let (table, index) = if by_name {
+            (of(c"resolver_catalog"), of(c"resolver_catalog_pkey"))
+        } else {
+            (of(c"conflict_resolvers"), of(c"conflict_resolvers_pkey"))
+        };
         if table != pg_sys::InvalidOid && index != pg_sys::InvalidOid {
             scan(table, index, Some(root_of(relation)), |row| {
                 let text = |column| {
@@ -221,14 +227,45 @@ pub(crate) unsafe fn resolvers_of(relation: pg_sys::Relation) -> Rc<TableResolve
                     name => Resolver::from_name(name),
                 };
                 if let (Some(kind), Some(resolver)) = (kind, resolver) {
-                    let function = (resolver == Resolver::Function)
-                        .then(|| pg_sys::Oid::from_u32(row.integer(c"function").cast_unsigned()));
+                    let function = (resolver == Resolver::Function).then(|| {
+                        if by_name {
+                            resolver_function(&row.name(c"function_schema"), &row.name(c"function_name"))
+                        } else {
+                            pg_sys::Oid::from_u32(row.integer(c"function").cast_unsigned())
+                        }
+                    });
                     found.push((kind, resolver, function));
                 }
             });
         }
     }
     Rc::new(TableResolvers(found))
+}
+
+/// The function of this name that has a resolver's arguments, or the invalid OID. In a transaction.
+fn resolver_function(schema: &str, name: &str) -> pg_sys::Oid {
+    use pg_sys::{JSONBOID, NAMEOID, TEXTOID, TIMESTAMPTZOID};
+    let arguments = [
+        TEXTOID,
+        JSONBOID,
+        TIMESTAMPTZOID,
+        NAMEOID,
+        JSONBOID,
+        TIMESTAMPTZOID,
+        NAMEOID,
+    ];
+    let [schema, name] = [schema, name].map(|text| CString::new(datum::to_server(text)).unwrap_or_default());
+    // SAFETY: catalog look-ups, which check no privileges; the keys are those of this cache, whose rows begin with the OID.
+    unsafe {
+        pg_sys::GetSysCacheOid(
+            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as i32,
+            pg_sys::Anum_pg_proc_oid as i16,
+            name.as_ptr().into(),
+            pg_sys::buildoidvector(arguments.as_ptr(), arguments.len() as i32).into(),
+            pg_sys::get_namespace_oid(schema.as_ptr(), true).into(),
+            pg_sys::Datum::from(0),
+        )
+    }
 }
 
 impl MergeColumn {
