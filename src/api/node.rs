@@ -3,6 +3,7 @@
 pub(crate) mod drop_checks;
 pub(crate) mod handshake;
 pub(crate) mod recover_identity;
+mod standby_slots;
 
 use pg_ha_model::NodeId;
 use pgrx::JsonB;
@@ -85,7 +86,7 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
         system_identifier: server::system_identifier().to_string(),
     };
     catalog::insert(&node)?;
-    // This may be a database that was restored from a dump.
+    // This may be a database that was restored from a dump, or upgraded by pg_upgrade.
     conflict_rules::mend_triggers()?;
     let identity = Identity {
         format: identity::FORMAT,
@@ -329,6 +330,7 @@ fn drop_local(name: String) -> Answer<bool> {
             .map(|(slot, _)| slot)
             .collect(),
     )?;
+    standby_slots::drop_all()?;
     catalog::delete_all()?;
     identity::drop_at_commit(lock);
     xact::after_commit(move || {

@@ -1,7 +1,8 @@
-//! Whether a database, or the extension, may be dropped.
+//! Whether a database may be dropped, renamed, moved or copied, and whether the extension may be dropped.
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use super::standby_slots;
 use crate::api::{local_node, quoted_list};
 use crate::logical::catalog::{subscription_names, subscriptions};
 use crate::node::{catalog, identity};
@@ -46,24 +47,54 @@ pub(crate) fn database(oid: u32) -> Answer<()> {
     )))
 }
 
-/// ALTER DATABASE ... RENAME: refused while members of a group connect to it by its name. They would go on until their
-/// connections end, and then the group would have no majority.
-pub(crate) fn rename(oid: u32) -> Answer<()> {
+/// A command that PostgreSQL runs only while nobody is connected to the database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exclusive {
+    Rename,
+    SetTablespace,
+    UseAsTemplate,
+}
+
+/// Refused for the node's database, to which pg_ha's workers are always connected. PostgreSQL would wait for five seconds
+/// and then blame "other users".
+pub(crate) fn exclusive_use(oid: u32, command: Exclusive) -> Answer<()> {
     let Some(identity) = identity::current()?.filter(|identity| identity.database_oid == oid) else {
         return Ok(());
     };
-    if !shmem::is_group_of_several() {
+    if identity.system_identifier != server::system_identifier().to_string() {
         return Ok(());
     }
+    let name = server::database_name(oid).unwrap_or(identity.database);
+    let done = match command {
+        Exclusive::Rename => "renamed",
+        Exclusive::SetTablespace => "moved to another tablespace",
+        Exclusive::UseAsTemplate => "used as a template",
+    };
+    let others = if shmem::is_group_of_several() {
+        "its subscriptions and the other members of its group"
+    } else {
+        "its subscriptions"
+    };
+    let drop_node = format!(
+        "drop {others}, run SELECT ha.node_drop({}) in that database, and create the node again afterwards. Replication \
+         sets and conflict rules are kept.",
+        pgrx::spi::quote_literal(&identity.node_name)
+    );
     Err(Report::new(
         Code::ERRCODE_OBJECT_IN_USE,
-        format!(
-            "database \"{}\" is that of a group and cannot be renamed",
-            identity.database
-        ),
+        format!("database \"{name}\" is a pg_ha node and cannot be {done}"),
     )
-    .detail("The members of the group connect to each other through it, by its name.")
-    .hint("Drop the other members with ha.node_drop, rename it, and add them again with ha.standby_create."))
+    .detail(format!(
+        "The workers of node \"{}\" stay connected to it, and other nodes connect to it by name.",
+        identity.node_name
+    ))
+    .hint(match command {
+        Exclusive::Rename => format!("To rename it, {drop_node}"),
+        Exclusive::SetTablespace => {
+            format!("Move its tables with ALTER TABLE ALL IN TABLESPACE. Or {drop_node}")
+        }
+        Exclusive::UseAsTemplate => format!("Copy it with pg_dump. Or {drop_node}"),
+    }))
 }
 
 /// DROP EXTENSION pg_ha in this database: refused while it is a node, or something would be left behind.
@@ -117,6 +148,10 @@ pub(crate) fn extension() -> Answer<()> {
                 pgrx::spi::quote_literal(first)
             ),
         );
+    }
+    // Version 0.1.0 could leave these behind. If another database is the node, they are its own.
+    if identity::current()?.is_none() {
+        standby_slots::drop_all()?;
     }
     Ok(())
 }

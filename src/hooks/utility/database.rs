@@ -1,18 +1,65 @@
-//! Statements on databases that would break the local node.
+//! Statements that need a database to themselves, which the node's database never is.
+
+#[path = "own_triggers.rs"]
+mod own_triggers;
+
+use std::ffi::{CStr, c_char};
 
 use pgrx::pg_sys;
 
-use crate::api::node::drop_checks;
+use crate::api::node::drop_checks::{self, Exclusive};
 use crate::pg::error::answer;
-use crate::pg::utility::{AfterStep, Statement};
+use crate::pg::utility::{AfterStep, ParseNode, Statement, members};
 
-/// Rejects `ALTER DATABASE … RENAME` of the node's database.
+// SAFETY: PostgreSQL names each tag after its struct.
+unsafe impl ParseNode for pg_sys::CreatedbStmt {
+    const TAG: pg_sys::NodeTag = pg_sys::NodeTag::T_CreatedbStmt;
+}
+
+// SAFETY: as above.
+unsafe impl ParseNode for pg_sys::AlterDatabaseStmt {
+    const TAG: pg_sys::NodeTag = pg_sys::NodeTag::T_AlterDatabaseStmt;
+}
+
+/// Rejects them for the node's database.
 pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
-    let rename = statement.node::<pg_sys::RenameStmt>()?;
-    if rename.renameType == pg_sys::ObjectType::OBJECT_DATABASE {
-        // SAFETY: `subname` is the database's name; the lookup returns 0 for an unknown one.
-        let database = unsafe { pg_sys::get_database_oid(rename.subname, true) };
-        answer(drop_checks::rename(database.to_u32()));
-    }
+    own_triggers::before_utility(statement);
+    let (name, command) = exclusive_use(statement)?;
+    // SAFETY: a name from the statement; the lookup returns 0 for an unknown one.
+    let database = unsafe { pg_sys::get_database_oid(name, true) };
+    answer(drop_checks::exclusive_use(database.to_u32(), command));
     None
+}
+
+/// The name of the database, and what the statement does with it.
+fn exclusive_use(statement: &Statement) -> Option<(*const c_char, Exclusive)> {
+    if let Some(rename) = statement.node::<pg_sys::RenameStmt>() {
+        let is_database = rename.renameType == pg_sys::ObjectType::OBJECT_DATABASE;
+        return is_database.then_some((rename.subname.cast_const(), Exclusive::Rename));
+    }
+    // SAFETY: the grammar makes `options` a list of DefElem.
+    unsafe {
+        if let Some(alter) = statement.node::<pg_sys::AlterDatabaseStmt>() {
+            option(alter.options, c"tablespace")?;
+            return Some((alter.dbname.cast_const(), Exclusive::SetTablespace));
+        }
+        let template = option(statement.node::<pg_sys::CreatedbStmt>()?.options, c"template")?;
+        Some((
+            pg_sys::defGetString(template).cast_const(),
+            Exclusive::UseAsTemplate,
+        ))
+    }
+}
+
+/// The option of this name, unless it is absent or DEFAULT.
+///
+/// # Safety
+/// `options` is null or a list of DefElem.
+unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
+    // SAFETY: the caller's promise; names are nul-terminated.
+    unsafe {
+        members(options)
+            .map(|option| option.cast::<pg_sys::DefElem>())
+            .find(|option| CStr::from_ptr((**option).defname) == name && !(**option).arg.is_null())
+    }
 }

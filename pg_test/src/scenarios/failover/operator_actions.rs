@@ -267,7 +267,7 @@ fn smart_stop(stage: &Stage) -> Result<()> {
     ensure!(
         refused
             .as_ref()
-            .is_some_and(|why| why.contains("that of a group")),
+            .is_some_and(|why| why.contains("other members of its group")),
         "the database that the members connect to was renamed: {refused:?}"
     );
     process::signal(one.pid()?, Signal::SIGTERM);

@@ -1,0 +1,40 @@
+//! The slots of standbys that have left the group but still stream from this server.
+
+use crate::pg::error::Answer;
+use crate::pg::{spi, wal};
+
+/// Ends a slot's reader and drops the slot. The standby reconnects at once, and the controller may drop the slot too, so
+/// either step can find that the situation has changed.
+const DROP: &str = r"
+DO $$
+DECLARE
+    slot record;
+BEGIN
+    FOR attempt IN 1..200 LOOP
+        SELECT slot_name, active_pid INTO slot FROM pg_catalog.pg_replication_slots
+         WHERE slot_type = 'physical' AND slot_name ~ '^ha_standby_\d+$' LIMIT 1;
+        EXIT WHEN NOT FOUND;
+        BEGIN
+            PERFORM pg_catalog.pg_drop_replication_slot(slot.slot_name);
+        EXCEPTION WHEN object_in_use OR undefined_object THEN
+            PERFORM pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_get_wal_senders()
+              WHERE pid = slot.active_pid;
+            PERFORM pg_catalog.pg_sleep(0.05);
+        END;
+    END LOOP;
+    FOR slot IN SELECT slot_name FROM pg_catalog.pg_replication_slots WHERE slot_name ~ '^ha_standby_\d+$' LOOP
+        RAISE WARNING 'could not drop replication slot %', slot.slot_name
+            USING DETAIL = 'A former standby still uses it, and it retains WAL.',
+                  HINT = 'Stop that standby, then call pg_drop_replication_slot().';
+    END LOOP;
+END
+$$";
+
+/// Drops them all. For a server that has no other members: once it is no node, nothing would remove these slots, and
+/// they would retain WAL for ever when their standbys stop.
+pub(super) fn drop_all() -> Answer<()> {
+    if !wal::standby_slots().is_empty() {
+        spi::execute(DROP, &[])?;
+    }
+    Ok(())
+}
