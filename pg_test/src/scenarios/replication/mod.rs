@@ -7,9 +7,11 @@ pub(crate) mod many_tables;
 pub(crate) mod mixed_sets;
 pub(crate) mod mixed_versions;
 pub(crate) mod one_way;
+pub(crate) mod other_tools;
 pub(crate) mod provider_settings;
 pub(crate) mod random_changes;
 pub(crate) mod replica_semantics;
+pub(crate) mod search_path;
 pub(crate) mod sequences;
 pub(crate) mod shapes;
 pub(crate) mod stream_and_ddl;
@@ -27,6 +29,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     many_tables::SCENARIOS,
     provider_settings::SCENARIOS,
     apply_as_owner::SCENARIOS,
+    other_tools::SCENARIOS,
+    search_path::SCENARIOS,
     delay_and_skip::SCENARIOS,
     apply_errors::SCENARIOS,
     one_way::SCENARIOS,

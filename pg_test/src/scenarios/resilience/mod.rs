@@ -4,6 +4,7 @@ pub(crate) mod backlog;
 pub(crate) mod crash_anything;
 pub(crate) mod crash_apply;
 pub(crate) mod partition_heals;
+pub(crate) mod pg_upgrade;
 pub(crate) mod provider_gone;
 pub(crate) mod slots;
 pub(crate) mod slots_readable;
@@ -15,6 +16,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
+    pg_upgrade::SCENARIOS,
     crash_anything::SCENARIOS,
     backlog::SCENARIOS,
     crash_apply::SCENARIOS,

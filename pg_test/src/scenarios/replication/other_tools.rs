@@ -1,0 +1,244 @@
+//! Failure story: a publication, a dump, another extension or an ordinary command stops working once pg_ha is installed.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::Plan;
+use crate::harness::group;
+use crate::harness::install::run;
+use crate::harness::node::Node;
+use crate::harness::sql;
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{alike_in_the_end, refused};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "tools_dump",
+        "pg_ha's triggers and rules make pg_dump -t or pg_restore --clean fail, or a restore lacks them",
+        dump,
+    ),
+    Scenario::new(
+        "tools_publication",
+        "with a publication FOR ALL TABLES, DDL fails and tombstones are never pruned",
+        publication,
+    ),
+    Scenario::new(
+        "tools_database",
+        "a pattern takes an extension's table; renaming or copying the database blames other users",
+        database,
+    ),
+    Scenario::new(
+        "tools_uninstall",
+        "standbys that were dropped and still run keep their slots on a server without pg_ha",
+        uninstall,
+    ),
+];
+
+const DB: &str = "demo";
+
+fn expect(node: &Node, database: &str, query: &str, wanted: &str) -> Result<()> {
+    let found = sql::show(&node.rows(database, query)?);
+    ensure!(
+        found == wanted,
+        "in {database}, {query} gave {found:?}, not {wanted:?}"
+    );
+    Ok(())
+}
+
+/// Runs pg_dump or pg_restore, which must end without an error.
+fn client(node: &Node, program: &str, database: &str, options: &[&str], file: &Path) -> Result<()> {
+    let mut command = node.install.command(program, None);
+    command.arg("-h").arg(&node.directory);
+    command.args(["-p", &node.port.to_string(), "-U", "postgres", "-d", database]);
+    if program == "pg_dump" {
+        command.args(["--format=custom", "--file"]);
+    }
+    run(command.arg(file).args(options)).map(drop)
+}
+
+const TABLES: &str = "
+    CREATE TABLE t (id int PRIMARY KEY, junk int, n int, m int);
+    ALTER TABLE t DROP junk;
+    CREATE TABLE parts (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+    CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM (0) TO (10);
+    CREATE FUNCTION keep(text, jsonb, timestamptz, name, jsonb, timestamptz, name) RETURNS text RETURN 'keep_local';
+    INSERT INTO t VALUES (1, 2, 3); INSERT INTO parts VALUES (1, 2);
+    SELECT * FROM ha.repset_add_tables('default', 'public.*');
+    SELECT ha.column_set_merge('t', 'n', 'delta'), ha.column_set_merge('t', 'm', 'delta'),
+           ha.column_set_merge('parts', 'n', 'delta'), ha.table_set_conflict('t', 'insert_exists', 'public.keep')";
+
+/// Each table has both triggers once, with the numbers that its counters have after a restore.
+fn is_restored(node: &Node, database: &str) -> Result<()> {
+    expect(
+        node,
+        database,
+        "SELECT tgrelid::regclass::text, count(*), bool_and(tgisinternal) FROM pg_trigger
+          WHERE tgname ~ 'ha_(merge|remember)' GROUP BY 1 ORDER BY 1",
+        "parts | 2 | t\nparts_1 | 2 | t\nt | 2 | t",
+    )?;
+    expect(
+        node,
+        database,
+        "SELECT relation, function::regproc FROM ha.conflict_resolvers",
+        "t | keep",
+    )?;
+    expect(node, database, "SELECT * FROM t, parts", "1 | 2 | 3 | 1 | 2")
+}
+
+fn dump(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1).private_copies(None))?;
+    let node = cluster.node(1)?;
+    let [old, whole, tables] = ["old", "whole", "tables"].map(|name| node.directory.join(name));
+    cluster.create_database()?;
+    node.exec(DB, "CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    cluster.create_node(node)?;
+    node.exec(DB, TABLES)?;
+    client(node, "pg_dump", DB, &[], &old)?;
+    node.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
+    client(node, "pg_dump", DB, &["--inserts"], &whole)?;
+    client(node, "pg_dump", DB, &["-t", "t", "-t", "parts*"], &tables)?;
+
+    for (database, file) in [("plain", &tables), ("from_old", &old), ("from_new", &whole)] {
+        node.exec("postgres", &format!("CREATE DATABASE {database}"))?;
+        client(node, "pg_restore", database, &[], file)?;
+    }
+    expect(node, "plain", "SELECT * FROM t, parts", "1 | 2 | 3 | 1 | 2")?;
+    is_restored(node, "from_old")?;
+    is_restored(node, "from_new")?;
+    let counters =
+        "SELECT encode(tgargs, 'escape') FROM pg_trigger WHERE tgrelid = 't'::regclass AND tgnargs > 0";
+    expect(node, "from_new", counters, "2\\0003\\000")?;
+
+    // PostgreSQL cannot restore partitions with --clean, since it tries to drop their inherited keys.
+    node.exec("from_new", "DROP TABLE parts")?;
+    client(node, "pg_dump", "from_new", &[], &whole)?;
+    client(node, "pg_restore", "from_new", &["--clean"], &whole)?;
+    expect(node, "from_new", counters, "2\\0003\\000")?;
+    client(node, "pg_dump", DB, &["-t", "t"], &tables)?;
+    client(node, "pg_restore", DB, &["--clean"], &tables)?;
+    expect(node, DB, "TABLE t", "1 | 2 | 3")?;
+    ensure!(
+        node.log_since(0)?
+            .contains("table public.t is no longer replicated"),
+        "the table left its set without a warning"
+    );
+
+    // Bulk loaders do this as the table's owner.
+    node.exec(
+        DB,
+        "CREATE ROLE loader; ALTER TABLE parts OWNER TO loader; ALTER TABLE parts_1 OWNER TO loader; SET ROLE loader;
+         ALTER TABLE parts DISABLE TRIGGER ALL; ALTER TABLE parts ENABLE TRIGGER ALL",
+    )
+}
+
+fn publication(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(
+        Plan::nodes(2)
+            .with("ha.settle_interval", "200ms")
+            .with("ha.conflict_horizon", "0"),
+        "CREATE TABLE t (id int PRIMARY KEY, v text)",
+    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let keyless = "SELECT c.oid::regclass FROM pg_class c
+        WHERE relnamespace = 'ha'::regnamespace AND relkind = 'r' AND relpersistence = 'p' AND relreplident <> 'f'
+          AND pg_get_replica_identity_index(c.oid) IS NULL";
+    expect(one, DB, keyless, "(no rows)")?;
+    one.exec(DB, "CREATE PUBLICATION cdc FOR ALL TABLES")?;
+    two.exec(DB, "CREATE PUBLICATION cdc FOR TABLES IN SCHEMA public, ha")?;
+    cluster.everywhere(
+        "SELECT ha.repset_add_table('default', 't'); ALTER TABLE t ADD n int;
+         CREATE TABLE gone (id int); DROP TABLE gone",
+    )?;
+    one.exec(DB, "INSERT INTO t VALUES (1, 'a'), (2, 'b')")?;
+    one.exec(DB, "DELETE FROM t WHERE id = 1")?;
+    cluster.sync_all()?;
+    alike_in_the_end(&cluster, &["t"])?;
+    for node in [one, two] {
+        wait::until(
+            &format!("{} has pruned its tombstones", node.name),
+            PATIENCE,
+            || {
+                let left = node.number(DB, "SELECT count(*) FROM ha.dead_rows")?;
+                Ok(Probe::when(left == 0, format!("{left} are left")))
+            },
+        )?;
+    }
+    Ok(())
+}
+
+fn database(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1))?;
+    cluster.create_nodes()?;
+    let node = cluster.node(1)?;
+    node.exec(
+        DB,
+        "CREATE EXTENSION citext; CREATE TABLE own (id int PRIMARY KEY); CREATE TABLE theirs (id int PRIMARY KEY);
+         ALTER EXTENSION citext ADD TABLE theirs",
+    )?;
+    expect(
+        node,
+        DB,
+        "SELECT * FROM ha.repset_add_tables('default', 'public.*')",
+        "own | default | added\ntheirs | NULL | skipped: table public.theirs belongs to extension \"citext\"",
+    )?;
+    node.exec(DB, "SELECT ha.repset_add_all_tables('default', '{public}')")?;
+    let members = "SELECT relation FROM ha.replication_set_tables ORDER BY 1";
+    expect(node, DB, members, "own")?;
+    node.exec(DB, "SELECT ha.repset_add_table('default', 'theirs')")?;
+
+    let (copy, rename) = (
+        "CREATE DATABASE copied TEMPLATE demo",
+        "ALTER DATABASE demo RENAME TO renamed",
+    );
+    for statement in [copy, rename, "ALTER DATABASE demo SET TABLESPACE pg_default"] {
+        refused(
+            node,
+            "postgres",
+            statement,
+            &["55006"],
+            &["pg_ha", "ha.node_drop('n1')"],
+        )?;
+    }
+    node.exec("postgres", "CREATE DATABASE unrelated TEMPLATE DEFAULT")?;
+    node.exec("postgres", "ALTER DATABASE demo CONNECTION LIMIT 50")?;
+    // What the hint says.
+    node.exec(DB, "SELECT ha.node_drop('n1')")?;
+    node.exec("postgres", copy)?;
+    node.exec("postgres", rename)?;
+    let create = format!(
+        "SELECT ha.node_create('n1', {})",
+        sql::literal(&node.dsn("renamed"))
+    );
+    node.exec("renamed", &create)?;
+    expect(node, "renamed", members, "own\ntheirs")
+}
+
+fn uninstall(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let primary = cluster.node(1)?;
+    for name in ["n3", "n2"] {
+        primary.exec(DB, &format!("SELECT ha.node_set('{name}', 'nosync', 'on')"))?;
+        wait::until(&format!("{name} is dropped"), PATIENCE, || {
+            primary.exec(DB, &format!("SELECT ha.node_drop('{name}')"))?;
+            Ok(Probe::Ready(()))
+        })?;
+    }
+    primary.exec(DB, "SELECT ha.node_drop('n1')")?;
+    primary.exec(DB, "DROP EXTENSION pg_ha")?;
+    let slots = "SELECT slot_name FROM pg_replication_slots";
+    expect(
+        primary,
+        DB,
+        &format!("{slots} WHERE slot_name ~ 'standby'"),
+        "(no rows)",
+    )?;
+    for node in &cluster.nodes {
+        wait::until(&format!("{} has no slots", node.name), PATIENCE, || {
+            let left = node.rows(DB, slots)?;
+            Ok(Probe::when(left.is_empty(), sql::show(&left)))
+        })?;
+    }
+    Ok(())
+}

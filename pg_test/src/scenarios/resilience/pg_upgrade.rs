@@ -1,0 +1,137 @@
+//! Failure story: pg_upgrade rejects a cluster with pg_ha, or the procedure in docs/guides/major-upgrade.md leaves a
+//! group that cannot fail over, or that no longer replicates with its peer.
+
+use std::fs;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::upgrade::wait_healthy;
+use crate::harness::group;
+use crate::harness::install::run;
+use crate::harness::node::{Node, Stop};
+use crate::harness::region::{self, Writer};
+use crate::harness::sql::literal;
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "pg_upgrade_group",
+    "a group with a peer cannot go through pg_upgrade, or loses its rules, triggers or failover",
+    group_with_peer,
+)
+.weight(2)
+.full_only()];
+
+const DB: &str = "demo";
+
+const RESOLVER: &str = "
+    CREATE FUNCTION keep(text, jsonb, timestamptz, name, jsonb, timestamptz, name) RETURNS text RETURN 'keep_local';
+    SELECT ha.table_set_conflict('written', 'insert_exists', 'public.keep')";
+
+/// The step of the manual that gives the link role what pg_rewind needs.
+const GRANT: &str =
+    "GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
+    pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) TO ha_replication";
+
+fn group_with_peer(stage: &Stage) -> Result<()> {
+    // Without a newer version at hand, pg_upgrade does the same work from one version to itself.
+    let newer = stage.install.other.as_ref();
+    let target = newer
+        .filter(|other| other.major > stage.install.major)
+        .unwrap_or(&stage.install);
+    stage.measured(format!("from {} to {}", stage.install.major, target.major));
+    let regions = region::start_as(stage, &[3, 1], |plan| plan.private_copies(None))?;
+    let [group, peer] = regions.as_slice() else {
+        bail!("two regions were asked for")
+    };
+    let members = group.nodes()?;
+    let (primary, standbys) = members.split_first().context("no members")?;
+    let other = peer.founder()?;
+    for node in [primary, &other] {
+        node.exec(DB, RESOLVER)?;
+    }
+    let connect = || group.subscribe(peer).and_then(|()| peer.subscribe(group));
+    let sync = || group.sync(peer).and_then(|()| peer.sync(group));
+    let write = |shares: [i64; 2]| -> Result<Vec<i64>> {
+        let writers = [Writer::start(group, shares[0])?, Writer::start(peer, shares[1])?];
+        let mut acknowledged = Vec::new();
+        for writer in writers {
+            writer.wait_for_more(20)?;
+            acknowledged.extend(writer.finish()?);
+        }
+        sync()?;
+        Ok(acknowledged)
+    };
+    connect()?;
+    let mut acknowledged = write([1, 2])?;
+
+    primary.exec(DB, "SELECT ha.sub_drop('from_n4')")?;
+    other.exec(DB, "SELECT ha.sub_drop('from_n1')")?;
+    other.exec(DB, "SELECT ha.node_drop('n1')")?;
+    primary.exec(DB, "SELECT ha.pause()")?;
+    for node in &members {
+        node.stop(Stop::Fast)?;
+    }
+    for node in &members {
+        fs::remove_dir_all(node.directory.join("data.ha"))?;
+        node.install.use_programs_of(target)?;
+    }
+    upgrade(stage, primary)?;
+    primary.start()?;
+    primary.exec(DB, "SELECT ha.node_drop(node_name, true) FROM ha.nodes")?;
+    primary.exec(DB, GRANT)?;
+    primary.exec(
+        DB,
+        &format!("SELECT ha.node_create('n1', {})", literal(&primary.dsn(DB))),
+    )?;
+    for standby in standbys {
+        group::register(primary, standby, DB)?;
+        standby.copy_from(primary)?;
+        standby.start()?;
+    }
+    group.wait_whole()?;
+    connect()?;
+
+    let resolver = primary.text(DB, "SELECT function::regproc FROM ha.conflict_resolvers")?;
+    ensure!(resolver == "keep", "the resolver is {resolver}");
+    acknowledged.extend(write([3, 4])?);
+    group.wait_copied()?;
+    primary.kill_server()?;
+    group.primary_but(Some(primary))?;
+    primary.start()?;
+    group.wait_whole()?;
+    acknowledged.extend(write([5, 6])?);
+    for region in &regions {
+        region.check(&acknowledged.iter().copied().collect())?;
+        region.nodes()?.into_iter().try_for_each(wait_healthy)?;
+    }
+    Ok(())
+}
+
+/// Replaces the node's data directory by an upgraded one with the same configuration.
+fn upgrade(stage: &Stage, node: &Node) -> Result<()> {
+    let (old, new) = (node.directory.join("old"), node.data());
+    fs::rename(&new, &old)?;
+    let mut initdb = node.install.command("initdb", None);
+    initdb.args([
+        "--username=postgres",
+        "--auth=trust",
+        "--encoding=UTF8",
+        "--locale=C",
+        "--no-sync",
+    ]);
+    run(initdb.arg(&new))?;
+    for name in ["postgresql.conf", "pg_ha_test.conf", "pg_hba.conf"] {
+        node.write_file(name, &fs::read_to_string(old.join(name))?)?;
+    }
+    let mut command = node.install.command("pg_upgrade", None);
+    command
+        .current_dir(&node.directory)
+        .args(["--username=postgres", "--no-sync"]);
+    command.arg("--old-bindir").arg(&stage.install.bin);
+    command
+        .arg("--old-datadir")
+        .arg(old)
+        .arg("--new-datadir")
+        .arg(new);
+    run(&mut command).map(drop)
+}
