@@ -7,6 +7,9 @@
 //! And no reader may be ahead of who can become primary: what would be sent waits until enough standbys have it
 //! ([`holds`]).
 
+pub mod archive;
+pub mod physical;
+
 use std::collections::BTreeSet;
 
 use pg_ha_model::group::{GroupState, Reign};
