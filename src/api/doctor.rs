@@ -1,6 +1,7 @@
 //! `ha.doctor`: everything that stands in the way, on this server and towards each peer. It refuses nothing: what it
 //! finds is its answer.
 
+mod archive;
 pub(crate) mod connection;
 mod member;
 pub(crate) mod server;
@@ -38,6 +39,7 @@ pub(crate) fn doctor() -> Answer<Vec<Check>> {
     if subscriptions.iter().any(|known| known.options.two_phase()) {
         checks.push(server::can_prepare());
     }
+    checks.extend(archive::all()?);
     let local = match local_node() {
         Ok(local) => local,
         Err(report) => {

@@ -12,6 +12,7 @@ static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::
 static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static STOP_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
 static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
+static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static DISCARDED_WAL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 
 /// The words of `ha.restart_method`.
@@ -66,6 +67,16 @@ pub(super) fn define() {
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
+        c"ha.max_archive_retained",
+        c"How much WAL a standby retains while the primary has not archived it.",
+        c"Beyond this amount, or max_slot_wal_keep_size, a promotion leaves a gap in the archive.",
+        &MAX_ARCHIVE_RETAINED,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_MB,
+    );
+    GucRegistry::define_int_guc(
         c"ha.discarded_wal_max_size",
         c"How much WAL is kept that this server gave up when it came back to its group.",
         c"It lies in the state directory; the oldest makes way. 0: none is kept.",
@@ -105,4 +116,9 @@ pub(crate) fn discarded_wal_max_bytes() -> u64 {
 /// Whether logical subscribers wait for standbys.
 pub(crate) fn holds_back_subscribers() -> bool {
     HOLD_BACK_SUBSCRIBERS.get()
+}
+
+/// `ha.max_archive_retained` in bytes.
+pub(crate) fn max_archive_retained() -> u64 {
+    u64::from(MAX_ARCHIVE_RETAINED.get().unsigned_abs()) << 20
 }

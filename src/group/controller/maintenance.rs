@@ -1,5 +1,8 @@
 //! What is looked after now and then: slots, the first checkpoint of a new timeline, what is shown.
 
+mod archive;
+mod physical_slots;
+
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -10,10 +13,13 @@ use pgrx::prelude::*;
 
 use super::status::{self, Sight};
 use super::transport::Health;
+use super::transport::packet::Packet;
 use super::{Controller, Part, application_name, observe};
 use crate::group::rejoin::journal::{self, Reached, Written};
 use crate::group::rejoin::{self, REWIND_SLOT};
 use crate::group::restart;
+use crate::group::slot_sync::archive::state::ArchiveReport;
+use crate::group::slot_sync::physical::SlotReport;
 use crate::node::state_dir;
 use crate::pg::slot::logical;
 use crate::pg::wal::{self, files};
@@ -58,6 +64,8 @@ pub(super) struct Upkeep {
     noted: Option<Instant>,
     /// The note that is being written.
     note: Option<JoinHandle<Result<Reached, state_dir::Error>>>,
+    archive: archive::ArchiveTask,
+    physical_slots: physical_slots::PhysicalSlotTask,
 }
 
 fn due(last: &mut Option<Instant>, pause: Duration) -> bool {
@@ -79,8 +87,32 @@ impl Upkeep {
         let note = self.note.take();
         *self = Upkeep {
             note,
+            archive: core::mem::take(&mut self.archive),
             ..Upkeep::default()
         };
+    }
+
+    /// What a packet says about the archive.
+    pub(super) fn archive_report(&self) -> ArchiveReport {
+        self.archive.report()
+    }
+
+    /// What a packet says about other tools' physical slots.
+    pub(super) fn slot_report(&self) -> Option<SlotReport> {
+        self.physical_slots.report.clone()
+    }
+
+    /// Takes both from another member's packet.
+    pub(super) fn receive_reports(&mut self, from: NodeId, packet: &Packet) {
+        self.archive.receive(from, packet.archive.as_ref());
+        if let Some(report) = &packet.physical_slots {
+            self.physical_slots.received.insert(from, report.clone());
+        }
+    }
+
+    /// This server is not a member any more: releases the WAL that it retains for the archive and for other tools.
+    pub(super) fn release_wal(&mut self) -> Result<(), String> {
+        self.archive.clear().and(self.physical_slots.clear())
     }
 
     pub(super) fn rests(&self) -> bool {
@@ -95,6 +127,7 @@ impl Upkeep {
 
 impl Controller {
     pub(super) fn look_after(&mut self) {
+        self.maintain_archive();
         self.tend_checkpoint();
         self.note_reached();
         self.tend_failures();
@@ -105,6 +138,7 @@ impl Controller {
         }
         self.hold_subscribers();
         self.tend_copies();
+        self.maintain_physical_slots();
         if due(&mut self.upkeep.view, VIEWS) {
             self.show();
         }

@@ -103,6 +103,10 @@ impl Controller {
             vitals,
             offer,
             copies,
+            archive: Some(self.upkeep.archive_report()),
+            physical_slots: (taken <= MAX_BESIDE_SLOTS && piece.is_none())
+                .then(|| self.upkeep.slot_report())
+                .flatten(),
             piece,
             refused: None,
             verdict: None,
@@ -254,6 +258,7 @@ impl Controller {
                 node_uid: packet.from_uid.clone(),
             },
         );
+        self.upkeep.receive_reports(from.node, packet);
         self.take_slot_news(
             from.node,
             packet.offer.as_ref(),
@@ -338,6 +343,8 @@ fn refusal(why: String, verdict: Option<Verdict>) -> Packet {
         offer: None,
         copies: None,
         piece: None,
+        archive: None,
+        physical_slots: None,
         refused: Some(why),
         verdict,
         wants_back: false,

@@ -516,6 +516,9 @@ impl Controller {
             holdback::publish(area, &[]);
         }
         self.show_copies();
+        if let Err(error) = self.upkeep.release_wal() {
+            self.complain(format!("could not drop a physical slot: {error}"));
+        }
         if !server::in_recovery() {
             return;
         }

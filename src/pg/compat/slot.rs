@@ -65,3 +65,15 @@ pub(crate) fn mark_copied(data: &mut pg_sys::ReplicationSlotPersistentData, copi
         data.failover = failover;
     }
 }
+
+/// Whether the server has invalidated a physical slot. On 15 the next client makes such a slot valid again.
+pub(crate) fn physical_slot_is_invalidated(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
+    #[cfg(feature = "pg15")]
+    {
+        data.invalidated_at != 0 && data.restart_lsn == 0
+    }
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    {
+        data.invalidated != pg_sys::ReplicationSlotInvalidationCause::RS_INVAL_NONE
+    }
+}

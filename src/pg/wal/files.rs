@@ -1,6 +1,8 @@
 //! What the WAL's own files tell: the timelines of this server's history, and whether its last record is a shutdown
 //! checkpoint. Read directly, since the server shows neither to a process without a database.
 
+pub(crate) mod archiver;
+
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

@@ -6,6 +6,8 @@ use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
+use crate::group::slot_sync::archive::state::ArchiveReport;
+use crate::group::slot_sync::physical::SlotReport;
 use crate::pg::slot::logical::LogicalSlot;
 
 /// The version of this form. A controller refuses others with a sentence.
@@ -166,6 +168,11 @@ pub(crate) struct Packet {
     pub(crate) copies: Option<Copies>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) piece: Option<Piece>,
+    /// Release 0.1.0 neither sends nor reads this field and the next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) archive: Option<ArchiveReport>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) physical_slots: Option<SlotReport>,
     /// Why the question was not taken, in an answer.
     pub(crate) refused: Option<String>,
     pub(crate) verdict: Option<Verdict>,

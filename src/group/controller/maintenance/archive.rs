@@ -1,0 +1,393 @@
+//! The archive task: observes `pg_wal`, steps the [`Tracker`], and performs its tasks. It never waits for the archive.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::ServerRole;
+use pg_ha_failover::slots::archive::{
+    FileStatus, Observation, Presence, Task, TimelineHistory, Tracker, WalFile,
+};
+use pg_ha_model::group::MemberKind;
+use pg_ha_model::{Lsn, NodeId, Timeline};
+use pgrx::prelude::*;
+use serde_json::{Value, json};
+
+use crate::group::controller::{Controller, Part, now};
+use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
+use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
+use crate::node::events::{self, Severity};
+use crate::pg::slot::physical;
+use crate::pg::wal;
+use crate::pg::wal::files::archiver;
+
+/// Between two steps, and while inherited files wait.
+const INTERVAL: Duration = Duration::from_millis(200);
+const BUSY_INTERVAL: Duration = Duration::from_millis(30);
+/// Steps take at most one part in this many of the controller's time: `pg_wal` is large behind a dead archive.
+const TIME_SHARE: u32 = 50;
+const BUSY_TIME_SHARE: u32 = 10;
+/// The longest pause that follows from it, and the pause after an error.
+const MAX_INTERVAL: Duration = Duration::from_secs(2);
+/// A probe that takes longer has no result. No other one starts until it has ended.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The controller's state for the archive.
+#[derive(Debug, Default)]
+pub(super) struct ArchiveTask {
+    /// None until the state file is read.
+    tracker: Option<Tracker>,
+    /// The contents of the state file.
+    saved: Option<ArchiveState>,
+    /// The role and timeline of the last step, and when the next one is due.
+    stepped: Option<(ServerRole, Timeline, Instant)>,
+    /// The result of the last step.
+    report: Option<ArchiveReport>,
+    /// The last report of each member; None from one of release 0.1.0.
+    reports: BTreeMap<NodeId, Option<ArchiveReport>>,
+    probe: Option<JoinHandle<Vec<(WalFile, Presence)>>>,
+    /// When the probe started whose result the tracker awaits.
+    probe_started: Option<Instant>,
+    copies: Vec<(WalFile, JoinHandle<io::Result<()>>)>,
+    /// Whether the retention limit was reported.
+    at_limit: bool,
+}
+
+impl ArchiveTask {
+    fn is_busy(&self) -> bool {
+        self.tracker.as_ref().is_some_and(Tracker::is_busy)
+    }
+
+    /// What is sent to the other members.
+    pub(super) fn report(&self) -> ArchiveReport {
+        self.report.clone().unwrap_or_else(ArchiveReport::pending)
+    }
+
+    /// Takes what another member has sent. Release 0.1.0 sends nothing.
+    pub(super) fn receive(&mut self, from: NodeId, report: Option<&ArchiveReport>) {
+        if report.is_some_and(|report| report.pending) {
+            self.reports.remove(&from);
+        } else {
+            self.reports.insert(from, report.cloned());
+        }
+    }
+
+    /// Removes the slot and the state: this server does not archive, or is not a member any more.
+    pub(super) fn clear(&mut self) -> Result<(), String> {
+        self.tracker = None;
+        self.saved = None;
+        ArchiveState::remove().map_err(|error| error.to_string())?;
+        wal::drop_slot(ARCHIVE_SLOT)
+    }
+
+    /// Hands the results of finished threads to the tracker.
+    fn collect_threads(&mut self, tracker: &mut Tracker) -> Result<(), String> {
+        let results = self
+            .probe
+            .take_if(|probe| probe.is_finished())
+            .and_then(|probe| probe.join().ok());
+        let ended = |started: &mut Instant| self.probe.is_none() || started.elapsed() > PROBE_TIMEOUT;
+        if self.probe_started.take_if(ended).is_some() {
+            tracker.probed(&results.unwrap_or_default());
+        }
+        for (file, copy) in self.copies.extract_if(.., |(_, copy)| copy.is_finished()) {
+            let name = file.name(wal::segment_size());
+            copy.join()
+                .unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
+                .and_then(|()| archiver::set_status(file, FileStatus::Unmarked, FileStatus::Done))
+                .map_err(|error| format!("could not keep a copy of \"{name}\": {error}"))?;
+            let text = format!(
+                "the archive rejects \"{name}\" and accepts other files, so it is taken to be archived by the previous \
+                 primary; a copy is in \"{}\"",
+                rejected::directory().display()
+            );
+            emit(
+                "archive_file_skipped",
+                Severity::Warning,
+                &text,
+                json!({ "file": name }),
+            );
+        }
+        Ok(())
+    }
+
+    fn perform(&mut self, task: Task, seen: &Observation<'_>) -> io::Result<()> {
+        let name = |number| seen.history.segment(number).name(seen.history.segment_size);
+        match task {
+            Task::Mark(file, status) => {
+                let before = seen.files.get(&file).copied().unwrap_or(FileStatus::Unmarked);
+                archiver::set_status(file, before, status)?;
+            }
+            Task::Probe(_) if self.probe.is_some() => {
+                // The last probe still hangs, so this one has timed out already.
+                self.probe_started = Instant::now().checked_sub(PROBE_TIMEOUT).or(Some(Instant::now()));
+            }
+            Task::Probe(files) => {
+                let own = WalFile::History(seen.history.current);
+                let known = (seen.files.get(&own) == Some(&FileStatus::Done)).then_some(own);
+                self.probe = Some(probe::start(files, known, seen.history)?);
+                self.probe_started = Some(Instant::now());
+            }
+            Task::GiveUp(file) => self.copies.push((file, rejected::start_copy(file)?)),
+            Task::SwitchWal => archiver::switch_segment().map_err(io::Error::other)?,
+            Task::WakeArchiver => archiver::wake(),
+            Task::ReportInherited(count) => {
+                let text = format!(
+                    "archiving {count} WAL segments that the previous primary did not report as archived"
+                );
+                emit(
+                    "archive_inherited",
+                    Severity::Info,
+                    &text,
+                    json!({ "segments": count }),
+                );
+            }
+            Task::ReportGap(gap) => {
+                let (first, last) = (name(gap.first), name(gap.last));
+                let text = format!(
+                    "the archive has a gap: the previous primary did not report WAL segments {first} to {last} as \
+                     archived, and this server does not have them; take a new base backup"
+                );
+                emit(
+                    "archive_gap",
+                    Severity::Error,
+                    &text,
+                    json!({ "first": first, "last": last }),
+                );
+            }
+            Task::ReportNoGaps => {
+                let text = "the gap in the archive was filled, or is older than the newest base backup";
+                emit("archive_gap_closed", Severity::Info, text, json!({}));
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the slot. Returns how many segments that wait for the archive it does not retain.
+    fn retain(&mut self, tracker: &Tracker, seen: &Observation<'_>) -> Result<u64, String> {
+        let size = seen.history.segment_size;
+        let (limit, setting) = retention_limit();
+        let Some((needed, from)) = tracker
+            .needed_from(seen)
+            .zip(tracker.retain_from(seen, limit / size))
+        else {
+            return wal::drop_slot(ARCHIVE_SLOT).map(|()| 0);
+        };
+        physical::set_position(ARCHIVE_SLOT, Lsn(from.max(1) * size))?;
+        // An archiver that runs here keeps its own queue.
+        if seen.primary || seen.always {
+            return Ok(0);
+        }
+        let at_limit = seen.end - needed > limit / size;
+        if at_limit && !self.at_limit {
+            let text = format!(
+                "more WAL waits for the primary's archiver than \"{setting}\" lets this standby retain; its promotion \
+                 would leave a gap in the archive"
+            );
+            emit(
+                "archive_retention_exceeded",
+                Severity::Warning,
+                &text,
+                json!({ "limit": limit }),
+            );
+        }
+        self.at_limit = at_limit;
+        Ok(from - needed)
+    }
+}
+
+impl Controller {
+    /// Runs a step if one is due. The first one after a promotion comes before the fence opens.
+    pub(super) fn maintain_archive(&mut self) {
+        let (role, timeline) = (self.status.role, self.status.end.timeline);
+        let rests = |(was, on, due): (ServerRole, Timeline, Instant)| {
+            (was, on) == (role, timeline) && Instant::now() < due
+        };
+        let member = self.part.as_ref().and_then(Part::state).is_some();
+        if !member
+            || !matches!(role, ServerRole::Primary | ServerRole::Standby)
+            || self.upkeep.archive.stepped.is_some_and(rests)
+        {
+            return;
+        }
+        let started = Instant::now();
+        let pause = match self.step_archive() {
+            Ok(()) if self.upkeep.archive.is_busy() => {
+                (started.elapsed() * BUSY_TIME_SHARE).clamp(BUSY_INTERVAL, MAX_INTERVAL)
+            }
+            Ok(()) => (started.elapsed() * TIME_SHARE).clamp(INTERVAL, MAX_INTERVAL),
+            Err(error) => {
+                self.complain(format!("could not track the WAL archive: {error}"));
+                MAX_INTERVAL
+            }
+        };
+        self.upkeep.archive.stepped = Some((role, timeline, Instant::now() + pause));
+    }
+
+    fn step_archive(&mut self) -> Result<(), String> {
+        if !archiver::is_enabled() {
+            // archive_mode changes only with a restart.
+            let first = self
+                .upkeep
+                .archive
+                .report
+                .replace(ArchiveReport::default())
+                .is_none();
+            return if first {
+                self.upkeep.archive.clear()
+            } else {
+                Ok(())
+            };
+        }
+        let primary = self.status.role == ServerRole::Primary;
+        let has_others = self.part.as_ref().is_some_and(Part::has_others);
+        let mut tracker = match self.upkeep.archive.tracker.take() {
+            Some(tracker) => tracker,
+            None => {
+                self.upkeep.archive.saved = ArchiveState::load();
+                // A server that was never in a group of several inherits nothing.
+                if self.upkeep.archive.saved.is_none() && !has_others {
+                    return Ok(());
+                }
+                Tracker::new(
+                    self.upkeep
+                        .archive
+                        .saved
+                        .as_ref()
+                        .map(ArchiveState::progress)
+                        .unwrap_or_default(),
+                )
+            }
+        };
+        let history = TimelineHistory {
+            current: self.status.end.timeline,
+            past: self.status.timelines.clone(),
+            segment_size: wal::segment_size(),
+        };
+        if let Some(report) = self.primary_archive_report().filter(|_| !primary) {
+            tracker.follow(report.watermark(), &report.gaps(), &history);
+        }
+        // After an error the next step starts from here.
+        self.upkeep.archive.tracker = Some(Tracker::new(tracker.progress().clone()));
+        self.upkeep.archive.collect_threads(&mut tracker)?;
+        let stats = archiver::stats();
+        let files = archiver::files().map_err(|error| error.to_string())?;
+        let seen = Observation {
+            now: now(),
+            primary,
+            always: archiver::runs_always(),
+            history: &history,
+            end: self.status.end.lsn.0 / history.segment_size,
+            files: &files,
+            stats,
+            backup_timeline: (!tracker.progress().gaps.is_empty())
+                .then(|| backup_timeline(&files))
+                .flatten(),
+        };
+        let role = tracker.progress().role;
+        for task in tracker.step(&seen) {
+            self.hurry();
+            self.upkeep
+                .archive
+                .perform(task, &seen)
+                .map_err(|error| error.to_string())?;
+        }
+        if role != tracker.progress().role {
+            archiver::sync_statuses().map_err(|error| error.to_string())?;
+        }
+        if tracker.is_busy() && !has_others {
+            // A group of one, as after a forced promotion, would sleep for a second before the next step.
+            self.hurry();
+        }
+        let stored = self.store_archive(&tracker, &seen, has_others);
+        self.upkeep.archive.tracker = Some(tracker);
+        stored
+    }
+
+    /// Stores the progress, then releases the WAL before it.
+    fn store_archive(
+        &mut self,
+        tracker: &Tracker,
+        seen: &Observation<'_>,
+        has_others: bool,
+    ) -> Result<(), String> {
+        let unretained = self
+            .upkeep
+            .archive
+            .report
+            .as_ref()
+            .map_or(0, |report| report.unretained);
+        let report = ArchiveReport::new(tracker.progress(), archiver::is_configured(), unretained);
+        let mut state = ArchiveState::new(report.clone(), tracker.progress().role);
+        self.upkeep.archive.report = Some(report);
+        let name = |file: WalFile| file.name(seen.history.segment_size);
+        state.damaged = tracker.damaged().into_iter().map(name).collect();
+        if seen.primary {
+            state.unconfigured = self.standbys_where(|report| !report.configured);
+            state.incomplete = self.standbys_where(|report| report.unretained > 0);
+        }
+        let mut saved = Ok(());
+        if self.upkeep.archive.saved.as_ref() != Some(&state) {
+            saved = state.save().map_err(|error| error.to_string());
+            self.upkeep.archive.saved = saved.is_ok().then_some(state);
+        }
+        // Also after a failed write: on a full disk the slot must not stay behind.
+        let unretained = if has_others || !seen.primary {
+            self.upkeep.archive.retain(tracker, seen)?
+        } else {
+            wal::drop_slot(ARCHIVE_SLOT).map(|()| 0)?
+        };
+        if let Some(report) = &mut self.upkeep.archive.report {
+            report.unretained = unretained;
+        }
+        saved
+    }
+
+    /// The last report of the confirmed primary, if that is another member.
+    fn primary_archive_report(&self) -> Option<ArchiveReport> {
+        let primary = self.part.as_ref()?.state()?.confirmed()?;
+        self.heard
+            .get(&primary)
+            .filter(|heard| !heard.vitals.in_recovery)?;
+        Some(
+            self.upkeep
+                .archive
+                .reports
+                .get(&primary)?
+                .clone()
+                .unwrap_or_default(),
+        )
+    }
+
+    fn standbys_where(&self, matches: impl Fn(&ArchiveReport) -> bool) -> Vec<String> {
+        let members = self
+            .part
+            .as_ref()
+            .and_then(Part::state)
+            .map(|state| state.members.values());
+        let report = |node: NodeId| self.upkeep.archive.reports.get(&node).and_then(Option::as_ref);
+        members
+            .into_iter()
+            .flatten()
+            .filter(|member| member.kind == MemberKind::Data && report(member.id.node).is_some_and(&matches))
+            .map(|member| member.name.clone())
+            .collect()
+    }
+}
+
+/// The timeline of the newest base backup that a user took on this server.
+fn backup_timeline(files: &BTreeMap<WalFile, FileStatus>) -> Option<Timeline> {
+    let label = format!("LABEL: {CLONE_LABEL}\n");
+    let by_user = |file: &&WalFile| {
+        matches!(file, WalFile::Backup { .. })
+            && std::fs::read(archiver::wal_path(**file))
+                .is_ok_and(|text| !String::from_utf8_lossy(&text).contains(&label))
+    };
+    files.keys().filter(by_user).map(|file| file.timeline()).max()
+}
+
+fn emit(kind: &str, severity: Severity, text: &str, details: Value) {
+    log!("pg_ha controller: {text}");
+    events::record(kind, severity, text, details);
+}
