@@ -1,6 +1,7 @@
 //! The scenarios: one folder per subject, one family per file. Each file opens with the failure it guards against.
 
 mod api;
+mod backup;
 mod conflict;
 mod environment;
 mod failover;
@@ -15,6 +16,7 @@ use crate::runner::scenario::Scenario;
 
 const SUBJECTS: &[&[&[Scenario]]] = &[
     api::FAMILIES,
+    backup::FAMILIES,
     conflict::FAMILIES,
     environment::FAMILIES,
     failover::FAMILIES,
