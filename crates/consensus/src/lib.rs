@@ -22,6 +22,7 @@
 mod apply;
 mod encoding;
 mod event;
+pub mod fragment;
 mod log;
 mod message;
 mod node;

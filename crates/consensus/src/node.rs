@@ -10,6 +10,7 @@ use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole};
 use crate::apply::apply;
 use crate::encoding::{decode_command, decode_state, encode_command};
 use crate::event::{Applied, Envelope, Fault, Options, Output, Persist};
+use crate::fragment::PAYLOAD_MAX_BYTES;
 use crate::log::{Log, from_raft};
 use crate::message::{self, Body, Header};
 use crate::record::Record;
@@ -73,7 +74,7 @@ impl Consensus {
             election_tick: options.election_ticks.max(options.heartbeat_ticks + 1),
             heartbeat_tick: options.heartbeat_ticks.max(1),
             applied: log.base_index(),
-            max_size_per_msg: 64 * 1024,
+            max_size_per_msg: PAYLOAD_MAX_BYTES as u64,
             max_inflight_msgs: 16,
             check_quorum: true,
             pre_vote: true,

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES};
 use pg_ha_consensus::{
     Applied, Consensus, Fault, Founding, Options, Output, Record, force, found, founding_records,
 };
@@ -75,6 +76,7 @@ struct Group {
     net: VecDeque<(MemberId, MemberId, Vec<u8>)>,
     applied: BTreeMap<MemberId, Vec<Applied>>,
     cut: Vec<MemberId>,
+    delivered: Vec<Vec<u8>>,
     options: Options,
 }
 
@@ -86,6 +88,7 @@ impl Group {
             net: VecDeque::new(),
             applied: BTreeMap::new(),
             cut: Vec::new(),
+            delivered: Vec::new(),
             options,
         };
         let id = member(1, 1).id;
@@ -133,6 +136,7 @@ impl Group {
                 continue;
             };
             let output = member.receive(&bytes).unwrap();
+            self.delivered.push(bytes);
             self.perform(to, output);
         }
     }
@@ -438,4 +442,70 @@ fn damage_is_noticed() {
         Consensus::start(two, Options::default(), holed),
         Err(Fault::Damaged(_))
     ));
+}
+
+/// Lets the third member miss `entries` entries, each with a DSN of `length` bytes, and returns the messages it is then sent.
+fn messages_after_absence(group: &mut Group, away: MemberId, entries: usize, length: usize) -> Vec<Vec<u8>> {
+    group.ticks(60);
+    group.cut = vec![away];
+    group.ticks(60);
+    for round in 0..entries {
+        let change = pg_ha_model::group::MemberChange::Dsn(format!("{round:length$}"));
+        let node = node(1 + round as u32 % 3);
+        group.decide(group.leader().unwrap(), Command::SetMember { node, change });
+    }
+    group.cut.clear();
+    group.delivered.clear();
+    group.ticks(60);
+    assert_eq!(group.state(away), group.state(group.leader().unwrap()));
+    std::mem::take(&mut group.delivered)
+}
+
+#[test]
+fn missed_entries_are_sent_in_messages_that_fit_a_packet() {
+    for (entries, length) in [(700, 60), (30, 8192)] {
+        let (mut group, [.., three]) = three();
+        let messages = messages_after_absence(&mut group, three, entries, length);
+        assert!(messages.iter().map(Vec::len).sum::<usize>() > entries * length);
+        assert!(messages.iter().all(|bytes| bytes.len() <= MESSAGE_MAX_BYTES));
+    }
+}
+
+#[test]
+fn a_large_snapshot_is_shortened_for_a_member_that_cannot_reassemble() {
+    let snapshot = |dsn_length| {
+        let mut state = founded();
+        let mut row = state.history[0].clone();
+        row.reason = "r".repeat(200);
+        state.history = vec![row; 150];
+        state.history[149].reason = "the newest".to_owned();
+        let mut group = Group::new(Options {
+            compact_after: 8,
+            ..Options::default()
+        });
+        let mut disk = Disk::default();
+        disk.append(&founding_records(&state));
+        group.disks.insert(member(1, 1).id, disk);
+        group.boot(member(1, 1).id);
+        group.join(2, 1);
+        let three = group.join(3, 1);
+        let messages = messages_after_absence(&mut group, three, 30, dsn_length);
+        let snapshot = messages.into_iter().max_by_key(Vec::len).unwrap();
+        assert!(snapshot.len() > MESSAGE_MAX_BYTES);
+        (group, three, snapshot)
+    };
+    let (mut group, three, whole) = snapshot(800);
+    let shorter = fragment::shrink(&whole).unwrap();
+    assert!(shorter.len() <= MESSAGE_MAX_BYTES);
+    let mut expected = group.state(three).clone();
+    group.disks.remove(&three);
+    group.boot(three);
+    let output = group.members.get_mut(&three).unwrap().receive(&shorter).unwrap();
+    group.perform(three, output);
+    let kept = group.state(three).history.len();
+    assert!(kept > 50, "{kept} rows of the history are left");
+    expected.history.drain(..150 - kept);
+    assert_eq!(*group.state(three), expected);
+
+    assert_eq!(fragment::shrink(&snapshot(8192).2), None);
 }
