@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pg_ha_model::group::{Command, GroupState, Member, MemberKind, Reign, SyncRule, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
+use crate::impairment::Impairments;
 use crate::lease::with_margin;
 use crate::message::{Report, Status};
 use crate::rejoin::is_part;
@@ -79,6 +80,7 @@ pub(crate) struct Field<'a> {
     pub(crate) since: Millis,
     /// How often a node was chosen and did not become primary.
     pub(crate) failures: &'a BTreeMap<NodeId, u32>,
+    pub(crate) impairments: &'a Impairments,
 }
 
 impl Field<'_> {
@@ -234,6 +236,7 @@ impl Field<'_> {
             (
                 self.failures.get(&member.id.node).copied().unwrap_or(0),
                 wanted != Some(member.id.node),
+                self.impairments.contains_key(&member.id.node),
                 // It would have to switch timelines on its way.
                 end.timeline != best.timeline,
                 // Subscribers would have to be made again.
@@ -483,6 +486,9 @@ impl Field<'_> {
         if !self.fresh(node) {
             return because("nothing has been heard of it for a lease's duration");
         }
+        if let Some(impairment) = self.impairments.get(&node) {
+            return because(&impairment.reason);
+        }
         let status = self.heard.get(&node).map(|heard| &heard.status);
         let Some(end) = status.and_then(|status| status.end) else {
             return because(match status.map(|status| status.condition) {
@@ -503,6 +509,7 @@ impl Field<'_> {
             Some(primary) => self.could_end(primary)?,
             None => self.covered().map_err(|obstacle| self.sentence(&obstacle))?,
         }
+        self.can_record_failover(primary)?;
         Ok("it could become primary".to_owned())
     }
 }

@@ -8,6 +8,7 @@ use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 use crate::candidate::{Explanation, Field, Heard};
 use crate::event::{Action, FenceReason, Input, Order};
 use crate::health::{Sight, Watch};
+use crate::impairment::Impairments;
 use crate::lease::{Grantor, Holder, grants};
 use crate::message::{Message, ServerRole, ServerStatus, Standby, Status, Upstream};
 use crate::rejoin::{is_part, mend};
@@ -56,6 +57,7 @@ pub struct Controller {
     /// When primaries were deposed, as seen here; for damping.
     pub(crate) deposed: Vec<Millis>,
     pub(crate) failures: BTreeMap<NodeId, u32>,
+    pub(crate) impairments: Impairments,
     pub(crate) caught_up: Vec<NodeId>,
     /// Members whose server has lost their state, and when it said so.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
@@ -106,6 +108,7 @@ impl Controller {
             last_proposal: None,
             deposed: Vec::new(),
             failures: BTreeMap::new(),
+            impairments: Impairments::new(),
             caught_up: Vec::new(),
             stateless: BTreeMap::new(),
             underway: (None, [Lsn(0); 3], now),
@@ -142,6 +145,7 @@ impl Controller {
                     heard.refused = probe == crate::health::Probe::Refused;
                 }
             }
+            Input::Impaired(impairments) => self.impairments = impairments,
             Input::Wall(wall) => self.wall = wall,
             Input::LearnerCaughtUp(node) => {
                 if !self.caught_up.contains(&node) {
@@ -254,6 +258,7 @@ impl Controller {
             now: self.now,
             since: self.since,
             failures: &self.failures,
+            impairments: &self.impairments,
         })
     }
 

@@ -4,6 +4,7 @@ use pg_ha_model::group::{Command, GroupState, MemberId, SyncRule};
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp, Timeline};
 
 use crate::health::Probe;
+use crate::impairment::Impairments;
 use crate::message::{Message, ServerStatus};
 use crate::rejoin::Mend;
 
@@ -40,6 +41,8 @@ pub enum Input {
         /// How.
         probe: Probe,
     },
+    /// The members that report an impairment, this one included.
+    Impaired(Impairments),
     /// The time of day, for schedules and for people.
     Wall(PgTimestamp),
     /// Raft's leader finds that a learner has the whole log.

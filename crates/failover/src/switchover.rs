@@ -80,11 +80,22 @@ impl Field<'_> {
         if !primary.is_some_and(|primary| self.works(primary)) {
             return Start::Now;
         }
-        let there: Vec<NodeId> = able.iter().copied().filter(|node| self.fresh(*node)).collect();
+        let (impaired, there): (Vec<NodeId>, Vec<NodeId>) = able
+            .iter()
+            .filter(|node| self.fresh(**node))
+            .partition(|node| self.impairments.contains_key(node));
         if there.is_empty() {
-            return match waited < ABSENCE_PATIENCE {
-                true => Start::Later,
-                false => Start::Nobody(format!("nothing was heard of {}", names(self.state, &able))),
+            return match impaired
+                .first()
+                .and_then(|node| self.impairments.get_key_value(node))
+            {
+                _ if waited < ABSENCE_PATIENCE => Start::Later,
+                Some((node, impairment)) => Start::Nobody(format!(
+                    "{} cannot take over: {}",
+                    names(self.state, &[*node]),
+                    impairment.reason
+                )),
+                None => Start::Nobody(format!("nothing was heard of {}", names(self.state, &able))),
             };
         }
         if there.iter().any(|node| self.has_copies(*node)) {

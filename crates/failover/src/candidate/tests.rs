@@ -160,6 +160,7 @@ pub(crate) fn look<T>(
         now: Millis(5000),
         since: Millis(1000),
         failures: &BTreeMap::new(),
+        impairments: &BTreeMap::new(),
     };
     judge(&field)
 }

@@ -1,0 +1,137 @@
+//! Impairments: faults that a member finds in itself while it still answers its peers.
+//!
+//! They never stop an automatic failover, which has nothing to lose by trying. An impaired member is chosen last, is
+//! rejected as the target of a switchover, and is shown as not eligible.
+
+use std::collections::BTreeMap;
+
+use pg_ha_model::NodeId;
+
+use crate::candidate::{Explanation, Field, names};
+use crate::controller::Controller;
+
+/// Why a member may fail to take over.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Impairment {
+    /// A clause for people, such as "its WAL replay is paused".
+    pub reason: String,
+    /// The member cannot persist Raft's log, so it does not count towards the majority that a failover needs.
+    pub cannot_vote: bool,
+}
+
+/// The impaired members.
+pub type Impairments = BTreeMap<NodeId, Impairment>;
+
+impl Controller {
+    /// Like [`Controller::explain`], with further impairments that the caller has found.
+    pub fn explain_with(&self, mut impairments: Impairments) -> Vec<Explanation> {
+        for (node, known) in &self.impairments {
+            impairments.entry(*node).or_insert_with(|| known.clone());
+        }
+        let impairments = &impairments;
+        self.field()
+            .map(|field| Field { impairments, ..field }.explain())
+            .unwrap_or_default()
+    }
+}
+
+impl Field<'_> {
+    /// Checks that a majority can record a failover without the primary.
+    pub(crate) fn can_record_failover(&self, primary: Option<NodeId>) -> Result<(), String> {
+        let (unable, able): (Vec<NodeId>, Vec<NodeId>) = self
+            .state
+            .voters()
+            .map(|member| member.id.node)
+            .filter(|node| Some(*node) != primary && self.fresh(*node))
+            .partition(|node| self.impairments.get(node).is_some_and(|found| found.cannot_vote));
+        if unable.is_empty() || able.len() >= self.state.majority() {
+            return Ok(());
+        }
+        Err(format!(
+            "no majority can vote without the primary: the state directory of {} is not writable",
+            names(self.state, &unable)
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_ha_model::group::{Command, Reign};
+    use pg_ha_model::{Millis, Timeline};
+
+    use super::*;
+    use crate::candidate::tests::{look, member, node};
+    use crate::switchover::{COPIES_PATIENCE, Start};
+
+    fn reigning() -> Reign {
+        Reign::Confirmed {
+            node: node(1),
+            timeline: Timeline(1),
+        }
+    }
+
+    /// Runs `test` on a group of `size` members, of which n2 has the highest priority.
+    fn with<T>(
+        size: u32,
+        reign: Reign,
+        impaired: &[u32],
+        cannot_vote: bool,
+        test: impl Fn(&Field<'_>) -> T,
+    ) -> T {
+        let group: Vec<_> = (1..=size)
+            .map(|n| member(n, "", if n == 2 { 200 } else { 100 }))
+            .collect();
+        let reason = "it is impaired".to_owned();
+        let impairment = Impairment { reason, cannot_vote };
+        let impairments = &impaired.iter().map(|n| (node(*n), impairment.clone())).collect();
+        look(&group, reign, &[], |field| {
+            test(&Field {
+                impairments,
+                ..*field
+            })
+        })
+    }
+
+    #[test]
+    fn a_member_that_cannot_vote_does_not_count_towards_the_majority() {
+        let eligible = |size, cannot_vote| {
+            with(size, reigning(), &[2], cannot_vote, |field| {
+                let rows = field.explain().into_iter().filter(|row| row.eligible);
+                rows.map(|row| row.node).collect::<Vec<_>>()
+            })
+        };
+        assert_eq!(eligible(3, false), [node(3)]);
+        assert_eq!(eligible(3, true), []);
+        assert_eq!(eligible(5, true), [node(3), node(4), node(5)]);
+    }
+
+    #[test]
+    fn an_impaired_member_is_chosen_last() {
+        let chosen = |impaired: &[u32]| {
+            let vacant = Reign::Vacant {
+                clean: None,
+                wanted: None,
+            };
+            match with(3, vacant, impaired, false, |field| field.choose()) {
+                Ok(Command::Choose { node, .. }) => node,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(chosen(&[]), node(2));
+        assert_eq!(chosen(&[2]), node(3));
+        assert_eq!(chosen(&[2, 3]), node(2));
+    }
+
+    #[test]
+    fn a_switchover_to_an_impaired_member_is_rejected() {
+        let start = |target: Option<u32>, waited| {
+            with(3, reigning(), &[2], false, |field| {
+                field.start(target.map(node), Millis(waited), COPIES_PATIENCE)
+            })
+        };
+        assert_eq!(start(None, 0), Start::Now);
+        assert_eq!(start(Some(2), 0), Start::Later);
+        let rejected = Start::Nobody("n2 cannot take over: it is impaired".to_owned());
+        assert_eq!(start(Some(2), 3000), rejected);
+    }
+}
