@@ -4,7 +4,7 @@ use pgrx::pg_guard;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use crate::group::fence::{self, reads};
-use crate::group::{rejoin, restart};
+use crate::group::{recovery_settings, rejoin, restart};
 use crate::guc;
 use crate::hooks::{object_access, redact_log, shmem, utility, xact};
 use crate::logical::clock;
@@ -37,6 +37,7 @@ extern "C-unwind" fn _PG_init() {
                 .and_then(|()| rejoin::forget_unused_timelines())
                 .and_then(|()| rejoin::replay_everything()),
         );
+        recovery_settings::raise_at_start();
     }
     xact::register();
     clock::register();

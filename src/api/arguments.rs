@@ -5,6 +5,7 @@ use pg_ha_model::node::validate_node_name;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::pg::error::{Answer, Report};
+use crate::shmem::layout::MAX_REGION_BYTES;
 
 /// The value of an argument that cannot be null.
 pub(crate) fn required<T>(argument: &str, value: Option<T>) -> Answer<T> {
@@ -41,6 +42,20 @@ pub(crate) fn node_name(argument: &str, value: Option<String>) -> Answer<String>
             .hint("Use letters, digits and underscores.")
     })?;
     Ok(name)
+}
+
+/// A region that `ha.status` can show in full.
+pub(crate) fn region(value: Option<String>) -> Answer<Option<String>> {
+    match value.as_ref().map_or(0, String::len) {
+        ..=MAX_REGION_BYTES => Ok(value),
+        length => Err(
+            Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "region name is too long")
+                .detail(format!(
+                    "It has {length} bytes, and the limit is {MAX_REGION_BYTES}."
+                ))
+                .hint("Use a shorter name."),
+        ),
+    }
 }
 
 /// A node id that was given.

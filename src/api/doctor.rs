@@ -3,7 +3,10 @@
 
 mod archive;
 pub(crate) mod connection;
+pub(crate) mod group;
 mod member;
+mod replication;
+mod runtime;
 pub(crate) mod server;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -28,8 +31,26 @@ use crate::pg::{self, server as pg_server};
 use crate::shmem::{self, watermarks};
 use server::{Check, Load};
 
-/// All checks.
+/// How far the checks reach. Each scope includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    /// This server, and what its controller knows of the other members.
+    Server,
+    /// Its connections to other groups.
+    Connections,
+    /// Comparisons with other members. A member leaves them to the primary that asks for its findings.
+    Group,
+}
+
+/// All checks. On a primary they include the findings of the other members.
 pub(crate) fn doctor() -> Answer<Vec<Check>> {
+    let mut checks = checks(Scope::Group)?;
+    checks.extend(group::checks(&checks));
+    Ok(checks)
+}
+
+/// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
+fn checks(scope: Scope) -> Answer<Vec<Check>> {
     let subscriptions = subscriptions::all()?;
     let mut checks = server::server_checks(Load {
         subscriptions: subscriptions.len(),
@@ -40,6 +61,7 @@ pub(crate) fn doctor() -> Answer<Vec<Check>> {
         checks.push(server::can_prepare());
     }
     checks.extend(archive::all()?);
+    checks.push(runtime::library());
     let local = match local_node() {
         Ok(local) => local,
         Err(report) => {
@@ -74,12 +96,12 @@ pub(crate) fn doctor() -> Answer<Vec<Check>> {
         // Members of the own group are watched all the time, and answer no questions as nodes while they are standbys.
         if peer.group_name == local.group_name {
             let there = member(peer);
-            let can_be_asked = there.ok && peer.has_data();
+            let can_be_asked = there.ok && peer.has_data() && scope == Scope::Group;
             checks.push(there);
             if can_be_asked {
                 checks.push(member::alike(peer));
             }
-        } else if peer.has_data() {
+        } else if peer.has_data() && scope >= Scope::Connections {
             checks.extend(towards(peer));
         }
     }
@@ -89,11 +111,16 @@ pub(crate) fn doctor() -> Answer<Vec<Check>> {
             .filter(|node| node.group_name == local.group_name)
             .count();
         checks.extend(member::all(&local, members)?);
+        checks.extend(runtime::member());
     }
-    for subscription in &subscriptions {
-        checks.push(provided(subscription));
+    if scope >= Scope::Connections {
+        checks.extend(subscriptions.iter().map(provided));
     }
-    if !subscriptions.is_empty() {
+    if !pg_server::in_recovery() {
+        checks.extend(replication::checks()?);
+    }
+    // The watermarks are kept by the supervisor, which does not run on a standby.
+    if !subscriptions.is_empty() && !pg_server::in_recovery() {
         checks.extend(memory()?);
     }
     Ok(checks)

@@ -3,6 +3,7 @@
 
 pub(crate) mod witness;
 
+use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
 use pgrx::datum::TimestampWithTimeZone;
@@ -10,23 +11,25 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::node::recover_identity;
-use super::{arguments, refuse_in_recovery, require_local_node};
+use super::{arguments, refuse_in_recovery, require_local_node, status};
 use crate::guc;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::parse_dsn;
 use crate::pg::error::{Answer, Report};
 use crate::pg::{latch, server, spi, xact};
-use crate::shmem::mailbox::request::{self, FROM_PEER, NewMember, Request};
+use crate::shmem::mailbox::request::{
+    self, FROM_PEER, LOCAL_TIMEOUT, MemberFault, NewMember, Request, unreadable,
+};
 use crate::shmem::mailbox::{self};
-use crate::shmem::{self};
+use crate::shmem::{self, fence};
+
+pub(crate) use super::doctor::group::explain_failover;
 
 /// How long a session waits for a change of primary: copies of slots may have to be made first, and a checkpoint.
 const CHANGE_OF_PRIMARY: Duration = Duration::from_secs(180);
 /// How long for a decision of the group's quorum.
 const DECISION: Duration = Duration::from_secs(10);
-/// How long for what the controller knows by itself.
-const KNOWN: Duration = Duration::from_secs(2);
 
 /// A message from another member's controller, and our controller's answer to it.
 pub(crate) fn control(message: Option<&[u8]>) -> Answer<Vec<u8>> {
@@ -38,7 +41,7 @@ pub(crate) fn control(message: Option<&[u8]>) -> Answer<Vec<u8>> {
         // `pg_ctl stop -m smart` waits for all sessions, and this one would never end.
         latch::terminate(server::process_id());
     }
-    mailbox::ask(&content, KNOWN).map_err(request::no_answer)
+    mailbox::ask(&content, LOCAL_TIMEOUT).map_err(request::no_answer)
 }
 
 /// The arguments of `ha.standby_create`.
@@ -64,7 +67,7 @@ pub(crate) fn standby_create(new: NewStandby) -> Answer<i32> {
         group_name: local.group_name.clone(),
         kind: "standby".to_owned(),
         dsn,
-        region: new.region,
+        region: arguments::region(new.region)?,
         priority: priority as i32,
         options: json!({}),
         info: None,
@@ -83,6 +86,7 @@ pub(crate) fn witness_create(
 ) -> Answer<i32> {
     let name = arguments::node_name("node_name", node_name)?;
     let dsn = arguments::required("dsn", dsn)?;
+    let region = arguments::region(region)?;
     parse_dsn(&dsn)?;
     refuse_in_recovery("create a witness")?;
     let local = require_local_node()?;
@@ -165,6 +169,13 @@ pub(crate) fn remove_member(node: &Node) -> Answer<()> {
 /// Tells the group of a changed option, for `ha.node_set`; nothing for a node of another group.
 pub(crate) fn set_member(node: &Node, option: &str) -> Answer<()> {
     if !is_member(node) {
+        // A group of one needs its DSN once members rejoin after a forced promotion. It may not be founded yet.
+        if option == "dsn"
+            && !shmem::is_group_of_several()
+            && super::local_node()?.is_some_and(|local| local.node_id == node.node_id)
+        {
+            let _best_effort = set(node.node_id, option, node.dsn.clone());
+        }
         return Ok(());
     }
     let value = match option {
@@ -179,6 +190,37 @@ pub(crate) fn set_member(node: &Node, option: &str) -> Answer<()> {
             .to_string(),
     };
     set(node.node_id, option, value)
+}
+
+/// Whether `node` is a member whose DSN has to be changed without a commit: on a standby, and on a primary that lacks its
+/// quorum or the standbys that commits wait for.
+pub(crate) fn needs_dsn_repair(node: &Node) -> bool {
+    let Some(area) = shmem::area().filter(|_| is_member(node)) else {
+        return false;
+    };
+    let mut members = status::nodes();
+    members.retain(|row| row.group_name == node.group_name && row.epoch.is_some());
+    let count = |states: &[&str]| members.iter().filter(|row| states.contains(&row.state)).count();
+    server::in_recovery()
+        || fence::closed(&area.fence).is_some()
+        || 2 * count(&["unknown", "unreachable"]) >= members.len()
+        || area.fence.commits_wait.load(Acquire) != 0 && count(&["streaming"]) == 0
+}
+
+/// Gives the local controller a member's new DSN. The group and the catalog get it when they can.
+pub(crate) fn repair_dsn(node: &Node) -> Answer<()> {
+    let (node_id, dsn) = (node.node_id.unsigned_abs(), node.dsn.clone());
+    request::ask(&Request::RepairDsn { node_id, dsn }, DECISION)?;
+    let name = &node.node_name;
+    let message = format!("DSN of node \"{name}\" was changed on this member");
+    let details = json!({"node_name": name, "option": "dsn"});
+    events::record("node_changed", Severity::Info, &message, details);
+    Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message)
+        .detail(
+            "The other members and ha.nodes get it once the group has a quorum. A rollback does not undo it.",
+        )
+        .notice();
+    Ok(())
 }
 
 fn set(node_id: i32, option: &str, value: String) -> Answer<()> {
@@ -265,7 +307,7 @@ pub(crate) type SettingRow = (String, Option<String>, String, String);
 
 /// The group's settings.
 pub(crate) fn config_read() -> Answer<Vec<SettingRow>> {
-    let rows = request::ask(&Request::Settings, KNOWN)?;
+    let rows = request::ask(&Request::Settings, LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
 }
 
@@ -283,7 +325,7 @@ pub(crate) struct HistoryRow {
 
 /// The reigns of the group, the oldest first.
 pub(crate) fn history_read() -> Answer<Vec<HistoryRow>> {
-    let rows = request::ask(&Request::History, KNOWN)?;
+    let rows = request::ask(&Request::History, LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
 }
 
@@ -299,20 +341,12 @@ pub(crate) struct CandidateRow {
     pub(crate) priority: i32,
 }
 
-/// Who would be chosen now, and why the others would not.
-pub(crate) fn explain_failover() -> Answer<Vec<CandidateRow>> {
-    let rows = request::ask(&Request::Explain, KNOWN)?;
+/// Who would be chosen now, and why the others would not, given further faults of members.
+pub(crate) fn candidates(faults: Vec<(u32, MemberFault)>) -> Answer<Vec<CandidateRow>> {
+    let rows = request::ask(&Request::Explain(faults), LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
 }
 
 fn text(value: Value) -> Answer<String> {
     Ok(value.as_str().unwrap_or_default().to_owned())
-}
-
-fn unreadable(error: serde_json::Error) -> Report {
-    Report::new(
-        Code::ERRCODE_INTERNAL_ERROR,
-        "the controller's answer cannot be read",
-    )
-    .detail(error.to_string())
 }

@@ -77,7 +77,7 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
         group_name: group_name.clone(),
         kind: "data".to_owned(),
         dsn,
-        region: new.region,
+        region: arguments::region(new.region)?,
         priority: 100,
         options: json!({}),
         info: new.info.map(|JsonB(info)| info),
@@ -448,7 +448,9 @@ pub(crate) fn node_set(
 ) -> Answer<()> {
     let name = arguments::required("node_name", node_name)?;
     let option = arguments::required("option", option)?;
-    refuse_in_recovery("change a node")?;
+    if option != "dsn" || !shmem::is_group_of_several() {
+        refuse_in_recovery("change a node")?;
+    }
     let local = require_local_node()?;
     let mut node = catalog::by_name(&name)?.ok_or_else(|| {
         Report::new(
@@ -467,8 +469,12 @@ pub(crate) fn node_set(
                 require_leads_to(&dsn, &node)?;
             }
             node.dsn = dsn;
+            if group::needs_dsn_repair(&node) {
+                return group::repair_dsn(&node);
+            }
+            refuse_in_recovery("change a node")?;
         }
-        "region" => node.region = value,
+        "region" => node.region = arguments::region(value)?,
         "priority" => node.priority = priority_of(value)?,
         "noloadbalance" => {
             return Err(Report::new(

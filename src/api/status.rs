@@ -162,7 +162,7 @@ fn local_row(view: &layout::NodeView) -> NodeRow {
         lag_bytes: Some(0),
         last_seen: Some(pg::now()),
         clock_skew: Some(0),
-        version_num: Some(server::version_number()),
+        version_num: Some(server::running_version()),
         extension_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         ..described(view)
     }

@@ -11,8 +11,10 @@
 mod application_name;
 mod bootstrap;
 mod cancel_queries;
+mod dsn;
 mod execute;
 mod force_promote;
+mod impairment;
 mod join;
 mod log_throttle;
 mod maintenance;
@@ -121,6 +123,8 @@ struct Controller {
     /// Those of the other members' that were heard.
     lives: BTreeMap<MemberId, Lives>,
     complaints: Complaints,
+    monitor: impairment::Monitor,
+    repairs: dsn::Repairs,
 }
 
 /// The worker's main function.
@@ -172,6 +176,8 @@ impl Controller {
             life: random::number().max(1),
             lives: BTreeMap::new(),
             complaints: Complaints::default(),
+            monitor: impairment::Monitor::default(),
+            repairs: dsn::Repairs::load(),
         }
     }
 
@@ -432,7 +438,7 @@ impl Controller {
             .members
             .values()
             .filter(|member| member.id.node != me && !member.dsn.is_empty())
-            .map(|member| (member.id.node, (member.id, member.dsn.clone())))
+            .map(|member| (member.id.node, (member.id, self.repairs.dsn_of(member))))
             .collect();
         self.peers.retain(|node, peer| {
             wanted
@@ -532,6 +538,7 @@ impl Controller {
     fn decide(&mut self, actions: &mut Vec<Action>) {
         self.finish_promotion();
         self.cancel_reads_in_the_way();
+        let impairments = self.check_impairments();
         let Some(part) = &mut self.part else {
             self.status = self.observer.look(None, &mut self.names);
             return;
@@ -542,6 +549,7 @@ impl Controller {
         let mut inputs = vec![
             Input::Wall(PgTimestamp(crate::pg::now())),
             Input::Server(Box::new(self.status.clone())),
+            Input::Impaired(impairments),
         ];
         if part.core.consensus().is_leader()
             && let Some(state) = part.core.state()

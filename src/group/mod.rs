@@ -3,6 +3,7 @@
 pub(crate) mod controller;
 pub(crate) mod fence;
 pub(crate) mod membership;
+pub(crate) mod recovery_settings;
 pub(crate) mod rejoin;
 pub(crate) mod restart;
 mod restore_command;

@@ -11,6 +11,7 @@
 
 mod announce_members;
 pub(crate) mod cleanup_worker;
+mod member_dsns;
 mod prune_history;
 mod quarantine;
 pub(crate) mod remote_cleanup;
@@ -107,6 +108,7 @@ pub(crate) fn run() {
     let mut mended = quarantine::Mended::default();
     let mut retention = slot_retention::Retention::default();
     let mut subscribers = announce_members::Subscribers::default();
+    let mut dsns = member_dsns::MemberDsns::default();
     let mut flush = wal_flush::Flush::new();
     let mut history = prune_history::History::new();
     let mut row_memory = tombstone_gc::Memory::new();
@@ -172,6 +174,7 @@ pub(crate) fn run() {
         let next = next.min(quarantined.tend(area, &kept)).min(mended.tend(&kept));
         let next = next.min(retention.tend().unwrap_or(LOOK)).min(history.tend());
         let next = next.min(subscribers.tend().unwrap_or(LOOK));
+        let next = next.min(dsns.tend(current).unwrap_or(LOOK));
         let next = next.min(flush.tend().unwrap_or(LOOK));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(row_memory.tend(here, &planned)),

@@ -146,11 +146,32 @@ pub(crate) fn lock(name: &str, patience: Duration) -> Result<Lock, Error> {
 
 /// Makes sure that the state directory is there and can be written to.
 pub(crate) fn probe() -> Result<(), Error> {
-    let path = ensure_directory()?.join("probe");
-    private_file()
+    probe_at(&ensure_directory()?)
+}
+
+/// Checks that `directory` takes a new file with content, and that Raft's log in it can be appended to. Calls nothing of
+/// PostgreSQL, so it can run in a thread.
+pub(crate) fn probe_at(directory: &Path) -> Result<(), Error> {
+    let path = directory.join("probe");
+    let mut file = private_file()
         .create(true)
         .truncate(true)
         .open(&path)
         .map_err(Error::io("create", &path))?;
-    remove(&path)
+    // A full disk still has room for an empty file.
+    let written = file.write_all(&[0xA5; 8192]).map_err(Error::io("write", &path));
+    let ignore_missing = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
+    };
+    fs::remove_file(&path)
+        .or_else(ignore_missing)
+        .map_err(Error::io("remove", &path))?;
+    written?;
+    let log = directory.join("consensus");
+    let opened = OpenOptions::new().read(true).append(true).open(&log);
+    opened
+        .map(drop)
+        .or_else(ignore_missing)
+        .map_err(Error::io("open", &log))
 }

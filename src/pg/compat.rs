@@ -1,5 +1,6 @@
 //! The one place that knows how PostgreSQL 15 to 18 differ. Everything here has the same signature on all of them.
 
+pub(crate) mod abi;
 pub(crate) mod activity;
 pub(crate) mod slot;
 

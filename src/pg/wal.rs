@@ -232,7 +232,8 @@ pub(crate) fn system_identifier() -> Option<u64> {
     control_file(|file| file.system_identifier)
 }
 
-fn control_file<R>(read: impl FnOnce(&pg_sys::ControlFileData) -> R) -> Option<R> {
+/// Reads the control file from disk. None: its checksum is wrong, as while it is being written.
+pub(crate) fn control_file<R>(read: impl FnOnce(&pg_sys::ControlFileData) -> R) -> Option<R> {
     let mut intact = false;
     // SAFETY: the directory's name is a zero-terminated text; the result is palloc'ed, and freed here.
     unsafe {

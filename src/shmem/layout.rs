@@ -17,8 +17,11 @@ pub(crate) const MAX_COPIES: usize = 1024;
 pub(crate) const MAX_MEMBERS: usize = pg_ha_model::group::MEMBERS_MAX;
 /// Sessions that can wait for the controller at once.
 pub(crate) const MAILBOXES: usize = 32;
-/// Most bytes of a message to the controller, and of its answer.
-pub(crate) const MAX_MAIL_BYTES: usize = 64 * 1024;
+/// Most bytes of a message to the controller, and of its answer. Packets stay within the 64 KiB that release 0.1.0 accepts,
+/// but that release sends up to 64 KiB of log entries in hexadecimal.
+pub(crate) const MAX_MAIL_BYTES: usize = 160 * 1024;
+/// Most bytes of a node's region.
+pub(crate) const MAX_REGION_BYTES: usize = 256;
 
 #[repr(C)]
 pub(crate) struct Area {
@@ -162,7 +165,7 @@ pub(crate) struct GroupView {
 pub(crate) struct MemberView {
     pub(crate) node_id: u32,
     pub(crate) node_name: Text<64>,
-    pub(crate) region: Text<64>,
+    pub(crate) region: Text<MAX_REGION_BYTES>,
     /// primary, standby, witness
     pub(crate) role: Text<16>,
     pub(crate) state: Text<32>,
@@ -279,7 +282,7 @@ pub(crate) struct NodeView {
     pub(crate) node_id: u32,
     pub(crate) node_name: Text<64>,
     pub(crate) group_name: Text<64>,
-    pub(crate) region: Text<64>,
+    pub(crate) region: Text<MAX_REGION_BYTES>,
     pub(crate) kind: Text<16>,
     /// Learned in the handshake of a subscription, 0 and empty before.
     pub(crate) server_version_num: u32,

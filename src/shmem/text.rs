@@ -1,6 +1,6 @@
 //! Short text of a fixed capacity, for shared memory.
 
-/// Up to `N` bytes of UTF-8; longer text is cut at a character boundary. All zero bytes is the empty text.
+/// Up to `N` bytes of UTF-8; longer text is cut at a character boundary and ends in "...". All zero bytes is the empty text.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Text<const N: usize> {
@@ -19,12 +19,14 @@ impl<const N: usize> Default for Text<N> {
 
 impl<const N: usize> Text<N> {
     pub(crate) fn set(&mut self, text: &str) {
-        let mut end = text.len().min(N);
+        let mark = if text.len() > N { "..." } else { "" };
+        let mut end = text.len().min(N - mark.len());
         while !text.is_char_boundary(end) {
             end -= 1;
         }
         self.bytes[..end].copy_from_slice(&text.as_bytes()[..end]);
-        self.length = end as u16;
+        self.bytes[end..end + mark.len()].copy_from_slice(mark.as_bytes());
+        self.length = (end + mark.len()) as u16;
     }
 
     pub(crate) fn clear(&mut self) {

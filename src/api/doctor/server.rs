@@ -7,8 +7,11 @@ use crate::node::state_dir;
 use crate::pg::error::{Answer, Report};
 use crate::pg::server;
 
-/// One thing that was looked at.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The name of the check on the state directory.
+pub(super) const STATE_DIRECTORY: &str = "ha.state_directory";
+
+/// One thing that was looked at. Members send their failed checks to the primary in this form.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Check {
     pub(crate) name: String,
     pub(crate) ok: bool,
@@ -191,23 +194,32 @@ impl Settings<'_> {
     }
 }
 
-fn state_directory() -> Check {
+pub(super) fn state_directory() -> Check {
     const WANTED: &str = "a directory outside the data directory that the server can write to";
     const HINT: &str =
         "Set ha.state_directory in postgresql.conf to such a directory and restart the server.";
     let path = state_dir::directory();
     if path.starts_with(server::data_directory()) {
         let found = format!("\"{}\", inside the data directory", path.display());
-        return Check::new("ha.state_directory", false, found, WANTED, HINT);
+        return Check::new(STATE_DIRECTORY, false, found, WANTED, HINT);
     }
     match state_dir::probe() {
         Ok(()) => Check::new(
-            "ha.state_directory",
+            STATE_DIRECTORY,
             true,
             format!("\"{}\"", path.display()),
             WANTED,
             "",
         ),
-        Err(error) => Check::new("ha.state_directory", false, error.to_string(), WANTED, HINT),
+        Err(error) => Check::new(
+            STATE_DIRECTORY,
+            false,
+            error.to_string(),
+            WANTED,
+            format!(
+                "Check the free space, owner and permissions of \"{}\". A member that cannot write there cannot vote. To move it, set ha.state_directory and restart the server.",
+                path.display()
+            ),
+        ),
     }
 }

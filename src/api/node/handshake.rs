@@ -6,7 +6,7 @@ use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pgrx::JsonB;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::api::{local_node, refuse_in_recovery};
+use crate::api::{doctor, local_node, refuse_in_recovery};
 use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::identity;
@@ -17,6 +17,9 @@ use crate::shmem;
 
 /// The SQL function.
 pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
+    if let Some(findings) = doctor::group::answer(&request.0)? {
+        return Ok(JsonB(findings));
+    }
     let request: Request = serde_json::from_value(request.0).map_err(|error| invalid("request", &error))?;
     if request.format != FORMAT {
         return Err(Report::new(

@@ -15,6 +15,7 @@ use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::rejoin::{self};
 use crate::pg::wal::{self, Checkpoint, files};
 use crate::pg::{self, server};
+use crate::shmem::mailbox::request::MemberFault;
 
 /// How often files are read that change rarely.
 const FILES: Duration = Duration::from_millis(500);
@@ -39,6 +40,8 @@ pub(super) struct Observer {
     pub(super) wal_gone: Option<NodeId>,
     /// Why what this member reports does not count.
     pub(super) incomplete: Option<Incomplete>,
+    /// Why this member may fail to take over.
+    pub(super) fault: Option<MemberFault>,
     /// See [`wal::end_is_known`].
     end_known: bool,
     oldest: (Option<Instant>, Lsn),
@@ -67,6 +70,7 @@ impl Observer {
             witness: false,
             wal_gone: None,
             incomplete: journal::incomplete(),
+            fault: None,
             end_known: false,
             oldest: (None, Lsn(0)),
             done: 0,
@@ -302,10 +306,12 @@ pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
             }
         }),
         state: state.to_owned(),
-        server_version_num: server::version_number(),
+        server_version_num: server::running_version(),
         extension_version: env!("CARGO_PKG_VERSION").to_owned(),
         checkpoint_timeline: checkpoint.timeline.0,
         oldest_wal: observer.oldest_wal().0,
+        fault: observer.fault.clone(),
+        reassembles: true,
     }
 }
 

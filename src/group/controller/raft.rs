@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES, Reassembler};
 use pg_ha_consensus::{Applied, Consensus, Fault, Options, Output, Record};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, GroupState, MemberId};
@@ -29,6 +30,8 @@ pub(super) struct Core {
     consensus: Consensus,
     /// Messages for each peer, oldest first.
     outbox: BTreeMap<MemberId, VecDeque<Vec<u8>>>,
+    /// The fragments received from each peer.
+    inbox: BTreeMap<NodeId, Reassembler>,
     /// What was decided and not yet looked at.
     applied: Vec<Applied>,
     /// There are records in the file.
@@ -63,6 +66,7 @@ impl Core {
         let mut core = Core {
             consensus,
             outbox: BTreeMap::new(),
+            inbox: BTreeMap::new(),
             applied: Vec::new(),
             begun,
         };
@@ -91,8 +95,12 @@ impl Core {
     }
 
     /// Bytes of another member. What it should not have sent is told, and changes nothing.
-    pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let output = self.consensus.receive(bytes)?;
+    pub(super) fn receive(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), Error> {
+        let whole = self.inbox.entry(from).or_default().accept(bytes);
+        let Some(message) = whole.map_err(Fault::Unreadable)? else {
+            return Ok(());
+        };
+        let output = self.consensus.receive(&message)?;
         self.drive(output)
     }
 
@@ -118,21 +126,30 @@ impl Core {
         self.outbox.get(&peer).is_some_and(|waiting| !waiting.is_empty())
     }
 
-    /// Takes what there is for a peer, at most about `limit` bytes.
-    pub(super) fn take_messages(&mut self, peer: MemberId, limit: usize) -> Vec<Vec<u8>> {
+    /// Takes the messages for a peer that fit into one packet. `reassembles`: the peer accepts fragments.
+    ///
+    /// Returns None, and drops the message, if the next one cannot be made to fit.
+    pub(super) fn take_messages(&mut self, peer: MemberId, reassembles: bool) -> Option<Vec<Vec<u8>>> {
         let Some(waiting) = self.outbox.get_mut(&peer) else {
-            return Vec::new();
+            return Some(Vec::new());
         };
+        if let Some(large) = waiting.pop_front_if(|next| next.len() > MESSAGE_MAX_BYTES) {
+            let parts = match reassembles {
+                true => fragment::split(&large),
+                false => vec![fragment::shrink(&large)?],
+            };
+            parts.into_iter().rev().for_each(|part| waiting.push_front(part));
+        }
         let mut taken = Vec::new();
         let mut bytes = 0;
         while let Some(next) = waiting.front() {
             bytes += next.len();
-            if bytes > limit && !taken.is_empty() {
+            if bytes > MESSAGE_MAX_BYTES {
                 break;
             }
             taken.extend(waiting.pop_front());
         }
-        taken
+        Some(taken)
     }
 
     /// A peer could not be reached.

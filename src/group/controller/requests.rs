@@ -9,6 +9,7 @@ use pg_ha_model::group::{
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp};
 use serde_json::{Value, json};
 
+use super::dsn;
 use super::raft::{self, Core};
 use crate::group::membership;
 use crate::pg;
@@ -70,17 +71,10 @@ pub(super) struct Requests {
     pending: Vec<Pending>,
 }
 
-/// What a request needs besides the group's state.
-pub(super) struct Here<'a> {
-    pub(super) core: Option<&'a Core>,
-    /// Rows of `ha.explain_failover`.
-    pub(super) candidates: Value,
-}
-
 impl Requests {
     /// Takes a request; answers it at once where nothing has to be decided. What concerns more than the group's log is
     /// given back.
-    pub(super) fn take(&mut self, taken: Taken, content: &[u8], here: &Here<'_>) -> Option<(Taken, Request)> {
+    pub(super) fn take(&mut self, taken: Taken, content: &[u8], core: Option<&Core>) -> Option<Request> {
         let request: Request = match serde_json::from_slice(content) {
             Ok(request) => request,
             Err(error) => {
@@ -91,9 +85,13 @@ impl Requests {
         };
         if matches!(
             request,
-            Request::Promote { force: true, .. } | Request::Rejoin { .. }
+            Request::Promote { force: true, .. }
+                | Request::Rejoin { .. }
+                | Request::RepairDsn { .. }
+                | Request::Members
+                | Request::Explain(_)
         ) {
-            return Some((taken, request));
+            return Some(request);
         }
         if let Request::AddMember(new) = &request
             && let Err(error) = membership::remember_uid(new.node_id, &new.node_uid)
@@ -102,7 +100,7 @@ impl Requests {
             reply(taken, &Err(refused));
             return None;
         }
-        match begin(request, here) {
+        match begin(request, core) {
             Begun::Done(outcome) => reply(taken, &outcome),
             Begun::Propose(command, goal) => self.wait_for(taken, Some(command), goal),
         }
@@ -356,8 +354,8 @@ enum Begun {
     Propose(Command, Goal),
 }
 
-fn begin(request: Request, here: &Here<'_>) -> Begun {
-    let Some(state) = here.core.and_then(Core::state) else {
+fn begin(request: Request, core: Option<&Core>) -> Begun {
+    let Some(state) = core.and_then(Core::state) else {
         return Begun::Done(Err(no_member()));
     };
     let settled = |goal: &Goal| reached(goal, state).is_some();
@@ -420,7 +418,9 @@ fn begin(request: Request, here: &Here<'_>) -> Begun {
             }
         }
         // The controller sees to it.
-        Request::Rejoin { .. } => Begun::Done(Err(no_member())),
+        Request::Rejoin { .. } | Request::RepairDsn { .. } | Request::Members | Request::Explain(_) => {
+            Begun::Done(Err(no_member()))
+        }
         Request::Settings => Begun::Done(Ok(json!(
             SETTINGS
                 .iter()
@@ -433,7 +433,6 @@ fn begin(request: Request, here: &Here<'_>) -> Begun {
                 .collect::<Vec<_>>()
         ))),
         Request::History => Begun::Done(Ok(history(state))),
-        Request::Explain => Begun::Done(Ok(here.candidates.clone())),
     }
 }
 
@@ -463,7 +462,7 @@ fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, Refused> {
         .copied()
         .unwrap_or(0)
         .saturating_add(1);
-    Ok(Member {
+    let member = Member {
         id: MemberId { node, incarnation },
         name: new.node_name.clone(),
         kind: if new.witness {
@@ -478,19 +477,25 @@ fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, Refused> {
         nofailover: false,
         noloadbalance: false,
         nosync: false,
-    })
+    };
+    dsn::check_length(state, &member, &member.dsn)?;
+    Ok(member)
 }
 
 fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> Begun {
-    let Some(node) = NodeId::new(node_id)
+    let Some(member) = NodeId::new(node_id)
         .ok()
-        .filter(|node| state.members.contains_key(node))
+        .and_then(|node| state.members.get(&node))
     else {
         // A node of another group.
         return Begun::Done(Ok(Value::Bool(false)));
     };
+    let node = member.id.node;
     let change = match (option, value) {
-        ("dsn", dsn) => MemberChange::Dsn(dsn.to_owned()),
+        ("dsn", dsn) => match dsn::check_length(state, member, dsn) {
+            Ok(()) => MemberChange::Dsn(dsn.to_owned()),
+            Err(refused) => return Begun::Done(Err(refused)),
+        },
         ("region", region) => MemberChange::Region(region.to_owned()),
         ("priority", text) => match text.parse() {
             Ok(priority) if priority <= 1000 => MemberChange::Priority(priority),

@@ -7,24 +7,22 @@ use pg_ha_consensus::Fault;
 use pg_ha_failover::{Action, Input, Message};
 use pg_ha_model::group::{MemberId, MemberKind};
 use pg_ha_model::{NodeId, PgTimestamp};
-use serde_json::Value;
 
 use super::join::Refusal;
-use super::requests::{self, Here};
+use super::requests;
 use super::status::Heard;
 use super::transport::packet::{Packet, VERSION, Verdict, from_hex, to_hex};
 use super::{Controller, Part, now, observe, raft};
 use crate::group::membership;
 use crate::pg;
-use crate::shmem::layout::MAX_MAIL_BYTES;
 use crate::shmem::mailbox;
-use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION};
+use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION, MemberFault, Outcome, Request};
 
 /// Most messages of the rules that wait for one peer; the oldest go first.
 const MAX_WAITING: usize = 64;
-/// Hexadecimal doubles what is packed, and there is more in a packet.
-const MAX_PACKED: usize = MAX_MAIL_BYTES / 2 - 8 * 1024;
-/// Most bytes of the consensus in a packet that tells of slots as well.
+/// Most bytes of those messages in a packet. The newest are sent, since they supersede the older ones.
+const MAX_FAILOVER_BYTES: usize = 4 * 1024;
+/// Most bytes of messages in a packet that tells of slots as well.
 const MAX_BESIDE_SLOTS: usize = 4 * 1024;
 
 impl Controller {
@@ -69,15 +67,28 @@ impl Controller {
 
     /// Everything there is for a member.
     fn packet(&mut self, to: MemberId) -> Option<Packet> {
-        let failover: Vec<Vec<u8>> = self
+        let mut failover: Vec<Vec<u8>> = self
             .outbox
             .get_mut(&to.node)
             .map(|waiting| waiting.drain(..).collect())
             .unwrap_or_default();
+        while failover.len() > 1 && failover.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
+            failover.remove(0);
+        }
         let vitals = observe::vitals(&self.status, &mut self.observer);
-        let part = self.part.as_mut()?;
-        let consensus = part.core.take_messages(to, MAX_PACKED);
-        let taken: usize = consensus.iter().map(Vec::len).sum();
+        let reassembles = self
+            .heard
+            .get(&to.node)
+            .is_some_and(|heard| heard.vitals.reassembles);
+        let consensus = self.part.as_mut()?.core.take_messages(to, reassembles);
+        if consensus.is_none() {
+            self.complain(format!(
+                "node {} cannot catch up: the group's state is too large for pg_ha 0.1.0; upgrade that member",
+                to.node
+            ));
+        }
+        let consensus = consensus.unwrap_or_default();
+        let taken: usize = consensus.iter().chain(&failover).map(Vec::len).sum();
         let (offer, copies, piece) = if taken <= MAX_BESIDE_SLOTS {
             self.slot_news(to.node)
         } else {
@@ -125,12 +136,15 @@ impl Controller {
                     mailbox::answer(taken, &answer.encode());
                 }
                 Some((&FROM_SESSION, bytes)) => {
-                    let here = Here {
-                        core: self.part.as_ref().map(|part| &part.core),
-                        candidates: self.candidates(),
-                    };
-                    if let Some((taken, request)) = self.requests.take(taken, bytes, &here) {
-                        self.take_own_request(taken, request);
+                    let core = self.part.as_ref().map(|part| &part.core);
+                    match self.requests.take(taken, bytes, core) {
+                        Some(Request::Members) => requests::reply(taken, &self.member_infos()),
+                        Some(Request::Explain(faults)) => requests::reply(taken, &self.candidates(faults)),
+                        Some(Request::RepairDsn { node_id, dsn }) => {
+                            requests::reply(taken, &self.repair_dsn(node_id, dsn));
+                        }
+                        Some(request) => self.take_own_request(taken, request),
+                        None => {}
                     }
                 }
                 _ => mailbox::answer(taken, &[]),
@@ -139,17 +153,20 @@ impl Controller {
     }
 
     /// Rows of `ha.explain_failover`.
-    fn candidates(&self) -> Value {
-        let Some(part) = &self.part else {
-            return Value::Array(Vec::new());
-        };
+    fn candidates(&self, faults: Vec<(u32, MemberFault)>) -> Outcome {
+        let part = self.part.as_ref().filter(|part| part.state().is_some());
+        let part = part.ok_or_else(requests::no_member)?;
+        let impairments = faults
+            .into_iter()
+            .filter_map(|(node, fault)| Some((NodeId::new(node).ok()?, fault.into())));
         let name = |node: NodeId| {
             part.state()
                 .and_then(|state| state.members.get(&node))
                 .map_or_else(|| node.to_string(), |member| member.name.clone())
         };
-        part.rules
-            .explain()
+        Ok(part
+            .rules
+            .explain_with(impairments.collect())
             .into_iter()
             .map(|row| {
                 serde_json::json!({
@@ -162,7 +179,7 @@ impl Controller {
                     "priority": row.priority,
                 })
             })
-            .collect()
+            .collect())
     }
 
     /// A question of another member's controller, and the answer.
@@ -267,7 +284,7 @@ impl Controller {
         );
         for text in &packet.consensus {
             let Some(bytes) = from_hex(text) else { continue };
-            let received = self.part.as_mut().map(|part| part.core.receive(&bytes));
+            let received = self.part.as_mut().map(|part| part.core.receive(from.node, bytes));
             if let Some(Err(error)) = received {
                 if matches!(
                     &error,
@@ -306,6 +323,7 @@ impl Controller {
 
     /// Answers sessions that wait for the group.
     pub(super) fn pursue_requests(&mut self) {
+        self.pursue_repairs();
         let leaving = self.is_stopping();
         let Some(Part { core, rules, .. }) = &mut self.part else {
             return;

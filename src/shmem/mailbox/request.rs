@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pg_ha_failover::Impairment;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -25,6 +26,54 @@ pub(crate) struct NewMember {
     pub(crate) priority: u32,
     /// It votes only, and has no data.
     pub(crate) witness: bool,
+}
+
+/// How long a backend waits for what the controller knows without asking the group.
+pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member, as the local controller reaches it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct MemberInfo {
+    pub(crate) node_id: u32,
+    pub(crate) name: String,
+    pub(crate) dsn: String,
+    /// `dsn` was set here without a quorum, and the group does not have it yet.
+    pub(crate) repairing: bool,
+    /// By how much the group's DSN of the member is too long to stream with.
+    pub(crate) excess_bytes: usize,
+    pub(crate) is_local: bool,
+    pub(crate) is_witness: bool,
+    /// It is another member, and a connection to it would probably not have to wait.
+    pub(crate) responds: bool,
+}
+
+/// An [`Impairment`] as requests and control packets carry it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberFault {
+    pub(crate) reason: String,
+    cannot_vote: bool,
+}
+
+impl MemberFault {
+    pub(crate) fn state_directory(error: &str) -> MemberFault {
+        MemberFault {
+            reason: format!("its state directory is not writable: {error}"),
+            cannot_vote: true,
+        }
+    }
+
+    pub(crate) fn paused_replay() -> MemberFault {
+        MemberFault {
+            reason: "its WAL replay is paused".to_owned(),
+            cannot_vote: false,
+        }
+    }
+}
+
+impl From<MemberFault> for Impairment {
+    fn from(MemberFault { reason, cannot_vote }: MemberFault) -> Impairment {
+        Impairment { reason, cannot_vote }
+    }
 }
 
 /// A request.
@@ -59,7 +108,15 @@ pub(crate) enum Request {
     },
     Settings,
     History,
-    Explain,
+    /// The rows of `ha.explain_failover`, given the faults that the backend has found, by node id.
+    Explain(Vec<(u32, MemberFault)>),
+    /// A list of [`MemberInfo`].
+    Members,
+    /// Changes a member's DSN here at once, and in the group when it has a quorum.
+    RepairDsn {
+        node_id: u32,
+        dsn: String,
+    },
 }
 
 /// An error from the controller, for the session to raise.
@@ -112,6 +169,20 @@ pub(crate) fn ask(request: &Request, timeout: Duration) -> Answer<Value> {
         .detail("Whether it carried the request out is not known.")
         .hint("Look at ha.status, and try again.")),
     }
+}
+
+/// The members of the local group.
+pub(crate) fn members() -> Answer<Vec<MemberInfo>> {
+    serde_json::from_value(ask(&Request::Members, LOCAL_TIMEOUT)?).map_err(unreadable)
+}
+
+/// The error for an answer of an unexpected form.
+pub(crate) fn unreadable(error: serde_json::Error) -> Report {
+    Report::new(
+        Code::ERRCODE_INTERNAL_ERROR,
+        "could not read the controller's answer",
+    )
+    .detail(error.to_string())
 }
 
 fn report(refused: Refused) -> Report {

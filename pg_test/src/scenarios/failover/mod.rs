@@ -1,6 +1,7 @@
 //! Failover: groups of a primary and its physical standbys.
 
 pub(crate) mod fence;
+pub(crate) mod health;
 pub(crate) mod incomplete_rewind;
 pub(crate) mod interrupted;
 pub(crate) mod least_privilege;
@@ -37,6 +38,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     restart::SCENARIOS,
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
+    health::SCENARIOS,
     policy::SCENARIOS,
     pair::SCENARIOS,
     silent_member::SCENARIOS,

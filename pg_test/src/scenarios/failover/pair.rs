@@ -72,13 +72,6 @@ const ROOM: &str = "the same room for replication as here";
 
 fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
-    wait_complaints(
-        one,
-        database,
-        &[format!(
-            "member \"n2\": settings | max_wal_senders is 25 there, 20 here | {ROOM}"
-        )],
-    )?;
     let mut wanted = vec![
         "ha.restart_command | empty | a command, since ha.restart_method is command".to_owned(),
         "hot_standby_feedback | off | on".to_owned(),
@@ -91,7 +84,18 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
     if two.text(database, "SHOW data_checksums")? == "off" {
         wanted.push("wal_log_hints | off | on, or data checksums".to_owned());
     }
-    wait_complaints(two, database, &wanted)
+    wait_complaints(two, database, &wanted)?;
+    // The primary shows them too, but makes the comparison from its own side.
+    wanted.retain(|finding| !finding.starts_with("member"));
+    wanted.push(format!(
+        "settings | max_wal_senders is 25 there, 20 here | {ROOM}"
+    ));
+    wanted.sort();
+    let on_primary: Vec<String> = wanted
+        .iter()
+        .map(|finding| format!("member \"n2\": {finding}"))
+        .collect();
+    wait_complaints(one, database, &on_primary)
 }
 
 /// The role that members connect as is limited, or finds no place.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::pg::slot::logical::LogicalSlot;
+use crate::shmem::mailbox::request::MemberFault;
 
 /// The version of this form. A controller refuses others with a sentence.
 pub(crate) const VERSION: u32 = 1;
@@ -31,6 +32,12 @@ pub(crate) struct Vitals {
     /// The oldest WAL that is still here; 0: not known.
     #[serde(default)]
     pub(crate) oldest_wal: u64,
+    /// Why the member may fail to take over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fault: Option<MemberFault>,
+    /// The member reassembles fragmented Raft messages. Release 0.1.0 does not.
+    #[serde(default)]
+    pub(crate) reassembles: bool,
 }
 
 /// What a new member needs to know of itself.

@@ -1,0 +1,205 @@
+//! Members' connection strings: their length limit, and their repair without a quorum.
+//!
+//! The group's log holds the DSNs, so changing one needs a quorum, which needs working DSNs. A repair breaks the cycle: this
+//! member dials the new DSN at once and proposes it until the group has it. One member that reaches the others is enough,
+//! because a connection carries messages both ways.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Command, GroupState, Member, MemberChange, MemberId, MemberKind, TEXT_MAX_BYTES};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::requests::no_member;
+use super::transport::Health;
+use super::{Controller, Part, application_name};
+use crate::group::rejoin::journal::{read_json, write_json};
+use crate::node::state_dir;
+use crate::shmem;
+use crate::shmem::mailbox::request::{MemberInfo, Outcome, Refused};
+
+/// PostgreSQL silently cuts `primary_conninfo` to MAXCONNINFO - 1 bytes.
+const PRIMARY_CONNINFO_MAX_BYTES: usize = 1023;
+const PROPOSAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// By how many bytes a member's DSN is too long for standbys to stream from it.
+fn excess_bytes(state: &GroupState, member: &Member) -> usize {
+    if member.kind == MemberKind::Witness {
+        return member.dsn.len().saturating_sub(TEXT_MAX_BYTES);
+    }
+    // The standby with the longest application name.
+    let standby = MemberId {
+        node: NodeId::MAX,
+        incarnation: 1,
+    };
+    application_name::upstream_conninfo(state, standby, member).map_or(0, |conninfo| {
+        conninfo.len().saturating_sub(PRIMARY_CONNINFO_MAX_BYTES)
+    })
+}
+
+/// Rejects `dsn` for a member if standbys could not stream with it.
+pub(super) fn check_length(state: &GroupState, member: &Member, dsn: &str) -> Result<(), Refused> {
+    let changed = Member {
+        dsn: dsn.to_owned(),
+        ..member.clone()
+    };
+    match excess_bytes(state, &changed) {
+        0 => Ok(()),
+        excess => Err(
+            Refused::new("22023", format!("DSN of node \"{}\" is too long", member.name))
+                .detail(format!(
+                    "It exceeds the limit by {excess} bytes. A standby's \"primary_conninfo\" holds \
+                 {PRIMARY_CONNINFO_MAX_BYTES} bytes, including the options that pg_ha adds."
+                ))
+                .hint("Shorten the DSN, for example by moving options to a connection service file."),
+        ),
+    }
+}
+
+/// A DSN that this member uses before the group has agreed on it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Repair {
+    /// The repair ends when the group has any other DSN than this, so that it cannot undo a later change.
+    replaces: String,
+    dsn: String,
+}
+
+/// The pending repairs. They are kept in the file `dsn-repairs` of the state directory.
+#[derive(Default)]
+pub(super) struct Repairs {
+    by_node: BTreeMap<u32, Repair>,
+    proposed_at: Option<Instant>,
+    /// The group's DSNs when the supervisor was last woken for them.
+    announced: Vec<String>,
+}
+
+fn path() -> PathBuf {
+    state_dir::directory().join("dsn-repairs")
+}
+
+fn save(repairs: &BTreeMap<u32, Repair>) -> Result<(), state_dir::Error> {
+    if repairs.is_empty() {
+        state_dir::remove(&path())
+    } else {
+        write_json(&path(), repairs)
+    }
+}
+
+impl Repairs {
+    pub(super) fn load() -> Repairs {
+        let by_node = read_json(&path()).unwrap_or_else(|error| {
+            pgrx::log!("pg_ha controller: ignoring DSNs that were set without a quorum: {error}");
+            None
+        });
+        Repairs {
+            by_node: by_node.unwrap_or_default(),
+            ..Repairs::default()
+        }
+    }
+
+    fn pending(&self, member: &Member) -> Option<&Repair> {
+        self.by_node
+            .get(&u32::from(member.id.node.get()))
+            .filter(|repair| repair.replaces == member.dsn && repair.dsn != member.dsn)
+    }
+
+    /// The DSN that this member dials.
+    pub(super) fn dsn_of(&self, member: &Member) -> String {
+        self.pending(member)
+            .map_or(&member.dsn, |repair| &repair.dsn)
+            .clone()
+    }
+}
+
+impl Controller {
+    /// Starts a repair, for `ha.node_set`.
+    pub(super) fn repair_dsn(&mut self, node_id: u32, dsn: String) -> Outcome {
+        let state = self.part.as_ref().and_then(Part::state).ok_or_else(no_member)?;
+        let member = NodeId::new(node_id)
+            .ok()
+            .and_then(|node| state.members.get(&node))
+            .ok_or_else(|| Refused::new("42704", format!("node {node_id} is not a member of the group")))?;
+        check_length(state, member, &dsn)?;
+        let mut repairs = self.repairs.by_node.clone();
+        let replaces = member.dsn.clone();
+        repairs.insert(node_id, Repair { replaces, dsn });
+        save(&repairs).map_err(|error| {
+            Refused::new("58030", "could not store the DSN")
+                .detail(error.to_string())
+                .hint("Check the free space and the permissions of the state directory.")
+        })?;
+        self.repairs.by_node = repairs;
+        self.members_changed();
+        Ok(Value::Null)
+    }
+
+    /// Proposes the pending repairs and removes the finished ones.
+    pub(super) fn pursue_repairs(&mut self) {
+        let Some(state) = self.part.as_ref().and_then(Part::state) else {
+            return;
+        };
+        let repairs = &mut self.repairs;
+        let dsns = || state.members.values().map(|member| &member.dsn);
+        if state.members.len() > 1 && !dsns().eq(&repairs.announced) {
+            // The supervisor copies them to the catalog.
+            repairs.announced = dsns().cloned().collect();
+            shmem::catalog_changed();
+        }
+        if repairs.by_node.is_empty()
+            || repairs
+                .proposed_at
+                .is_some_and(|at| at.elapsed() < PROPOSAL_INTERVAL)
+        {
+            return;
+        }
+        repairs.proposed_at = Some(Instant::now());
+        let pending: Vec<(NodeId, Repair)> = state
+            .members
+            .values()
+            .filter_map(|member| Some((member.id.node, repairs.pending(member)?.clone())))
+            .collect();
+        if pending.len() < repairs.by_node.len() {
+            repairs.by_node = pending
+                .iter()
+                .map(|(node, repair)| (u32::from(node.get()), repair.clone()))
+                .collect();
+            if let Err(error) = save(&repairs.by_node) {
+                self.complain(error.to_string());
+            }
+        }
+        for (node, repair) in pending {
+            let change = MemberChange::Dsn(repair.dsn);
+            let command = Command::SetMember { node, change };
+            if let Some(Err(error)) = self.part.as_mut().map(|part| part.core.propose(&command)) {
+                self.broken(&error);
+            }
+        }
+    }
+
+    /// The members and how this one reaches them.
+    pub(super) fn member_infos(&self) -> Outcome {
+        let part = self.part.as_ref().ok_or_else(no_member)?;
+        let state = part.state().ok_or_else(no_member)?;
+        let infos: Vec<MemberInfo> = state
+            .members
+            .iter()
+            .map(|(node, member)| MemberInfo {
+                node_id: u32::from(node.get()),
+                name: member.name.clone(),
+                dsn: self.repairs.dsn_of(member),
+                repairing: self.repairs.pending(member).is_some(),
+                excess_bytes: excess_bytes(state, member),
+                is_local: member.id == part.me,
+                is_witness: member.kind == MemberKind::Witness,
+                // A server whose controller keeps failing looks like one that starts.
+                responds: self.peers.get(node).is_some_and(|peer| {
+                    peer.health == Health::Starting || peer.health == Health::Accepting && self.answers(*node)
+                }),
+            })
+            .collect();
+        Ok(json!(infos))
+    }
+}

@@ -1,0 +1,144 @@
+//! The controller's checks for faults that would keep this member from taking over: a state directory that cannot be
+//! written, and paused replay. The result travels with every packet.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::{Impairment, Impairments};
+use pg_ha_model::group::MemberKind;
+use pgrx::prelude::*;
+
+use super::{Controller, Part};
+use crate::group::recovery_settings;
+use crate::node::events::{self, Severity};
+use crate::node::state_dir;
+use crate::pg::thread;
+use crate::shmem::mailbox::request::MemberFault;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A probe that takes this long has met a disk that hangs.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Standbys restart this far apart, so that the primary keeps its majority.
+const RESTART_STAGGER: Duration = Duration::from_secs(2);
+/// The time after which a restart that did not happen is tried again.
+const RESTART_RETRY: Duration = Duration::from_secs(10);
+
+/// The state of the checks.
+#[derive(Default)]
+pub(super) struct Monitor {
+    /// The probe in progress. It runs in a thread, because the disk may hang.
+    probe: Option<JoinHandle<Result<(), state_dir::Error>>>,
+    probed_at: Option<Instant>,
+    write_error: Option<String>,
+    /// Since when replay has been waiting for higher settings.
+    shortfall_since: Option<Instant>,
+    restarted_at: Option<Instant>,
+}
+
+impl Monitor {
+    fn probe_state_directory(&mut self) {
+        if let Some(probe) = self.probe.take_if(|probe| probe.is_finished()) {
+            self.write_error = probe
+                .join()
+                .ok()
+                .and_then(Result::err)
+                .map(|error| error.to_string());
+        }
+        let age = self.probed_at.map_or(Duration::MAX, |at| at.elapsed());
+        if self.probe.is_some() {
+            if age >= PROBE_TIMEOUT {
+                self.write_error = Some("the disk does not respond".to_owned());
+            }
+        } else if age >= PROBE_INTERVAL {
+            let directory = state_dir::directory();
+            self.probed_at = Some(Instant::now());
+            self.probe = thread::spawn(move || state_dir::probe_at(&directory)).ok();
+        }
+    }
+}
+
+impl Controller {
+    /// Checks this member, and returns the impairments of all members.
+    pub(super) fn check_impairments(&mut self) -> Impairments {
+        let Some(me) = self
+            .part
+            .as_ref()
+            .filter(|part| part.has_others())
+            .map(|part| part.me.node)
+        else {
+            self.observer.fault = None;
+            return Impairments::new();
+        };
+        self.monitor.probe_state_directory();
+        let paused = recovery_settings::is_replay_paused();
+        self.restart_for_settings(paused);
+        let fault = match &self.monitor.write_error {
+            Some(error) => Some(MemberFault::state_directory(error)),
+            None => paused.then(MemberFault::paused_replay),
+        };
+        if let Some(fault) = fault.as_ref().filter(|_| fault != self.observer.fault) {
+            self.complain(format!(
+                "this member may be unable to take over: {}",
+                fault.reason
+            ));
+        }
+        self.observer.fault = fault;
+        let others = self
+            .heard
+            .iter()
+            .map(|(node, heard)| (*node, &heard.vitals.fault));
+        others
+            .chain([(me, &self.observer.fault)])
+            .filter_map(|(node, fault)| Some((node, Impairment::from(fault.clone()?))))
+            .collect()
+    }
+
+    /// Restarts a standby whose replay waits for higher settings. It gets them as it starts.
+    fn restart_for_settings(&mut self, paused: bool) {
+        let shortfalls = if paused {
+            recovery_settings::shortfalls()
+        } else {
+            Vec::new()
+        };
+        if shortfalls.is_empty() {
+            self.monitor.shortfall_since = None;
+            return;
+        }
+        let since = *self.monitor.shortfall_since.get_or_insert_with(Instant::now);
+        let just_tried = self
+            .monitor
+            .restarted_at
+            .is_some_and(|at| at.elapsed() < RESTART_RETRY);
+        if self.is_stopping() || just_tried || since.elapsed() < self.restart_delay() {
+            return;
+        }
+        self.monitor.restarted_at = Some(Instant::now());
+        let shortfalls: Vec<String> = shortfalls.iter().map(ToString::to_string).collect();
+        let message = format!("restarting to resume recovery: {}", shortfalls.join("; "));
+        log!("pg_ha controller: {message}");
+        events::record(
+            "settings_raised",
+            Severity::Warning,
+            &message,
+            serde_json::json!({}),
+        );
+        if let Err(report) = self.restart_server(&[]) {
+            self.complain(report.message().to_owned());
+        }
+    }
+
+    /// Standbys restart in the order of their ids. Without a working primary there is no majority to protect.
+    fn restart_delay(&self) -> Duration {
+        let me = self.part.as_ref().map(|part| part.me.node);
+        let Some(state) = self.part.as_ref().and_then(Part::state) else {
+            return Duration::ZERO;
+        };
+        let Some(primary) = state.confirmed().filter(|primary| self.answers(*primary)) else {
+            return Duration::ZERO;
+        };
+        let earlier = state.members.iter().filter(|(node, member)| {
+            member.kind == MemberKind::Data && **node != primary && Some(**node) < me
+        });
+        RESTART_STAGGER * earlier.count() as u32
+    }
+}
