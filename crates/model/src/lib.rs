@@ -13,6 +13,7 @@ pub mod position;
 pub mod raw_text;
 pub mod record;
 pub mod slot_name;
+pub mod text;
 pub mod time;
 pub mod wire;
 
