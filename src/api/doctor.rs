@@ -5,6 +5,7 @@ mod archive;
 pub(crate) mod connection;
 pub(crate) mod group;
 mod member;
+mod rejoin;
 mod replication;
 mod runtime;
 pub(crate) mod server;

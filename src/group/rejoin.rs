@@ -8,8 +8,11 @@
 mod basebackup;
 mod diverged_wal;
 pub(crate) mod journal;
+pub(crate) mod obstacles;
 mod pgdata;
 mod rewind;
+mod staging;
+mod startup_status;
 mod subprocess;
 
 use std::fs;
@@ -32,6 +35,7 @@ use crate::pg::server;
 use crate::pg::wal::{self, files};
 use journal::{Incomplete, Rejoin, Step};
 use restart::HeldRequests;
+use staging::{CLONE, REWIND};
 use subprocess::is_out_of_reach;
 
 /// How often data that are half rewound are copied anew, where that fails though others can be reached, before the server
@@ -53,9 +57,10 @@ pub(crate) const REWIND_SLOT: &str = "ha_rewind";
 /// the process becomes a new server, since this one has read files that are others now.
 pub(crate) fn run_pending() -> Answer<()> {
     if journal::rejoin()?.is_none() {
-        return Ok(());
+        return reject_orphaned_rewind();
     }
     let _until_done = HeldRequests::hold();
+    let _listening = startup_status::Listening::start();
     loop {
         let Some(mut rejoin) = journal::rejoin()? else {
             return Ok(());
@@ -73,7 +78,9 @@ pub(crate) fn run_pending() -> Answer<()> {
                 advance(&mut rejoin, Step::Moving)?;
             }
             Step::Moving => {
-                basebackup::move_new().map_err(refused("fill", &server::data_directory()))?;
+                CLONE
+                    .install()
+                    .map_err(refused("fill", &server::data_directory()))?;
                 advance(&mut rejoin, Step::Rewound)?;
             }
             Step::Rewound => {
@@ -90,8 +97,30 @@ pub(crate) fn run_pending() -> Answer<()> {
     }
 }
 
-/// Nothing is changed yet: looks whether the rewind can work, and keeps this member's own files. False: it cannot, and
-/// the server starts as it is.
+/// Without the journal there is no way to know whether the data in the staging directory is usable.
+fn reject_orphaned_rewind() -> Answer<()> {
+    if !REWIND.path().exists() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_DATA_CORRUPTED,
+        "cannot start after an interrupted rewind",
+    )
+    .detail(format!(
+        "Directory \"{}\" exists, but the state directory has no record of the rewind.",
+        REWIND.path().display()
+    ))
+    .hint("Replace the data directory with a new base backup of another member."))
+}
+
+/// Moves the data out of the staging directory of a rewind that is finished, or has not changed anything.
+fn leave_staging() -> Answer<()> {
+    REWIND
+        .install()
+        .map_err(refused("move files out of", &REWIND.path()))
+}
+
+/// Checks whether the rewind can work, without changing any data. False: it cannot, and the server starts as it is.
 fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
     if rejoin.attempts == 0 {
         log(&format!(
@@ -99,8 +128,15 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
             rejoin.source_name
         ));
     }
-    let data = server::data_directory();
-    pgdata::keep().map_err(refused("keep the configuration files of", &data))?;
+    leave_staging()?;
+    pgdata::remove(&journal::kept_files()).map_err(refused("remove", &journal::kept_files()))?;
+    if let Some(location) = obstacles::misplaced_tablespace() {
+        let reason = format!(
+            "Tablespace location \"{}\" is inside one of PostgreSQL's own directories.",
+            location.display()
+        );
+        return give_up(rejoin, "a rejoin", &reason);
+    }
     if rejoin.clone {
         return copy_anew(rejoin);
     }
@@ -138,7 +174,7 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
 fn copy_anew(rejoin: &mut Rejoin) -> Answer<bool> {
     match basebackup::take_backup(&rejoin.source_dsn) {
         Ok(output) => {
-            diverged_wal::keep(diverged_wal::fork_from(&basebackup::backup()));
+            diverged_wal::keep(diverged_wal::fork_from(&CLONE.path()));
             made_anew(&rejoin.source_name, &output);
             advance(rejoin, Step::Removing)?;
             Ok(true)
@@ -164,11 +200,12 @@ fn advance(rejoin: &mut Rejoin, step: Step) -> Answer<()> {
 /// Nothing was changed. The source is tried again for a while; then the server starts as it is, and its controller
 /// plans anew by what the group says then.
 fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
+    leave_staging()?;
     rejoin.attempts += 1;
     let out_of_reach = is_out_of_reach(output);
     if out_of_reach && rejoin.attempts < MAX_CALLS && !server::asked_to_end() {
         advance(rejoin, Step::Planned)?;
-        std::thread::sleep(PAUSE);
+        startup_status::pause(PAUSE);
         return Ok(true);
     }
     journal::forget_rejoin()?;
@@ -220,7 +257,7 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
                 // Nothing was changed: as if it had not been tried.
                 rejoin.clone = !is_out_of_reach(&output);
                 advance(rejoin, Step::Planned)?;
-                std::thread::sleep(PAUSE);
+                startup_status::pause(PAUSE);
             }
         }
     }
@@ -231,7 +268,7 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
 /// old ones are of no use any more, so that there is nothing to start with before that is through.
 fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     if !rejoin.clone {
-        pgdata::restore_configuration()
+        pgdata::restore_kept_files()
             .map_err(refused("restore the configuration in", &server::data_directory()))?;
         rejoin.clone = true;
         rejoin.attempts = 0;
@@ -284,7 +321,7 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     failed
         .hint("It is tried again until one of the members can be reached.")
         .log();
-    std::thread::sleep(if out_of_reach { LONG_PAUSE } else { PAUSE });
+    startup_status::pause(if out_of_reach { LONG_PAUSE } else { PAUSE });
     Ok(())
 }
 
@@ -324,7 +361,8 @@ pub(crate) fn forget_unused_timelines() -> Answer<()> {
 /// What is left once the data are those of the other history.
 fn finish(rejoin: &Rejoin) -> Answer<()> {
     let data = server::data_directory();
-    pgdata::restore().map_err(refused("restore the configuration files in", &data))?;
+    leave_staging()?;
+    pgdata::restore_kept_files().map_err(refused("restore the configuration files in", &data))?;
     change_settings(
         &rejoin
             .settings

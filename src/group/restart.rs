@@ -7,14 +7,14 @@
 
 pub(crate) mod systemd;
 
-use std::ffi::{CString, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::ffi::{CStr, CString};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use pg_ha_failover::rejoin::command_line;
 use pgrx::{pg_guard, pg_sys};
 
 use super::rejoin::journal;
@@ -56,34 +56,28 @@ pub(crate) fn is_starting_postmaster() -> bool {
         })
 }
 
-/// The words of the command line, with paths that were relative to where the server was started made absolute: it has
-/// moved into its data directory since.
+/// The command line, with absolute paths in place of relative ones.
 fn original_arguments() -> Option<Vec<CString>> {
     let line = std::fs::read("/proc/self/cmdline").ok()?;
     let mut words: Vec<Vec<u8>> = line.split(|byte| *byte == 0).map(<[u8]>::to_vec).collect();
     // The line ends with a zero byte.
     words.pop();
-    let mut index = 1;
-    while index < words.len() {
-        if words[index] == b"-D" && index + 1 < words.len() {
-            words[index + 1] = absolute(&words[index + 1]);
-            index += 1;
-        } else if let Some(path) = words[index].strip_prefix(b"-D") {
-            words[index] = [b"-D".as_slice(), &absolute(path)].concat();
-        }
-        index += 1;
-    }
+    let (program, data_directory) = (server::own_program(), server::data_directory());
+    // SAFETY: the postmaster sets these to absolute paths before it loads libraries, and never changes them.
+    let [config_file, hba_file, ident_file] = unsafe {
+        [pg_sys::ConfigFileName, pg_sys::HbaFileName, pg_sys::IdentFileName]
+            .map(|path| if path.is_null() { c"" } else { CStr::from_ptr(path) }.to_bytes())
+    };
+    let paths = command_line::Paths {
+        program: program.as_os_str().as_bytes(),
+        data_directory: data_directory.as_os_str().as_bytes(),
+        config_file,
+        hba_file,
+        ident_file,
+    };
+    let pgdata = std::env::var_os("PGDATA");
+    let words = command_line::with_absolute_paths(&words, pgdata.as_ref().map(|path| path.as_bytes()), paths);
     words.into_iter().map(|word| CString::new(word).ok()).collect()
-}
-
-/// A relative directory can only be the one that the server works in, whatever it was called there.
-fn absolute(path: &[u8]) -> Vec<u8> {
-    let path = PathBuf::from(OsString::from_vec(path.to_vec()));
-    if path.is_absolute() {
-        path.into_os_string().into_vec()
-    } else {
-        server::data_directory().into_os_string().into_vec()
-    }
 }
 
 #[pg_guard]

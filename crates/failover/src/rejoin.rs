@@ -1,6 +1,8 @@
 //! How a server comes back to the group's history: it follows where its WAL is a part of it, else it is rewound, and
 //! where that fails, cloned. Nothing stays where it is: each failure leads one step on, and a clone is tried again.
 
+pub mod command_line;
+
 use pg_ha_model::Timeline;
 use pg_ha_model::group::WalEnd;
 

@@ -17,6 +17,7 @@ use crate::pg::server;
 pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
     let mut checks = super::server::member_checks();
     checks.push(survives());
+    checks.extend(super::rejoin::checks());
     if guc::lacks_restart_command() {
         checks.push(Check::new(
             "ha.restart_command",

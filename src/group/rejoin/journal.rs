@@ -259,7 +259,7 @@ pub(crate) fn discarded_wal() -> PathBuf {
     directory().join("discarded")
 }
 
-/// Where the member's own files of the data directory are kept while it is rewound.
+/// Where release 0.1.0 kept copies of the member's own files during a rejoin.
 pub(crate) fn kept_files() -> PathBuf {
     directory().join("kept-files")
 }

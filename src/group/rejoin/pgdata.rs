@@ -1,163 +1,176 @@
-//! Files of the data directory: which are PostgreSQL's and which are this member's own, and putting those aside.
+//! The data directory: which of its entries are PostgreSQL's, and durable file operations on it.
+//!
+//! PostgreSQL's entries are a closed list. Everything else belongs to the member, whatever its name.
 
-use std::fs;
-use std::io;
+use std::ffi::OsString;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use fs_err as fs;
+use fs_err::os::unix::fs::OpenOptionsExt;
+use pgrx::pg_sys;
+
 use super::journal;
-use crate::pg::server;
+use crate::pg::{postmaster, server};
 
-/// Whether a file or directory at the top of the data directory is PostgreSQL's own, and so comes from the source.
-pub(super) fn is_servers_own(name: &str) -> bool {
-    const FILES: [&str; 13] = [
-        "PG_VERSION",
-        "backup_label",
-        "backup_label.old",
-        "backup_manifest",
-        "current_logfiles",
-        "postmaster.opts",
-        "postmaster.pid",
-        "promote",
-        "recovery.signal",
-        "standby.signal",
-        "tablespace_map",
-        "tablespace_map.old",
-        "log",
-    ];
-    FILES.contains(&name)
-        || ["base", "global"].contains(&name)
-        || (name.starts_with("pg_") && !name.ends_with(".conf"))
+pub(super) const WAL: &str = "pg_wal";
+pub(super) const TABLESPACES: &str = "pg_tblspc";
+pub(super) const CONTROL_FILE: &str = "global/pg_control";
+
+/// The directories that `initdb` creates, the same in PostgreSQL 15 to 18.
+pub(super) const DIRECTORIES: [&str; 17] = [
+    "base",
+    "global",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    TABLESPACES,
+    "pg_twophase",
+    WAL,
+    "pg_xact",
+];
+
+/// The files that describe a base backup or a rewind.
+pub(super) const BACKUP_FILES: [&str; 3] = ["backup_label", "backup_manifest", "tablespace_map"];
+
+/// A link in `pg_tblspc`.
+pub(super) struct Tablespace {
+    pub(super) oid: OsString,
+    pub(super) location: PathBuf,
 }
 
-/// pg_rewind and base backups bring the source's configuration files: this member's own are put aside first.
-pub(super) fn keep() -> io::Result<()> {
-    let (data, kept) = (server::data_directory(), journal::kept_files());
-    if kept.exists() {
-        fs::remove_dir_all(&kept)?;
+/// The tablespaces of a data directory.
+pub(super) fn tablespaces(data: &Path) -> io::Result<Vec<Tablespace>> {
+    let links = data.join(TABLESPACES);
+    let mut found = Vec::new();
+    for link in data_entries(&links)?.iter().filter(|path| path.is_symlink()) {
+        found.push(Tablespace {
+            oid: link.file_name().unwrap_or_default().to_owned(),
+            location: links.join(fs::read_link(link)?),
+        });
     }
-    fs::create_dir_all(&kept)?;
-    for entry in fs::read_dir(&data)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        if !is_servers_own(&name.to_string_lossy()) {
-            copy_all(&entry.path(), &kept.join(&name))?;
-        }
-    }
-    fs::File::open(&kept)?.sync_all()
+    Ok(found)
 }
 
-/// Puts this member's files back. The copies stay until the next rewind: they harm nobody.
-pub(super) fn restore() -> io::Result<()> {
-    let (data, kept) = (server::data_directory(), journal::kept_files());
-    for entry in fs::read_dir(&kept)? {
-        let entry = entry?;
-        let present = data.join(entry.file_name());
-        // One that is as it was keeps its owner, too.
-        let same = entry.file_type()?.is_file() && fs::read(&present).ok() == Some(fs::read(entry.path())?);
-        if !same {
-            copy_all(&entry.path(), &present)?;
-        }
-    }
-    fs::File::open(&data)?.sync_all()
+/// The one entry of a tablespace location that is this server's, such as `PG_15_202209061`.
+pub(super) fn version_directory() -> &'static str {
+    static NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    NAME.get_or_init(|| {
+        format!(
+            "PG_{}_{}",
+            pg_sys::PG_MAJORVERSION_NUM,
+            postmaster::catalog_version()
+        )
+    })
 }
 
-/// Puts back what a start reads of this member's configuration, as far as it is not there, while somebody may be replacing
-/// it by another member's.
-pub(super) fn restore_configuration() -> io::Result<()> {
-    let (data, kept) = (server::data_directory(), journal::kept_files());
-    let mut restored = Vec::new();
-    for entry in fs::read_dir(&kept)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        if !entry.file_type()?.is_file() || !name.to_string_lossy().ends_with(".conf") {
-            continue;
-        }
-        let (own, present) = (fs::read(entry.path())?, data.join(&name));
-        if fs::read(&present).ok().as_ref() != Some(&own) {
-            let (file, temporary) = write_beside(&present, &own)?;
-            fs::rename(temporary, &present)?;
-            restored.push(file);
-        }
-    }
-    if restored.is_empty() {
-        return Ok(());
-    }
-    // Only now, since this takes a while: we may be killed any moment.
-    restored.iter().try_for_each(fs::File::sync_all)?;
-    fs::File::open(&data)?.sync_all()
+/// The entries of one of PostgreSQL's directories, without the `lost+found` of a mount point.
+pub(super) fn data_entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let listing = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        listing => listing?,
+    };
+    let mut paths = listing
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| !path.ends_with("lost+found"));
+    Ok(paths)
 }
 
-pub(super) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
-    let kind = fs::symlink_metadata(from)?.file_type();
-    if kind.is_symlink() {
-        let target = fs::read_link(from)?;
-        if fs::symlink_metadata(to).is_ok() {
-            fs::remove_file(to)?;
+/// Removes PostgreSQL's files, except those that the postmaster needs to start and the links to tablespaces.
+pub(super) fn remove_data() -> io::Result<()> {
+    let data = server::data_directory();
+    for tablespace in tablespaces(&data)? {
+        remove(&tablespace.location.join(version_directory()))?;
+    }
+    for directory in DIRECTORIES {
+        for path in data_entries(&data.join(directory))? {
+            if path != data.join(CONTROL_FILE) && !(directory == TABLESPACES && path.is_symlink()) {
+                remove(&path)?;
+            }
         }
-        return std::os::unix::fs::symlink(target, to);
     }
-    if kind.is_dir() {
-        fs::create_dir_all(to)?;
-        for entry in fs::read_dir(from)? {
-            let entry = entry?;
-            copy_all(&entry.path(), &to.join(entry.file_name()))?;
-        }
-        return Ok(());
-    }
-    if !kind.is_file() {
-        return Ok(());
-    }
-    // Whoever is interrupted finds the old file or the new one.
-    let mut temporary = PathBuf::from(to).into_os_string();
-    temporary.push(".pg_ha");
-    // What an interruption left may be read-only.
-    remove_if_there(Path::new(&temporary))?;
-    fs::copy(from, &temporary)?;
-    fs::File::open(&temporary)?.sync_all()?;
-    fs::rename(&temporary, to)
+    BACKUP_FILES
+        .iter()
+        .try_for_each(|file| remove(&data.join(file)))?;
+    sync(&data)
 }
 
-/// Replaces a file: after a crash there is the old content or the new.
+/// Finishes a rejoin that release 0.1.0 began. It let `pg_rewind` overwrite the member's files, and kept copies of them in
+/// the state directory.
+pub(super) fn restore_kept_files() -> io::Result<()> {
+    fn restore(from: &Path, to: &Path) -> io::Result<()> {
+        for path in data_entries(from)? {
+            let name = path.file_name().unwrap_or_default();
+            if path.is_symlink() || name == version_directory() {
+                continue;
+            }
+            if path.is_dir() {
+                fs::create_dir_all(to.join(name))?;
+                restore(&path, &to.join(name))?;
+            } else {
+                copy_durably(&path, &to.join(name))?;
+            }
+        }
+        Ok(())
+    }
+    restore(&journal::kept_files(), &server::data_directory())?;
+    remove(&journal::kept_files())
+}
+
+/// Copies a file. After a crash the destination has the old content or the new.
+pub(super) fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
+    replace(to, |temporary| {
+        fs::copy(from, temporary)?;
+        sync(temporary)
+    })
+}
+
+/// Replaces a file's content. After a crash it has the old content or the new.
 pub(super) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
-    let (file, temporary) = write_beside(path, content)?;
-    file.sync_all()?;
+    replace(path, |temporary| {
+        let mut file = fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(temporary)?;
+        file.write_all(content)?;
+        file.sync_all()
+    })
+}
+
+fn replace(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    let temporary = path.with_added_extension("pg_ha");
+    remove(&temporary)?;
+    write(&temporary)?;
     fs::rename(&temporary, path)?;
-    match path.parent() {
-        Some(parent) => fs::File::open(parent)?.sync_all(),
-        None => Ok(()),
-    }
+    path.parent().map_or(Ok(()), sync)
 }
 
-fn remove_if_there(path: &Path) -> io::Result<bool> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        removed => removed.map(|()| true),
-    }
-}
-
-/// It is gone for good afterwards, whether or not it was there.
+/// Removes a file if it exists, and makes that durable.
 pub(super) fn remove_durably(path: &Path) -> io::Result<()> {
-    if !remove_if_there(path)? {
-        return Ok(());
-    }
-    match path.parent() {
-        Some(parent) => fs::File::open(parent)?.sync_all(),
-        None => Ok(()),
+    remove(path)?;
+    path.parent().map_or(Ok(()), sync)
+}
+
+/// Removes a file or a directory tree if it exists.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        _ => fs::remove_file(path),
     }
 }
 
-/// Writes what is to replace a file, under another name.
-fn write_beside(path: &Path, content: &[u8]) -> io::Result<(fs::File, PathBuf)> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
-    let mut temporary = PathBuf::from(path).into_os_string();
-    temporary.push(".pg_ha");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(content)?;
-    Ok((file, temporary.into()))
+/// Flushes a file or a directory to disk.
+pub(super) fn sync(path: &Path) -> io::Result<()> {
+    fs::File::open(path)?.sync_all()
 }

@@ -8,7 +8,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::journal::{self, Rejoin};
-use super::{pgdata, subprocess};
+use super::staging::REWIND;
+use super::subprocess;
 use crate::pg::server;
 
 /// What pg_rewind says, with `--progress`, right before it changes the first file.
@@ -18,6 +19,8 @@ const GRACE: Duration = Duration::from_secs(60);
 
 /// Looks whether a rewind can work, and changes nothing.
 pub(super) fn try_out(rejoin: &Rejoin) -> Result<String, String> {
+    // The output of an earlier run must not be taken for this one's.
+    journal::new_output().map_err(|error| error.to_string())?;
     // By then all has been read that the server has here. What is left of a dry run is to fetch what it then throws away,
     // which takes as long as the rewind.
     let is_enough = || journal::output().is_some_and(|output| output.contains(POINT_OF_NO_RETURN));
@@ -37,9 +40,6 @@ pub(super) fn try_out(rejoin: &Rejoin) -> Result<String, String> {
 pub(super) fn carry_out(rejoin: &Rejoin) -> Result<String, String> {
     let mut asked_to_end: Option<Instant> = None;
     run(rejoin, &["--progress"], || {
-        // The source's configuration is copied as well. A server that is started with that, should we die, may not know
-        // of its state directory, and so of what is left to do. What cannot be written now is tried again.
-        let _tried_again = pgdata::restore_configuration();
         !server::asked_to_end() || asked_to_end.get_or_insert_with(Instant::now).elapsed() < GRACE
     })
 }
@@ -50,19 +50,16 @@ pub(super) fn has_begun() -> bool {
 }
 
 fn run(rejoin: &Rejoin, how: &[&str], attend: impl FnMut() -> bool) -> Result<String, String> {
+    REWIND.move_data_in().map_err(|error| error.to_string())?;
     let mut command = Command::new(server::program("pg_rewind"));
     let source = subprocess::without_secrets(&rejoin.source_dsn, &mut command)?;
     command
         .args(how)
+        // A server that was not shut down cleanly is re-cloned instead.
+        .arg("--no-ensure-shutdown")
         .arg("--target-pgdata")
-        .arg(server::data_directory())
+        .arg(REWIND.path())
         .arg("--source-server")
         .arg(source);
-    if let Some(configuration) = server::setting("config_file") {
-        command.arg(format!("--config-file={configuration}"));
-    }
-    // A server for a single user, which pg_rewind starts after a crash, finds our process id in the lock file. It
-    // trusts its grandparent not to use the data directory meanwhile.
-    command.env("PG_GRANDPARENT_PID", std::process::id().to_string());
     subprocess::run("pg_rewind", &rejoin.source_dsn, &mut command, attend)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pg_ha_model::conninfo::Conninfo;
 
-use super::{journal, redacted};
+use super::{journal, redacted, startup_status};
 use crate::node::peer;
 use crate::pg::subprocess;
 
@@ -61,7 +61,7 @@ pub(super) fn run(
         .map_err(|error| not_started(&error))?;
     let mut ended = None;
     while ended.is_none() {
-        std::thread::sleep(LOOK);
+        startup_status::pause(LOOK);
         ended = child
             .try_wait()
             .map_err(|error| format!("{name} was lost: {error}"))?;

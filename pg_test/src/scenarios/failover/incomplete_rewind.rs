@@ -82,7 +82,10 @@ fn half_rewound(stage: &Stage) -> Result<()> {
         trial.takeover("a death with WAL that nobody else has", diverge, |old| {
             let own = configuration(old)?;
             let copying = stopped_while_it_copies(&trial, old)?;
-            wait_restored(old, &own)?;
+            ensure!(
+                configuration(old)? == own,
+                "pg_rewind has replaced the configuration"
+            );
             ensure!(process::is_alive(copying), "pg_rewind was not stopped");
             old.kill_server()?;
             old.start()
@@ -118,7 +121,10 @@ fn without_room(stage: &Stage) -> Result<()> {
             .exec(&trial.cluster.database, "DROP TABLE gone; CHECKPOINT")?;
         let (log, own) = (old.log_position(), configuration(old)?);
         stopped_while_it_copies(&trial, old)?;
-        wait_restored(old, &own)?;
+        ensure!(
+            configuration(old)? == own,
+            "pg_rewind has replaced the configuration"
+        );
         old.kill_server()?;
         // However much WAL there is. It goes with the old data.
         let _ballast = Ballast::leave(&old.data().join("base"), 30)?;
@@ -212,14 +218,6 @@ fn configuration(node: &Node) -> Result<Vec<String>> {
     .into_iter()
     .map(|name| Ok(fs::read_to_string(node.data().join(name))?))
     .collect()
-}
-
-/// What pg_rewind has replaced of that is put back meanwhile: or the next start would not know of pg_ha.
-fn wait_restored(node: &Node, own: &[String]) -> Result<()> {
-    wait::until("the configuration is this member's own", PATIENCE, || {
-        let found = configuration(node)?;
-        Ok(Probe::when(found == own, format!("{found:?}")))
-    })
 }
 
 fn has_empty_wal(node: &Node) -> Result<bool> {

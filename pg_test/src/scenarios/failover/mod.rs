@@ -8,6 +8,7 @@ pub(crate) mod least_privilege;
 pub(crate) mod membership;
 pub(crate) mod no_false_failover;
 pub(crate) mod operator_actions;
+pub(crate) mod own_files;
 pub(crate) mod pair;
 pub(crate) mod policy;
 pub(crate) mod primary_loss;
@@ -39,6 +40,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
     health::SCENARIOS,
+    own_files::SCENARIOS,
     policy::SCENARIOS,
     pair::SCENARIOS,
     silent_member::SCENARIOS,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 
 use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::cluster::Cluster;
@@ -15,7 +16,7 @@ use crate::harness::group;
 use crate::harness::install;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
-use crate::harness::sql::literal;
+use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -33,6 +34,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::Debian])
     .full_only(),
+    Scenario::new(
+        "group_restart_debian_rewind",
+        "pg_ctlcluster reports a failure for a server that rewinds and then comes up",
+        rewind_under_pg_ctlcluster,
+    )
+    .needs(&[Need::Debian]),
+    Scenario::new(
+        "group_restart_relative",
+        "a server that was started with a relative PGDATA does not find its data when it restarts itself",
+        with_relative_path,
+    ),
     Scenario::new(
         "group_restart_supervisor",
         "a supervisor that restarts what ends starts a second server, or none",
@@ -124,7 +136,9 @@ fn there_and_back(cluster: &Cluster) -> Result<()> {
 
 /// Stops the server and takes files of its configuration to a directory of their own.
 fn move_configuration(node: &Node, names: &[&str], to: &Path) -> Result<()> {
-    node.stop(Stop::Fast)?;
+    if node.is_running() {
+        node.stop(Stop::Fast)?;
+    }
     node.install.private_directory(to)?;
     for name in names {
         install::run(Command::new("mv").arg(node.data().join(name)).arg(to))?;
@@ -197,9 +211,8 @@ fn there_and_back_by_command(cluster: &Cluster, one: &Node, before: u32) -> Resu
     group::wait_whole(cluster)
 }
 
-fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
-    let cluster = group::start(stage, group::plan(2))?;
-    let one = cluster.node(1)?;
+/// Gives a server Debian's layout, and returns a function that runs `pg_ctlcluster` on it.
+fn debian_layout(one: &Node) -> Result<impl Fn(&str) -> Result<String> + Sync> {
     let (etc, major) = (one.directory.join("etc"), one.install.major.to_string());
     one.install.private_directory(&etc)?;
     one.install.private_directory(&etc.join(&major))?;
@@ -220,7 +233,7 @@ fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
         one.directory.join("main.pid").display()
     );
     std::fs::write(&main, std::fs::read_to_string(&main)? + &own)?;
-    let control = |action: &str| {
+    Ok(move |action: &str| {
         install::run(
             one.install
                 .command(install::PG_CTLCLUSTER, None)
@@ -229,7 +242,13 @@ fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
                 .arg(&one.install.bin)
                 .args([&major, "main", action]),
         )
-    };
+    })
+}
+
+fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    let control = debian_layout(one)?;
     control("start")?;
     let _daemon = Daemon::of(stage, one)?;
     let before = process_of(one)?;
@@ -242,6 +261,50 @@ fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
     control("restart")?;
     ensure!(process_of(one)? != before, "pg_ctlcluster has restarted nothing");
     group::wait_whole(&cluster)
+}
+
+fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let one = cluster.node(1)?;
+    group::die_alone(&cluster, || {
+        one.exec(
+            &cluster.database,
+            "SELECT pg_logical_emit_message(false, 'test', 'diverged')",
+        )
+    })?;
+    group::other_primary(&cluster, one)?;
+    let control = debian_layout(one)?;
+    let _daemon = std::thread::scope(|scope| -> Result<Daemon> {
+        let start = scope.spawn(|| control("start"));
+        let rewind = wait::soon("n1 is being rewound", PATIENCE, || {
+            let child = process::child_titled(process_of(one)?, "pg_rewind");
+            Ok(child.map_or_else(|| Probe::NotYet("no pg_rewind runs".to_owned()), Probe::Ready))
+        })?;
+        // The rewind now takes longer than pg_ctlcluster waits.
+        process::signal(rewind, Signal::SIGSTOP);
+        let daemon = Daemon::of(stage, one)?;
+        start.join().ok().context("the thread panicked")??;
+        let refusal = one
+            .session("postgres")
+            .err()
+            .and_then(|error| sql::refusal(&error));
+        let state = refusal.map(|refusal| refusal.sqlstate);
+        ensure!(state.as_deref() == Some("57P03"), "a client got {state:?}");
+        process::signal(rewind, Signal::SIGCONT);
+        Ok(daemon)
+    })?;
+    group::wait_whole(&cluster)
+}
+
+fn with_relative_path(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let one = cluster.node(1)?;
+    one.stop(Stop::Fast)?;
+    // Drops the last two arguments, "-D" and the data directory.
+    let script = r#"cd "${@: -1}/.." && PGDATA=data exec "$0" "${@:1:$#-2}""#;
+    one.launch_under(&["bash", "-c", script])?;
+    one.wait_accepting()?;
+    there_and_back(&cluster)
 }
 
 fn by_supervisor(stage: &Stage) -> Result<()> {
