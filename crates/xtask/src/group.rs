@@ -1,22 +1,16 @@
-//! A group of pg_ha: a primary and its standbys, made as the README tells users to.
+//! The failover group of the demo and the benchmarks, set up as in the tutorial.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::group::{self, Member, Status};
+use testkit::server::config_lines;
 
 use crate::instance::{Instance, free_port};
 use crate::process::ServerUser;
 use crate::server::Prefix;
-use crate::tree;
 use crate::writer;
-
-/// What a member needs beyond what every node does.
-const SETTINGS: &str = "\
-shared_preload_libraries = 'pg_ha'
-wal_log_hints = on
-hot_standby_feedback = on
-";
 
 /// Where a member lives: on loopback, or in a network of its own.
 #[derive(Debug, Clone)]
@@ -31,15 +25,15 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Starts `<name>1` with a database, registers the others and makes them base backups of it. `tell` hears of each
-    /// step.
+    /// Starts `<name>1` with a database, registers the others and makes them base backups of it. Reports each step
+    /// to `progress`.
     pub(crate) fn start(
         prefix: &Prefix,
         places: &[Place],
         directory: &Path,
         (name, database): (&str, &str),
         first_port: u16,
-        tell: &mut dyn FnMut(&str),
+        progress: &mut dyn FnMut(&str),
     ) -> Result<Self> {
         let own = |number: usize, place: &Place| {
             let network = if place.address.is_some() {
@@ -50,8 +44,12 @@ impl Group {
             format!("{network}ha.node_name = '{name}{number}'\n")
         };
         let (home, others) = places.split_first().context("a group has members")?;
-        tell(&format!("{name}1"));
-        let settings = format!("{SETTINGS}{}", own(1, home));
+        progress(&format!("{name}1"));
+        let settings = format!(
+            "shared_preload_libraries = 'pg_ha'\n{}{}",
+            config_lines(group::SETTINGS),
+            own(1, home)
+        );
         let mut first = Instance::create(prefix, &home.user, directory, &format!("{name}1"), &settings)?;
         if let Some(address) = &home.address {
             first.address.clone_from(address);
@@ -66,17 +64,13 @@ impl Group {
         )?;
         let mut members = vec![first];
         for (number, place) in (2..).zip(others) {
-            tell(&format!("{name}{number}"));
+            progress(&format!("{name}{number}"));
             let first = members.first().context("there is a first member")?;
             let name = format!("{name}{number}");
             let address = place.address.clone().unwrap_or_else(|| first.address.clone());
             let port = free_port(members.last().map_or(first_port, |member| member.port + 1))?;
-            first.sql(
-                database,
-                &format!(
-                    "SELECT ha.standby_create('{name}', 'host={address} port={port} dbname={database} user=postgres')"
-                ),
-            )?;
+            let dsn = format!("host={address} port={port} dbname={database} user=postgres");
+            first.register_standby(database, &name, &dsn)?;
             let mut member = first.copy(&place.user, &name, &own(number, place))?;
             member.address = address;
             member.start(port)?;
@@ -86,7 +80,7 @@ impl Group {
             members,
             database: database.to_owned(),
         };
-        tell("waiting until all stream");
+        progress("waiting until all stream");
         group.wait_until_whole(Duration::from_secs(90))?;
         Ok(group)
     }
@@ -94,48 +88,34 @@ impl Group {
     /// The member that accepts writes.
     pub(crate) fn primary(&self) -> Option<usize> {
         self.members.iter().position(|member| {
-            member.postmaster().is_some()
-                && member
-                    .sql(&self.database, "SHOW transaction_read_only")
-                    .is_ok_and(|answer| answer == "off")
+            member.postmaster().is_some() && member.accepts_writes(&self.database).unwrap_or(false)
         })
     }
 
-    /// Whether one member accepts writes, all others stream from it, and commits wait for them as they should.
-    pub(crate) fn is_whole(&self) -> bool {
-        let question = format!(
-            "SELECT count(*) FILTER (WHERE role = 'standby' AND state = 'streaming') = {0} \
-                AND count(*) FILTER (WHERE sync_state IN ('quorum', 'sync')) = {0} FROM ha.status",
-            self.members.len() - 1
-        );
-        self.primary()
-            .and_then(|primary| self.members.get(primary))
-            .is_some_and(|member| {
-                member
-                    .sql(&self.database, &question)
-                    .is_ok_and(|answer| answer == "t")
-            })
+    fn status(&self, member: &Instance) -> Result<Status> {
+        member.status(&self.database, self.members.len(), group::SYNCHRONOUS)
     }
 
-    pub(crate) fn wait_until_whole(&self, limit: Duration) -> Result<()> {
-        let deadline = Instant::now() + limit;
+    /// Whether one member accepts writes and all others are its synchronous standbys.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.primary()
+            .and_then(|primary| self.members.get(primary))
+            .is_some_and(|member| self.status(member).is_ok_and(|status| status.complete))
+    }
+
+    pub(crate) fn wait_until_whole(&self, timeout: Duration) -> Result<()> {
+        let deadline = Instant::now() + timeout;
         while !self.is_whole() {
             if Instant::now() > deadline {
-                let seen: Vec<String> = self
-                    .members
-                    .iter()
-                    .map(|member| {
-                        let status = "SELECT node_name, role, state, coalesce(sync_state, '') FROM ha.status";
-                        match member.sql(&self.database, status) {
-                            Ok(rows) => format!("{} sees:\n{rows}", member.name),
-                            Err(error) => format!("{error:#}"),
-                        }
-                    })
-                    .collect();
+                let describe = |member| match self.status(member) {
+                    Ok(status) => format!("{} sees:\n{}", member.name, status.text),
+                    Err(error) => format!("{error:#}"),
+                };
+                let views: Vec<String> = self.members.iter().map(describe).collect();
                 bail!(
-                    "the group is not whole after {} s\n{}",
-                    limit.as_secs(),
-                    seen.join("\n")
+                    "the group is not complete after {} s\n{}",
+                    timeout.as_secs(),
+                    views.join("\n")
                 );
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -169,11 +149,7 @@ impl Group {
 
     /// kill -9 of all processes of a member.
     pub(crate) fn kill(&self, member: usize) -> Result<()> {
-        let member = self.members.get(member).context("no such member")?;
-        let postmaster = member
-            .postmaster()
-            .with_context(|| format!("{} does not run", member.name))?;
-        tree::kill_all(&[postmaster])
+        self.members.get(member).context("no such member")?.kill_server()
     }
 
     /// Host and port of each member, for a client's connection string.

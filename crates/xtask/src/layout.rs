@@ -4,12 +4,12 @@
 //! servers read is therefore kept in the cache or in a run directory, never in the checkout.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use testkit::cleanup::{self, Guard, Resource};
 
-use crate::cleanup::{self, Debt, Owed};
 use crate::process::ServerUser;
 
 pub(crate) fn repository() -> PathBuf {
@@ -75,7 +75,7 @@ pub(crate) fn make_readable(path: &Path) -> Result<()> {
 /// A directory of one run, owned by the user that runs the servers, removed when the run ends.
 pub(crate) struct RunDirectory {
     pub(crate) path: PathBuf,
-    owed: Owed,
+    guard: Guard,
 }
 
 impl RunDirectory {
@@ -87,17 +87,15 @@ impl RunDirectory {
             fs::remove_dir_all(&path)?;
         }
         fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        let owed = cleanup::owe(Debt::Directory(path.clone()));
+        let guard = cleanup::guard(Resource::Directory(path.clone()));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
-        if let Some((uid, gid)) = user.ids() {
-            chown(&path, Some(uid), Some(gid))?;
-        }
-        Ok(Self { path, owed })
+        user.chown(&path)?;
+        Ok(Self { path, guard })
     }
 
     /// Leaves the directory behind on purpose.
     pub(crate) fn keep(self) -> PathBuf {
-        self.owed.forgive();
+        self.guard.disarm();
         self.path
     }
 }
@@ -120,8 +118,8 @@ fn remove_abandoned(purpose: &str) {
             continue;
         }
         for data in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            cleanup::stop_server(&data.path());
+            testkit::server::stop_immediately(&data.path());
         }
-        let _ = fs::remove_dir_all(&directory);
+        cleanup::release(&Resource::Directory(directory), false);
     }
 }

@@ -14,18 +14,17 @@ macro_rules! say {
 
 mod arguments;
 mod bench;
-mod cleanup;
 mod console;
 mod demo;
 mod docs;
 mod extension;
 mod group;
 mod instance;
+mod interrupt;
 mod layout;
 mod prerequisites;
 mod process;
 mod server;
-mod tree;
 mod verify;
 mod writer;
 
@@ -38,7 +37,7 @@ use clap::error::ErrorKind;
 
 fn main() -> ExitCode {
     let result = run();
-    cleanup::finish_if_interrupted();
+    interrupt::yield_to_handler();
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -65,7 +64,7 @@ fn run() -> Result<bool> {
             return Ok(!error.use_stderr());
         }
     };
-    cleanup::on_interrupt()?;
+    interrupt::install_handler()?;
     match command {
         Command::Verify(arguments) => return Ok(verify::run(&arguments)),
         Command::Pure => return Ok(verify::pure_alone()),

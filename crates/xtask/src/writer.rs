@@ -14,11 +14,9 @@ use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
-pub(crate) const TABLE: &str =
-    "CREATE TABLE acknowledged (id bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
+use nix::sys::signal::Signal;
+pub(crate) use testkit::group::ACKNOWLEDGED_TABLE as TABLE;
+use testkit::process;
 
 /// Between two rows.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -46,7 +44,7 @@ struct Shared {
     attempts: AtomicUsize,
     seen: Mutex<Seen>,
     /// The clients that run.
-    clients: Mutex<BTreeSet<i32>>,
+    clients: Mutex<BTreeSet<u32>>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -140,7 +138,7 @@ impl Writer {
     fn end(&mut self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         for client in locked(&self.shared.clients).iter() {
-            let _ = kill(Pid::from_raw(*client), Signal::SIGKILL);
+            process::signal(*client, Signal::SIGKILL);
         }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -188,7 +186,7 @@ fn keep_connected(shared: &Arc<Shared>, psql: &dyn Fn() -> Command, conninfo: &s
             break;
         }
         let Ok(child) = command.spawn() else { continue };
-        clients.insert(child.id().cast_signed());
+        clients.insert(child.id());
         drop(clients);
         number += 1;
         shared.attempts.fetch_add(1, Ordering::SeqCst);
@@ -213,7 +211,7 @@ fn session(shared: &Shared, mut child: Child, number: usize) {
         .compare_exchange(number, 0, Ordering::SeqCst, Ordering::SeqCst);
     let _ = child.kill();
     // Not killed by number any more once it is waited for.
-    locked(&shared.clients).remove(&child.id().cast_signed());
+    locked(&shared.clients).remove(&child.id());
     let _ = child.wait();
 }
 

@@ -1,13 +1,13 @@
 //! The harness: servers, clusters and groups, and the means to query and wait for them.
 
-pub(crate) mod cleanup;
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod group;
 pub(crate) mod install;
 pub(crate) mod node;
-pub(crate) mod process;
 pub(crate) mod region;
 pub(crate) mod sql;
 pub(crate) mod template;
 pub(crate) mod wait;
+
+pub(crate) use testkit::{cleanup, process};

@@ -89,7 +89,7 @@ pub(super) fn run(pair: &Pair, what: What, round: usize) -> Result<Measure> {
     }
     step.progress("");
     let mut session = Session::open(subscriber, &database)?;
-    let before = cpu::server(&provider.data)? + cpu::server(&subscriber.data)?;
+    let before = cpu::server(provider)? + cpu::server(subscriber)?;
     let started = Instant::now();
     if pair.kind == Kind::Native {
         copy_structure(pair, &database)?;
@@ -100,7 +100,7 @@ pub(super) fn run(pair: &Pair, what: What, round: usize) -> Result<Measure> {
         .wait_for(pair.kind.is_copied(), Duration::from_millis(20), LIMIT)
         .context("the copy did not end")?;
     let seconds = started.elapsed().as_secs_f64();
-    let used = cpu::server(&provider.data)? + cpu::server(&subscriber.data)? - before;
+    let used = cpu::server(provider)? + cpu::server(subscriber)? - before;
     step.erase();
     check(pair, what, &database)?;
     drop(session);
@@ -112,7 +112,7 @@ pub(super) fn run(pair: &Pair, what: What, round: usize) -> Result<Measure> {
 }
 
 fn copy_structure(pair: &Pair, database: &str) -> Result<()> {
-    let script = pair.subscriber.data.join("structure.sql");
+    let script = pair.subscriber.paths.data.join("structure.sql");
     process::answer(
         pair.provider
             .client("pg_dump")

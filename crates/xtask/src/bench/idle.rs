@@ -14,7 +14,6 @@ use crate::group::{Group, Place};
 use crate::instance::Instance;
 use crate::process::ServerUser;
 use crate::server::Prefix;
-use crate::{cleanup, tree};
 
 const LENGTH: Duration = Duration::from_secs(60);
 /// What starting leaves to do is over by then.
@@ -77,16 +76,16 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Resul
 }
 
 struct Watched {
-    controllers: Vec<i32>,
+    controllers: Vec<u32>,
     controller: Meter,
-    others: Vec<i32>,
+    others: Vec<u32>,
     rest: Meter,
 }
 
 impl Watched {
     fn start(member: &Instance) -> Result<Self> {
-        let postmaster = cleanup::postmaster(&member.data).context("the server does not run")?;
-        let controllers = tree::titled(postmaster, CONTROLLER);
+        let postmaster = member.pid()?;
+        let controllers = Vec::from_iter(testkit::process::child_titled(postmaster, CONTROLLER));
         controllers
             .first()
             .with_context(|| format!("{} has no controller", member.name))?;

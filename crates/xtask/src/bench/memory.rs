@@ -13,7 +13,7 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    pub(super) fn start(senders: Vec<i32>, appliers: Vec<i32>) -> Self {
+    pub(super) fn start(senders: Vec<u32>, appliers: Vec<u32>) -> Self {
         let done = Arc::new(AtomicBool::new(false));
         let told = Arc::clone(&done);
         let thread = spawn(move || {
@@ -36,7 +36,7 @@ impl Sampler {
     }
 }
 
-fn total(pids: &[i32]) -> f64 {
+fn total(pids: &[u32]) -> f64 {
     pids.iter()
         .filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok())
         .filter_map(|status| anonymous(&status))

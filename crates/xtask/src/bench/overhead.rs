@@ -58,7 +58,7 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
             stock[0].dsn(DATABASE)
         );
         let mut standby = stock[0].copy(user, name, &follows)?;
-        std::fs::write(standby.data.join("standby.signal"), "")?;
+        std::fs::write(standby.paths.data.join("standby.signal"), "")?;
         standby.start(PORT)?;
         stock.push(standby);
     }
@@ -86,8 +86,8 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
         ("two standbys, with pg_ha", group.members),
     ];
     all.into_iter()
-        .map(|(name, mut servers)| {
-            for server in &mut servers {
+        .map(|(name, servers)| {
+            for server in &servers {
                 server.configure(SETTINGS)?;
                 server.sql(DATABASE, "SELECT pg_reload_conf()")?;
             }
@@ -132,7 +132,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
             let subject = &mut subjects[index ^ (round % 2)];
             step.progress(subject.name);
             let server = &subject.servers[0];
-            let before = cpu::server(&server.data)?;
+            let before = cpu::server(server)?;
             let answer = process::answer(server.client("pgbench").args([
                 "-n",
                 "-M",
@@ -143,7 +143,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
                 &(TRANSACTIONS / CLIENTS).to_string(),
                 DATABASE,
             ]))?;
-            let used = cpu::server(&server.data)? - before;
+            let used = cpu::server(server)? - before;
             let speed = answer
                 .lines()
                 .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok())

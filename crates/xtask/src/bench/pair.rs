@@ -109,7 +109,7 @@ impl Pair {
         self.subscriber.sql(DATABASE, self.kind.enable(on)).map(drop)
     }
 
-    pub(super) fn senders(&self) -> Result<Vec<i32>> {
+    pub(super) fn senders(&self) -> Result<Vec<u32>> {
         pids(
             &self
                 .provider
@@ -117,7 +117,7 @@ impl Pair {
         )
     }
 
-    pub(super) fn appliers(&self) -> Result<Vec<i32>> {
+    pub(super) fn appliers(&self) -> Result<Vec<u32>> {
         pids(&self.subscriber.sql(DATABASE, self.kind.appliers())?)
     }
 
@@ -137,7 +137,7 @@ impl Pair {
     }
 }
 
-pub(super) fn pids(text: &str) -> Result<Vec<i32>> {
+pub(super) fn pids(text: &str) -> Result<Vec<u32>> {
     text.lines()
         .map(|line| {
             line.parse()

@@ -6,8 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::cleanup::{self, Guard, Resource};
 
-use crate::cleanup::{self, Debt, Owed};
 use crate::console::Step;
 use crate::instance::Instance;
 use crate::process::{self, ServerUser};
@@ -248,12 +248,12 @@ impl Cluster {
                     .stderr(output);
                 std::os::unix::process::CommandExt::process_group(&mut command, 0);
                 let child = command.spawn().context("cannot run pgbench")?;
-                let owed = cleanup::owe(Debt::Group(child.id().cast_signed()));
+                let guard = cleanup::guard(Resource::ProcessGroup(child.id()));
                 Ok(Writer {
                     node: node.name.clone(),
                     child,
                     log,
-                    owed: Some(owed),
+                    guard: Some(guard),
                 })
             })
             .collect()
@@ -342,7 +342,7 @@ impl Cluster {
 
     pub(super) fn keep(self) {
         for node in self.nodes {
-            node.keep();
+            node.detach();
         }
     }
 }
@@ -351,7 +351,7 @@ pub(super) struct Writer {
     node: String,
     child: Child,
     log: PathBuf,
-    owed: Option<Owed>,
+    guard: Option<Guard>,
 }
 
 impl Writer {
@@ -359,8 +359,8 @@ impl Writer {
     pub(super) fn ended(&mut self, deadline: Instant) -> Result<bool> {
         match self.child.try_wait()? {
             Some(status) => {
-                if let Some(owed) = self.owed.take() {
-                    owed.forgive();
+                if let Some(guard) = self.guard.take() {
+                    guard.disarm();
                 }
                 if !status.success() {
                     bail!(

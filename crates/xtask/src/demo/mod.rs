@@ -62,7 +62,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
         let state = state::remember(&directory.path, servers)?;
         cluster.keep();
         for member in group.members {
-            member.keep();
+            member.detach();
         }
         let kept = directory.keep();
         say!(
@@ -85,7 +85,7 @@ fn with_logs(error: Error, nodes: &[Instance]) -> Error {
     let directory = layout::target(Some("logs"));
     let copied = std::fs::create_dir_all(&directory).and_then(|()| {
         nodes.iter().try_for_each(|node| {
-            std::fs::copy(node.log(), directory.join(format!("demo-{}.log", node.name))).map(drop)
+            std::fs::copy(&node.paths.log, directory.join(format!("demo-{}.log", node.name))).map(drop)
         })
     });
     match copied {

@@ -7,14 +7,16 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use crate::instance::Instance;
-use crate::{cleanup, layout};
+use crate::layout;
 
 fn file() -> Result<PathBuf> {
     Ok(layout::cache()?.join("demo.json"))
 }
 
 pub(super) fn remember<'a>(directory: &Path, servers: impl Iterator<Item = &'a Instance>) -> Result<PathBuf> {
-    let servers: Vec<String> = servers.map(|node| node.data.display().to_string()).collect();
+    let servers: Vec<String> = servers
+        .map(|node| node.paths.data.display().to_string())
+        .collect();
     let state = json!({ "directory": directory.display().to_string(), "servers": servers });
     let path = file()?;
     fs::write(&path, format!("{state:#}\n")).with_context(|| format!("cannot write {}", path.display()))?;
@@ -46,7 +48,10 @@ pub(super) fn running() -> Result<Option<PathBuf>> {
     let Some((directory, servers)) = read()? else {
         return Ok(None);
     };
-    if servers.iter().any(|data| cleanup::postmaster(data).is_some()) {
+    if servers
+        .iter()
+        .any(|data| testkit::server::postmaster(data).is_some())
+    {
         return Ok(Some(directory));
     }
     remove(&directory, &servers)?;
@@ -75,7 +80,7 @@ fn remove(directory: &Path, servers: &[PathBuf]) -> Result<()> {
         );
     }
     for data in servers {
-        cleanup::stop_server(data);
+        testkit::server::stop_immediately(data);
     }
     if directory.exists() {
         fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;

@@ -10,9 +10,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use testkit::cleanup::{self, Resource};
 
 use super::{Major, Server, debian_layout};
-use crate::cleanup::{self, Debt};
 use crate::console::Step;
 use crate::{layout, prerequisites, process};
 
@@ -44,7 +44,7 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
         std::process::id()
     ));
     layout::make_readable(&partial)?;
-    let owed = cleanup::owe(Debt::Directory(partial.clone()));
+    let guard = cleanup::guard(Resource::Directory(partial.clone()));
     let log = layout::cache()?.join(format!("servers/{major}-{codename}.log"));
     let _ = fs::remove_file(&log);
     let packages = fetch(major, codename, &partial, &log, &mut step)?;
@@ -60,7 +60,7 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     if fs::rename(&tree, &root).is_err() && debian_layout(&root, major, &origin).is_err() {
         bail!("cannot move the unpacked packages to {}", root.display());
     }
-    drop(owed);
+    drop(guard);
     let server = debian_layout(&root, major, &origin)?;
     step.done(&server.version);
     Ok(server)

@@ -126,6 +126,7 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
 fn is_pure(name: &str) -> bool {
     name.starts_with("crates/")
         && !name.starts_with("crates/xtask/")
+        && !name.starts_with("crates/testkit/")
         && !name.starts_with("crates/simulation/")
 }
 

@@ -23,7 +23,10 @@ const PURE_MAY_USE: &[&str] = &[
     "smallvec",
 ];
 
-/// The names of the pure packages, for `cargo test`.
+/// The crates that run programs and servers. They know the extension only from outside.
+const TOOLS: &[&str] = &["xtask", "testkit"];
+
+/// The names of the packages under `crates/` other than xtask, for `cargo test`.
 pub(crate) fn pure(repository: &Path) -> Result<Vec<String>> {
     let mut names: Vec<String> = packages(repository)?
         .iter()
@@ -101,7 +104,7 @@ fn check_package(package: &Package) -> Vec<String> {
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
-    if directory.starts_with("crates") && short != "xtask" {
+    if directory.starts_with("crates") && !TOOLS.contains(&short.as_str()) {
         if *name != format!("pg_ha_{short}") {
             found.push(format!("{manifest}: the package is named pg_ha_{short}"));
         }
@@ -116,7 +119,7 @@ fn check_package(package: &Package) -> Vec<String> {
             }
         }
     }
-    if name == "pg_ha_test" || name == "xtask" {
+    if name == "pg_ha_test" || TOOLS.contains(&name.as_str()) {
         for dependency in dependencies
             .iter()
             .filter(|dependency| dependency.starts_with("pg_ha"))

@@ -11,13 +11,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::cleanup::{self, Resource};
 
 use super::{Tally, Verdict};
-use crate::cleanup::{self, Debt};
 use crate::console::Step;
 use crate::instance::Instance;
 use crate::layout;
-use crate::process::{self, ServerUser};
+use crate::process::ServerUser;
 use crate::server::Prefix;
 
 /// No regression file has reason to take longer.
@@ -74,7 +74,7 @@ pub(crate) fn run(prefix: &Prefix, run: &Path, only: Option<&str>, accept: bool)
             Some(difference) => {
                 tally.failed += 1;
                 tally.failures.push(name.clone());
-                let log = process::tail(&server.log(), 15);
+                let log = server.log_tail(15);
                 failures.push(format!(
                     "--- {name} ---\n{difference}\nthe end of the server's log:\n{log}"
                 ));
@@ -86,8 +86,6 @@ pub(crate) fn run(prefix: &Prefix, run: &Path, only: Option<&str>, accept: bool)
         );
         if dropped.is_ok() {
             current = Some(server);
-        } else {
-            cleanup::stop_server(&server.data);
         }
     }
     drop(current);
@@ -125,8 +123,9 @@ fn one(server: &Instance, name: &str, run: &Path) -> Result<String> {
         .stdin(File::open(directory().join(format!("sql/{name}.sql")))?)
         .stdout(Stdio::from(output.try_clone()?))
         .stderr(Stdio::from(output));
+    std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let mut child = command.spawn().context("cannot run psql")?;
-    let owed = cleanup::owe(Debt::Group(child.id().cast_signed()));
+    let guard = cleanup::guard(Resource::ProcessGroup(child.id()));
     let deadline = Instant::now() + LIMIT;
     let mut late = "";
     while child.try_wait()?.is_none() {
@@ -138,12 +137,12 @@ fn one(server: &Instance, name: &str, run: &Path) -> Result<String> {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    owed.forgive();
+    guard.disarm();
     let text = String::from_utf8_lossy(&fs::read(&raw)?).into_owned();
     Ok(text
         .replace(&format!("port={}", server.port), "port=PORT")
         .replace(&format!("port {}", server.port), "port PORT")
-        .replace(&server.data.display().to_string(), "DATA_DIRECTORY")
+        .replace(&server.paths.data.display().to_string(), "DATA_DIRECTORY")
         .replace(&run.display().to_string(), "RUN_DIRECTORY")
         + late)
 }

@@ -7,10 +7,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::cleanup::{self, Guard, Resource};
 
 use super::network::CLIENT;
 use super::standing::{self, MEMBERS, Site, Standing};
-use crate::cleanup::{self, Debt, Owed};
 use crate::instance::free_port;
 use crate::process::{self, ServerUser};
 use crate::writer;
@@ -29,8 +29,8 @@ struct Member {
     data: PathBuf,
     home: PathBuf,
     log: PathBuf,
-    agents: Mutex<Vec<(i32, Owed)>>,
-    _server: Owed,
+    agents: Mutex<Vec<(u32, Guard)>>,
+    _server: Guard,
 }
 
 pub(super) struct AutoFailover {
@@ -65,7 +65,7 @@ impl AutoFailover {
             }
             let member = Member {
                 host: (address.clone(), port),
-                _server: cleanup::owe(Debt::Server(data.clone())),
+                _server: cleanup::guard(Resource::Server(data.clone())),
                 log: directory.join(format!("{name}.log")),
                 agents: Mutex::default(),
                 user,
@@ -133,7 +133,7 @@ impl Member {
         self.agents
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push((pid, cleanup::owe(Debt::Group(pid))));
+            .push((pid, cleanup::guard(Resource::ProcessGroup(pid))));
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl Standing for AutoFailover {
         self.member(member).map_or(Path::new(""), |member| &member.data)
     }
 
-    fn agents(&self, member: usize) -> Vec<i32> {
+    fn agents(&self, member: usize) -> Vec<u32> {
         let Some(member) = self.member(member) else {
             return Vec::new();
         };
@@ -181,7 +181,7 @@ impl Standing for AutoFailover {
     }
 
     fn revive(&self, member: usize) -> Result<()> {
-        let alive = self.agents(member).into_iter().any(crate::tree::is_alive);
+        let alive = self.agents(member).into_iter().any(testkit::process::is_alive);
         match self.member(member) {
             Some(member) if !alive => member.run(),
             _ => Ok(()),

@@ -12,13 +12,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use nix::sys::signal::Signal;
+use testkit::process;
 
 use super::report::{Section, median};
 use crate::console::{self, Step};
 use crate::process::ServerUser;
 use crate::server::{self, Prefix, Server};
 use crate::writer::pause_after;
-use crate::{layout, prerequisites, tree};
+use crate::{layout, prerequisites};
 use network::Network;
 use standing::{Care, MEMBERS, Scene, Site, Standing};
 
@@ -373,9 +375,21 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
     writer.take_longest_gap();
     let struck = Instant::now();
     match fault {
-        Fault::Postmaster => tree::kill_one(before.context("the primary does not run")?)?,
-        Fault::Everything | Fault::EverythingAlone => tree::kill_all(&scene.roots(old))?,
-        Fault::Freeze => tree::freeze(&scene.roots(old)),
+        Fault::Postmaster => {
+            let postmaster = before.context("the primary does not run")?;
+            process::signal(postmaster, Signal::SIGKILL);
+            process::wait_until_gone(&[postmaster])?;
+        }
+        Fault::Everything | Fault::EverythingAlone => {
+            // All stop before any dies, so that no agent reacts to the death of its server.
+            let killed: Vec<u32> = scene
+                .freeze(old)
+                .into_iter()
+                .flat_map(process::kill_tree)
+                .collect();
+            process::wait_until_gone(&killed)?;
+        }
+        Fault::Freeze => drop(scene.freeze(old)),
         Fault::Partition => network(scene)?.connect(old, false)?,
         Fault::Switchover => scene.group.switch_over(old, target)?,
     }
@@ -418,7 +432,7 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
     };
     match fault {
         Fault::Postmaster | Fault::Everything | Fault::EverythingAlone => scene.group.revive(old)?,
-        Fault::Freeze => tree::thaw(&scene.roots(old)),
+        Fault::Freeze => scene.roots(old).into_iter().rev().for_each(process::thaw_tree),
         Fault::Partition => network(scene)?.connect(old, true)?,
         Fault::Switchover => {}
     }

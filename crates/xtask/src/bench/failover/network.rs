@@ -1,92 +1,48 @@
-//! A switch with a client on it, and one network for each member, so that a member can be cut off from everybody.
+//! The benchmark's private network, in which a member can be cut off from the others and from the client.
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::Result;
+use testkit::account::ServerUser;
+use testkit::cleanup::{self, Resource};
+use testkit::network::Switch;
 
-use crate::cleanup::{self, Debt, Owed};
-use crate::process::{self, ServerUser};
+/// Members are numbered from 0.
+pub(super) struct Network(Switch);
 
-pub(super) struct Network {
-    switch: String,
-    members: Vec<String>,
-    _owed: Vec<Owed>,
-}
-
-pub(super) const CLIENT: &str = "10.79.0.100";
-
-fn ip(words: &[&str]) -> Result<()> {
-    process::answer(Command::new("ip").args(words)).map(drop)
-}
+pub(super) const CLIENT: &str = "10.77.0.100";
 
 impl Network {
-    /// `number` tells the networks of one run apart.
+    /// `number` distinguishes the networks of one run.
     pub(super) fn create(number: usize, members: usize) -> Result<Self> {
         remove_abandoned();
-        let tag = format!("pgha-bench-{}-{number}", std::process::id());
-        let mut owed = Vec::new();
-        let mut add = |name: &str| -> Result<()> {
-            owed.push(cleanup::owe(Debt::Namespace(name.to_owned())));
-            ip(&["netns", "add", name])?;
-            ip(&["-n", name, "link", "set", "lo", "up"])
-        };
-        let switch = format!("{tag}-switch");
-        add(&switch)?;
-        ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"])?;
-        ip(&[
-            "-n",
-            &switch,
-            "addr",
-            "add",
-            &format!("{CLIENT}/24"),
-            "dev",
-            "br0",
-        ])?;
-        ip(&["-n", &switch, "link", "set", "br0", "up"])?;
-        let mut names = Vec::new();
-        for member in 0..members {
-            let (name, port) = (format!("{tag}-{member}"), format!("p{member}"));
-            add(&name)?;
-            ip(&[
-                "-n", &name, "link", "add", "eth0", "type", "veth", "peer", "name", &port, "netns", &switch,
-            ])?;
-            ip(&["-n", &switch, "link", "set", &port, "master", "br0", "up"])?;
-            let address = format!("{}/24", Self::address(member));
-            ip(&["-n", &name, "addr", "add", &address, "dev", "eth0"])?;
-            ip(&["-n", &name, "link", "set", "eth0", "up"])?;
-            names.push(name);
-        }
-        Ok(Self {
-            switch,
-            members: names,
-            _owed: owed,
-        })
+        let switch = Switch::create(&format!("pgha-bench-{}-{number}", std::process::id()), members)?;
+        switch.add_client_address(CLIENT)?;
+        Ok(Self(switch))
     }
 
     pub(super) fn address(member: usize) -> String {
-        format!("10.79.0.{}", member + 1)
+        Switch::address(member + 1)
     }
 
     pub(super) fn member(&self, member: usize, user: &ServerUser) -> ServerUser {
-        self.members
-            .get(member)
-            .map_or_else(|| user.clone(), |name| user.within(name))
+        self.0
+            .namespace(member + 1)
+            .map_or_else(|_| user.clone(), |name| user.within(name))
     }
 
     pub(super) fn client(&self, user: &ServerUser) -> ServerUser {
-        user.within(&self.switch)
+        user.within(self.0.client_namespace())
     }
 
     /// Pulls the member's cable, or puts it back.
     pub(super) fn connect(&self, member: usize, on: bool) -> Result<()> {
-        let state = if on { "up" } else { "down" };
-        ip(&["-n", &self.switch, "link", "set", &format!("p{member}"), state])
+        self.0.set_link(member + 1, on)
     }
 }
 
-/// Networks of runs that were killed.
+/// Removes the networks of runs that were killed.
 fn remove_abandoned() {
     for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -94,7 +50,7 @@ fn remove_abandoned() {
             .strip_prefix("pgha-bench-")
             .and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
         if owner.is_some_and(|owner| !Path::new(&format!("/proc/{owner}")).exists()) {
-            let _ = ip(&["netns", "del", &name]);
+            cleanup::release(&Resource::Namespace(name), false);
         }
     }
 }

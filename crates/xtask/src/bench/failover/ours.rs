@@ -55,10 +55,10 @@ impl Standing for Ours {
         self.group
             .members
             .get(member)
-            .map_or(Path::new(""), |member| &member.data)
+            .map_or(Path::new(""), |member| &member.paths.data)
     }
 
-    fn agents(&self, _member: usize) -> Vec<i32> {
+    fn agents(&self, _member: usize) -> Vec<u32> {
         Vec::new()
     }
 

@@ -7,10 +7,10 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::cleanup::{self, Guard, Resource};
 
 use super::network::CLIENT;
 use super::standing::{self, MEMBERS, Site, Standing};
-use crate::cleanup::{self, Debt, Owed};
 use crate::instance::free_port;
 use crate::process::{self, ServerUser};
 use crate::writer;
@@ -25,13 +25,13 @@ struct Member {
     configuration: PathBuf,
     log: PathBuf,
     /// Each start of Patroni; the last one runs.
-    agents: Mutex<Vec<(i32, Owed)>>,
-    _server: Owed,
+    agents: Mutex<Vec<(u32, Guard)>>,
+    _server: Guard,
 }
 
 pub(super) struct Patroni {
     members: Vec<Member>,
-    _etcd: Owed,
+    _etcd: Guard,
 }
 
 impl Patroni {
@@ -50,7 +50,7 @@ impl Patroni {
             ])
             .args(["--initial-cluster", &format!("e=http://127.0.0.1:{peers}")]);
         let etcd = standing::spawn(etcd, &directory.join("etcd.log"))?;
-        let etcd = cleanup::owe(Debt::Group(etcd));
+        let etcd = cleanup::guard(Resource::ProcessGroup(etcd));
         let bin = site.host_program("")?;
         let mut members = Vec::new();
         let mut next = 7920;
@@ -85,7 +85,7 @@ impl Patroni {
                 user: site.member(number),
                 name,
                 host: (address, server),
-                _server: cleanup::owe(Debt::Server(data.clone())),
+                _server: cleanup::guard(Resource::Server(data.clone())),
                 log: configuration.with_extension("log"),
                 data,
                 configuration,
@@ -111,7 +111,7 @@ impl Member {
         self.agents
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push((pid, cleanup::owe(Debt::Group(pid))));
+            .push((pid, cleanup::guard(Resource::ProcessGroup(pid))));
         Ok(())
     }
 
@@ -146,7 +146,7 @@ impl Standing for Patroni {
             .map_or(Path::new(""), |member| &member.data)
     }
 
-    fn agents(&self, member: usize) -> Vec<i32> {
+    fn agents(&self, member: usize) -> Vec<u32> {
         let Some(member) = self.members.get(member) else {
             return Vec::new();
         };
@@ -155,7 +155,7 @@ impl Standing for Patroni {
     }
 
     fn revive(&self, member: usize) -> Result<()> {
-        let alive = self.agents(member).into_iter().any(crate::tree::is_alive);
+        let alive = self.agents(member).into_iter().any(testkit::process::is_alive);
         match self.members.get(member) {
             // Only the server died: it is Patroni's to start it again.
             Some(member) if !alive => member.run(),

@@ -7,10 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use super::network::Network;
-use crate::cleanup;
 use crate::process::{self, ServerUser};
 use crate::server::Prefix;
-use crate::tree;
 use crate::writer::{self, Writer};
 
 pub(super) const MEMBERS: usize = 3;
@@ -91,7 +89,7 @@ pub(super) trait Standing {
     fn database(&self) -> &str;
     fn data(&self, member: usize) -> &Path;
     /// What takes care of a member beside its server, and dies with the machine.
-    fn agents(&self, member: usize) -> Vec<i32>;
+    fn agents(&self, member: usize) -> Vec<u32>;
     /// Starts what a service manager would start after the crash of a machine.
     fn revive(&self, member: usize) -> Result<()>;
     fn switch_over(&self, from: usize, to: usize) -> Result<()>;
@@ -110,17 +108,26 @@ pub(super) struct Scene<'a> {
 }
 
 impl Scene<'_> {
-    pub(super) fn postmaster(&self, member: usize) -> Option<i32> {
-        cleanup::postmaster(self.group.data(member)).filter(|pid| tree::is_alive(*pid))
+    pub(super) fn postmaster(&self, member: usize) -> Option<u32> {
+        testkit::server::postmaster(self.group.data(member))
     }
 
     /// Everything of a member that dies with its machine.
-    pub(super) fn roots(&self, member: usize) -> Vec<i32> {
+    pub(super) fn roots(&self, member: usize) -> Vec<u32> {
         self.group
             .agents(member)
             .into_iter()
             .chain(self.postmaster(member))
             .collect()
+    }
+
+    /// Stops all processes of a member, and returns their roots.
+    pub(super) fn freeze(&self, member: usize) -> Vec<u32> {
+        let roots = self.roots(member);
+        for root in &roots {
+            testkit::process::freeze_tree(*root);
+        }
+        roots
     }
 
     pub(super) fn ask(&self, member: usize, sql: &str) -> Result<String> {
@@ -195,13 +202,13 @@ pub(super) fn ask(site: &Site, (host, port): (&str, u16), database: &str, sql: &
     )
 }
 
-/// A program that goes on in the background, its output in a file; it ends with its debt.
-pub(super) fn spawn(mut command: Command, log: &Path) -> Result<i32> {
+/// A program that goes on in the background, its output in a file; the caller guards its process group.
+pub(super) fn spawn(mut command: Command, log: &Path) -> Result<u32> {
     let output = std::fs::File::options().create(true).append(true).open(log)?;
     command.stdout(output.try_clone()?).stderr(output);
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let mut child = command.spawn().context("cannot start it")?;
-    let pid = child.id().cast_signed();
+    let pid = child.id();
     // Somebody has to collect it when it ends.
     std::thread::spawn(move || child.wait());
     Ok(pid)
