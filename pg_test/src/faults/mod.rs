@@ -11,19 +11,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
+use testkit::network::Switch;
 
-use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::install::{Install, run};
 
 /// A switch, and one network namespace per node plugged into it. Everything lives in namespaces of its own,
 /// so that clusters of several scenarios (and the machine's own network) don't see one another.
 #[derive(Debug)]
 pub(crate) struct Network {
-    switch: String,
-    members: Vec<String>,
+    switch: Switch,
     has_nft: bool,
-    _registrations: Vec<Registration>,
 }
 
 /// Which way packets are lost.
@@ -34,73 +32,33 @@ pub(crate) enum Direction {
 }
 
 impl Network {
-    pub(crate) fn create(scenario: &str, nodes: usize) -> Result<Self> {
+    pub(crate) fn create(nodes: usize) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let tag = format!(
             "pgha-{}-{}",
             std::process::id(),
             COUNT.fetch_add(1, Ordering::Relaxed)
         );
-        let has_nft = Command::new("nft")
-            .arg("--version")
-            .output()
-            .is_ok_and(|output| output.status.success());
-        let mut network = Self {
-            switch: format!("{tag}-sw"),
-            members: Vec::new(),
-            has_nft,
-            _registrations: Vec::new(),
+        let network = Self {
+            switch: Switch::create(&tag, nodes)?,
+            has_nft: testkit::command::succeeds(Command::new("nft").arg("--version")),
         };
-        network.add_namespace(scenario, &network.switch.clone())?;
-        ip(&["-n", &network.switch, "link", "add", "br0", "type", "bridge"])?;
-        ip(&["-n", &network.switch, "link", "set", "br0", "up"])?;
-        for number in 1..=nodes {
-            let name = format!("{tag}-n{number}");
-            network.add_namespace(scenario, &name)?;
-            let port = format!("p{number}");
-            let switch = network.switch.clone();
-            ip(&[
-                "-n", &name, "link", "add", "eth0", "type", "veth", "peer", "name", &port, "netns", &switch,
-            ])?;
-            ip(&["-n", &switch, "link", "set", &port, "master", "br0", "up"])?;
-            ip(&[
-                "-n",
-                &name,
-                "addr",
-                "add",
-                &format!("{}/24", Self::address(number)),
-                "dev",
-                "eth0",
-            ])?;
-            ip(&["-n", &name, "link", "set", "lo", "up"])?;
-            ip(&["-n", &name, "link", "set", "eth0", "up"])?;
-            if network.has_nft {
-                network.nft(number, "add table inet pgha")?;
-                network.nft(
-                    number,
-                    "add chain inet pgha in { type filter hook input priority 0; }",
-                )?;
-            }
-            network.members.push(name);
+        for number in (1..=nodes).filter(|_| network.has_nft) {
+            network.nft(number, "add table inet pgha")?;
+            network.nft(
+                number,
+                "add chain inet pgha in { type filter hook input priority 0; }",
+            )?;
         }
         Ok(network)
     }
 
-    fn add_namespace(&mut self, scenario: &str, name: &str) -> Result<()> {
-        ip(&["netns", "add", name])?;
-        self._registrations
-            .push(cleanup::register(scenario, Resource::Namespace(name.to_owned())));
-        Ok(())
-    }
-
     pub(crate) fn address(number: usize) -> String {
-        format!("10.77.0.{number}")
+        Switch::address(number)
     }
 
     pub(crate) fn namespace(&self, number: usize) -> Result<&str> {
-        let name = number.checked_sub(1).and_then(|index| self.members.get(index));
-        name.map(String::as_str)
-            .ok_or_else(|| anyhow!("this network has no node {number}"))
+        self.switch.namespace(number)
     }
 
     /// Packets from one node to another vanish (with `BothWays` also the other way round).
@@ -114,13 +72,13 @@ impl Network {
 
     /// One node loses sight of all the others.
     pub(crate) fn isolate(&self, number: usize) -> Result<()> {
-        (1..=self.members.len())
+        (1..=self.switch.members())
             .filter(|other| *other != number)
             .try_for_each(|other| self.cut(number, other, Direction::BothWays))
     }
 
     pub(crate) fn heal(&self) -> Result<()> {
-        for number in 1..=self.members.len() {
+        for number in 1..=self.switch.members() {
             if self.has_nft {
                 self.nft(number, "flush chain inet pgha in")?;
             } else {
@@ -144,22 +102,11 @@ impl Network {
     }
 
     fn execute(&self, number: usize, words: &[&str]) -> Result<()> {
-        let prefix = self.switch.trim_end_matches("-sw");
-        let name = format!("{prefix}-n{number}");
-        run(Command::new("ip").args(["netns", "exec", &name]).args(words)).map(drop)
+        run(Command::new("ip")
+            .args(["netns", "exec", self.namespace(number)?])
+            .args(words))
+        .map(drop)
     }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        for name in self.members.iter().chain([&self.switch]) {
-            cleanup::release(&Resource::Namespace(name.clone()), false);
-        }
-    }
-}
-
-fn ip(words: &[&str]) -> Result<()> {
-    run(Command::new("ip").args(words)).map(drop)
 }
 
 /// A file that takes all the room a file system has left, until it is dropped.

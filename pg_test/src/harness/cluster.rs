@@ -89,7 +89,7 @@ impl Cluster {
     ) -> Result<Self> {
         std::fs::create_dir_all(&directory).with_context(|| format!("creating {}", directory.display()))?;
         let network = if plan.namespaces {
-            Some(Network::create(scenario, plan.nodes.len())?)
+            Some(Network::create(plan.nodes.len())?)
         } else {
             None
         };

@@ -1,10 +1,11 @@
-//! A group: a primary with physical standbys. (Its client is in `writer`, what both go through in `trial`.)
+//! A group: a primary with physical standbys. Its client is `workload::client`; see also `faults::fault_run`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
+use testkit::group::{Member, SETTINGS, SYNCHRONOUS};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
@@ -17,9 +18,10 @@ use crate::workload::client;
 
 /// A plan for a group of `count` members, all of them with what a member needs.
 pub(crate) fn plan(count: usize) -> Plan {
-    let mut plan = Plan::nodes(count)
-        .with("wal_log_hints", "on")
-        .with("hot_standby_feedback", "on");
+    let mut plan = Plan::nodes(count);
+    for (name, value) in SETTINGS {
+        plan = plan.with(name, value);
+    }
     for number in 1..=count {
         plan = plan.node(number, |spec| {
             spec.settings
@@ -70,14 +72,13 @@ pub(crate) fn join_with(cluster: &Cluster, node: &Node, options: &[String]) -> R
 
 /// Tells a primary of a standby that is to come.
 pub(crate) fn register(primary: &Node, standby: &Node, database: &str) -> Result<()> {
-    let (name, dsn) = (literal(&standby.name), literal(&standby.dsn(database)));
-    primary.exec(database, &format!("SELECT ha.standby_create({name}, {dsn})"))
+    primary.register_standby(database, &standby.name, &standby.dsn(database))
 }
 
 /// Waits until one member is primary and accepts writes, all others stream from it, commits wait for at least one of them
 /// (where there are others), and none can be on the primary alone any more.
 pub(crate) fn wait_whole(cluster: &Cluster) -> Result<()> {
-    wait_streaming(cluster, &["quorum", "sync"])?;
+    wait_streaming(cluster, SYNCHRONOUS)?;
     let uncovered =
         "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%acknowledged commits may be%'";
     wait::until("no commit can be on the primary alone", PATIENCE, || {
@@ -97,31 +98,10 @@ pub(crate) fn wait_streaming(cluster: &Cluster, sync_states: &[&str]) -> Result<
         let mut primaries = 0;
         let mut whole = true;
         for node in &cluster.nodes {
-            let rows = node.rows(
-                &cluster.database,
-                "SELECT node_name, role, state, coalesce(sync_state, '') FROM ha.status ORDER BY 1",
-            )?;
-            seen.push(format!("{}:\n{}", node.name, sql::show(&rows)));
-            let count = |role: &str, state: &str| {
-                rows.iter()
-                    .filter(|row| row[1].as_deref() == Some(role) && row[2].as_deref() == Some(state))
-                    .count()
-            };
-            whole &=
-                count("primary", "running") == 1 && count("standby", "streaming") + 1 == cluster.nodes.len();
-            whole &= rows
-                .iter()
-                .filter(|row| {
-                    row[3]
-                        .as_deref()
-                        .is_some_and(|state| sync_states.contains(&state))
-                })
-                .count()
-                + 1
-                == cluster.nodes.len();
-            if node.text(&cluster.database, "SHOW transaction_read_only")? == "off" {
-                primaries += 1;
-            }
+            let status = node.status(&cluster.database, cluster.nodes.len(), sync_states)?;
+            seen.push(format!("{}:\n{}", node.name, status.text));
+            whole &= status.complete;
+            primaries += usize::from(node.accepts_writes(&cluster.database)?);
         }
         Ok(Probe::when(whole && primaries == 1, seen.join("\n")))
     })
@@ -136,9 +116,9 @@ pub(crate) fn primary(cluster: &Cluster) -> Result<&Node> {
             .iter()
             .filter(|node| node.is_running() && !node.is_frozen())
         {
-            match node.text(&cluster.database, "SHOW transaction_read_only") {
-                Ok(answer) if answer == "off" => return Ok(Probe::Ready(node)),
-                Ok(_) => seen.push(format!("{} is read-only", node.name)),
+            match node.accepts_writes(&cluster.database) {
+                Ok(true) => return Ok(Probe::Ready(node)),
+                Ok(false) => seen.push(format!("{} is read-only", node.name)),
                 Err(error) => seen.push(format!("{}: {error:#}", node.name)),
             }
         }
@@ -189,9 +169,9 @@ pub(crate) fn other_primary<'a>(cluster: &'a Cluster, old: &Node) -> Result<&'a 
                 .iter()
                 .filter(|node| node.number != old.number && node.is_running() && !node.is_frozen());
             for node in others {
-                match node.text(&cluster.database, "SHOW transaction_read_only") {
-                    Ok(answer) if answer == "off" => return Ok(Probe::Ready(node)),
-                    Ok(_) => seen.push(format!("{} is read-only", node.name)),
+                match node.accepts_writes(&cluster.database) {
+                    Ok(true) => return Ok(Probe::Ready(node)),
+                    Ok(false) => seen.push(format!("{} is read-only", node.name)),
                     Err(error) => seen.push(format!("{}: {error:#}", node.name)),
                 }
             }

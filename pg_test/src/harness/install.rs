@@ -5,14 +5,16 @@ pub(crate) mod private_copy;
 use std::collections::BTreeSet;
 use std::env;
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
-use std::os::unix::process::CommandExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use testkit::account::ServerUser;
+pub(crate) use testkit::command::run;
+use testkit::server;
 
 use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::template;
@@ -22,19 +24,11 @@ pub(crate) const PG_CTLCLUSTER: &str = "/usr/bin/pg_ctlcluster";
 /// Names a second prefix, of another major version.
 const OTHER: &str = "PG_HA_INSTALL_OTHER";
 
-/// The unprivileged account that servers run under when the harness itself is root.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Account {
-    uid: u32,
-    gid: u32,
-}
-
 #[derive(Debug)]
 pub(crate) struct Install {
     /// The binaries' directory, as the servers see it.
     pub(crate) bin: PathBuf,
-    chroot: Option<PathBuf>,
-    account: Option<Account>,
+    pub(crate) user: ServerUser,
     pub(crate) major: u32,
     /// Whether pg_ha's library is among the server's.
     pub(crate) has_extension: bool,
@@ -88,21 +82,10 @@ impl Install {
             .filter(|v| !v.is_empty())
             .map(PathBuf::from);
         let prefix = env::var_os(variable).filter(|v| !v.is_empty()).map(PathBuf::from);
-        let outside = |path: &Path| match &chroot {
-            Some(root) => root.join(path.strip_prefix("/").unwrap_or(path)),
-            None => path.to_owned(),
-        };
+        let user = ServerUser::find_in(chroot.clone())?;
+        let outside = |path: &Path| user.outside(path);
         let wanted = prefix.clone().unwrap_or_else(|| PathBuf::from("/usr"));
         let bin = find_binaries(&wanted, &outside)?;
-        let is_root = nix::unistd::geteuid().is_root();
-        let account = if is_root {
-            Some(find_account(chroot.as_deref())?)
-        } else {
-            None
-        };
-        if chroot.is_some() && !is_root {
-            bail!("PG_HA_CHROOT needs root: chroot(2) is not for ordinary users");
-        }
 
         let temp = outside(&temp_dir(chroot.is_some()));
         let name = format!("pgha-{}", std::process::id());
@@ -127,8 +110,7 @@ impl Install {
             settings: BTreeSet::new(),
             pgbench: find_pgbench(&outside(&bin), chroot.is_some()),
             bin,
-            chroot,
-            account,
+            user,
             base,
             keep,
             other: None,
@@ -159,130 +141,54 @@ impl Install {
     /// Whether the host's distribution has a server of this version.
     pub(crate) fn is_packaged(&self) -> bool {
         let psql = format!("/usr/lib/postgresql/{}/bin/psql", self.major);
-        self.chroot.is_none() && Path::new(&psql).exists()
+        self.user.chroot().is_none() && Path::new(&psql).exists()
     }
 
     pub(crate) fn is_root(&self) -> bool {
-        self.account.is_some()
+        self.user.ids().is_some()
     }
 
     /// A path as the servers see it.
     pub(crate) fn inside(&self, path: &Path) -> PathBuf {
-        match &self.chroot {
-            Some(root) => Path::new("/").join(path.strip_prefix(root).unwrap_or(path)),
-            None => path.to_owned(),
-        }
+        self.user.inside(path)
     }
 
     /// Where temporary files are in the servers' world.
     pub(crate) fn temp_dir(&self) -> PathBuf {
-        temp_dir(self.chroot.is_some())
+        temp_dir(self.user.chroot().is_some())
     }
 
     /// A path of the servers' world as we see it.
     pub(crate) fn outside(&self, path: &Path) -> PathBuf {
-        match &self.chroot {
-            Some(root) => root.join(path.strip_prefix("/").unwrap_or(path)),
-            None => path.to_owned(),
-        }
+        self.user.outside(path)
     }
 
-    /// One of the server's programs: under the servers' account, in its root directory and network namespace.
-    /// Each wrapper replaces itself by the next program, so the child's process id is the server's.
+    /// The servers' account, in a network namespace or in ours.
+    pub(crate) fn user_in(&self, namespace: Option<&str>) -> ServerUser {
+        namespace.map_or_else(|| self.user.clone(), |name| self.user.within(name))
+    }
+
+    /// One of the server's programs, run by the servers' account.
     pub(crate) fn command(&self, program: &str, namespace: Option<&str>) -> Command {
-        self.command_in(program, namespace, &[])
+        server::program(&self.user_in(namespace), &self.bin.join(program), &[], &[])
     }
 
-    /// The same with further variables in its environment, which the wrappers do not get: what is preloaded would run as
-    /// another user in them.
-    pub(crate) fn command_in(
-        &self,
-        program: &str,
-        namespace: Option<&str>,
-        environment: &[(String, String)],
-    ) -> Command {
-        let enter = namespace.map(|name| ["ip", "netns", "exec", name]);
-        self.command_under(
-            program,
-            enter.as_ref().map_or(&[], |words| words.as_slice()),
-            environment,
-        )
-    }
-
-    /// The same started by another program, which runs as we do.
-    pub(crate) fn command_under(
-        &self,
-        program: &str,
-        starter: &[&str],
-        environment: &[(String, String)],
-    ) -> Command {
-        let mut words: Vec<String> = starter.iter().map(|word| (*word).to_owned()).collect();
-        let direct = starter.is_empty();
-        if let (Some(root), Some(Account { uid, gid })) = (&self.chroot, self.account) {
-            words.extend([
-                "chroot".to_owned(),
-                format!("--userspec={uid}:{gid}"),
-                "--groups=".to_owned(),
-            ]);
-            words.push(root.display().to_string());
-        } else if let (false, Some(Account { uid, gid })) = (direct, self.account) {
-            words.extend([
-                "setpriv".to_owned(),
-                format!("--reuid={uid}"),
-                format!("--regid={gid}"),
-            ]);
-            words.push("--clear-groups".to_owned());
-        }
-        if !environment.is_empty() {
-            words.push("env".to_owned());
-            words.extend(environment.iter().map(|(name, value)| format!("{name}={value}")));
-        }
-        words.push(self.bin.join(program).display().to_string());
-
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).current_dir("/").stdin(Stdio::null());
-        // Each server in a process group of its own: Ctrl-C is ours to handle.
-        command.process_group(0);
-        if let (true, None, Some(Account { uid, gid })) = (direct, &self.chroot, self.account) {
-            command.uid(uid).gid(gid);
-        }
-        for name in [
-            "RUST_BACKTRACE",
-            "RUST_LIB_BACKTRACE",
-            // The caller's home is not the servers': libpq in them would look for certificates in it, and fail.
-            "HOME",
-            "PGDATA",
-            "PGHOST",
-            "PGPORT",
-            "PGUSER",
-            "PGDATABASE",
-        ] {
-            // A backtrace in the DETAIL of every error would hide what a person is meant to read.
-            command.env_remove(name);
-        }
-        command.env("LC_ALL", "C");
-        command
-    }
-
-    /// Gives a file or directory to the servers' account.
+    /// Makes the servers' account the owner of a file or directory.
     pub(crate) fn hand_over(&self, path: &Path) -> Result<()> {
-        if let Some(Account { uid, gid }) = self.account {
-            chown(path, Some(uid), Some(gid)).with_context(|| format!("chown of {}", path.display()))?;
-        }
-        Ok(())
+        self.user.chown(path)
     }
 
-    /// A directory that belongs to the servers and to nobody else.
+    /// Creates a directory that only the servers can enter.
     pub(crate) fn private_directory(&self, path: &Path) -> Result<()> {
-        fs::create_dir_all(path).with_context(|| format!("creating {}", path.display()))?;
+        fs::create_dir_all(path).with_context(|| format!("could not create {}", path.display()))?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
         self.hand_over(path)
     }
 
     /// Mount options that make a file system's root directory the servers' own.
     pub(crate) fn mount_owner(&self) -> String {
-        match self.account {
-            Some(Account { uid, gid }) => format!("uid={uid},gid={gid},mode=700"),
+        match self.user.ids() {
+            Some((uid, gid)) => format!("uid={uid},gid={gid},mode=700"),
             None => "mode=700".to_owned(),
         }
     }
@@ -351,27 +257,6 @@ fn find_pgbench(bin: &Path, in_chroot: bool) -> Option<PathBuf> {
     found.pop()
 }
 
-fn find_account(chroot: Option<&Path>) -> Result<Account> {
-    let file = chroot.unwrap_or(Path::new("/")).join("etc/passwd");
-    let text = fs::read_to_string(&file).with_context(|| format!("reading {}", file.display()))?;
-    let account = text.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split(':').collect();
-        match fields.as_slice() {
-            ["postgres", _, uid, gid, ..] => Some(Account {
-                uid: uid.parse().ok()?,
-                gid: gid.parse().ok()?,
-            }),
-            _ => None,
-        }
-    });
-    account.ok_or_else(|| {
-        anyhow!(
-            "servers refuse to run as root, and {} has no user postgres",
-            file.display()
-        )
-    })
-}
-
 fn major_version(answer: &str) -> Result<u32> {
     // "postgres (PostgreSQL) 15.20 (Debian …)", "… 18devel"
     let version = answer.split_whitespace().nth(2).unwrap_or_default();
@@ -379,24 +264,6 @@ fn major_version(answer: &str) -> Result<u32> {
     digits
         .parse()
         .with_context(|| format!("no version number in {answer:?}"))
-}
-
-/// Runs a command to its end and returns what it printed; a failure carries both outputs.
-pub(crate) fn run(command: &mut Command) -> Result<String> {
-    let output = command
-        .output()
-        .with_context(|| format!("starting {command:?}"))?;
-    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        bail!(
-            "{command:?} ended with {}: {}{}",
-            output.status,
-            stderr.trim_end(),
-            stdout.trim_end()
-        );
-    }
-    Ok(stdout)
 }
 
 fn temp_dir(in_chroot: bool) -> PathBuf {

@@ -1,15 +1,16 @@
-//! One PostgreSQL server: its directory, its processes, its log.
+//! A server of a scenario: a `testkit` server with its own directory and disks, queried through a driver.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{Read, Seek, SeekFrom};
+use std::fs;
 use std::net::TcpListener;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use nix::sys::signal::Signal;
+use testkit::group::Member;
+use testkit::server::{NODE_SETTINGS, OPTIONAL_NODE_SETTINGS, Paths, Server, config_lines};
 
 use crate::faults;
 use crate::harness::cleanup::{self, Registration, Resource};
@@ -43,17 +44,8 @@ pub(crate) struct NodeSpec {
     pub(crate) later: bool,
 }
 
-#[derive(Debug)]
-struct Running {
-    child: Child,
-    pid: u32,
-    _registration: Registration,
-}
-
 #[derive(Debug, Default)]
 struct State {
-    running: Option<Running>,
-    frozen: bool,
     settings: BTreeMap<String, String>,
     session_options: String,
 }
@@ -62,14 +54,10 @@ struct State {
 pub(crate) struct Node {
     /// Number in the cluster, from 1; also the node id that pg_ha gives it.
     pub(crate) number: usize,
-    pub(crate) name: String,
-    pub(crate) address: String,
-    pub(crate) port: u16,
+    server: Server,
     pub(crate) directory: PathBuf,
     pub(crate) namespace: Option<String>,
     pub(crate) install: Arc<Install>,
-    scenario: String,
-    environment: Vec<(String, String)>,
     state: Mutex<State>,
     mounts: Mutex<Vec<(PathBuf, Registration)>>,
 }
@@ -78,6 +66,20 @@ pub(crate) struct Node {
 pub(crate) enum Stop {
     Fast,
     Immediate,
+}
+
+impl Deref for Node {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        &self.server
+    }
+}
+
+impl Member for Node {
+    fn query(&self, database: &str, sql: &str) -> Result<String> {
+        Ok(self.value(database, sql)?.unwrap_or_default())
+    }
 }
 
 impl Node {
@@ -93,16 +95,23 @@ impl Node {
             None if spec.other_version => bail!("there is no server of another version"),
             _ => install,
         };
+        let paths = Paths {
+            bin: install.bin.clone(),
+            data: directory.join("data"),
+            log: directory.join("log"),
+            socket_directory: directory.to_owned(),
+        };
+        let user = install.user_in(spec.namespace.as_deref());
+        let mut server = Server::new(&format!("n{number}"), free_port()?, paths, user);
+        server.address = spec.address;
+        server.scenario = scenario.to_owned();
+        server.environment = spec.environment;
         let node = Self {
             number,
-            name: format!("n{number}"),
-            address: spec.address,
-            port: free_port()?,
+            server,
             directory: directory.to_owned(),
             namespace: spec.namespace,
             install: Arc::clone(install),
-            scenario: scenario.to_owned(),
-            environment: spec.environment,
             state: Mutex::default(),
             mounts: Mutex::new(Vec::new()),
         };
@@ -127,10 +136,7 @@ impl Node {
         for (name, text) in &spec.files {
             node.write_file(name, text)?;
         }
-        let own = "include 'pg_ha_test.conf'\n";
-        let main = node.data().join("postgresql.conf");
-        let text = fs::read_to_string(&main)? + own;
-        node.write_file("postgresql.conf", &text)?;
+        node.append_to_file("postgresql.conf", "include 'pg_ha_test.conf'\n")?;
         node.configure(&node.usual_settings())?;
         let chosen: Vec<(&str, &str)> = spec
             .settings
@@ -150,22 +156,7 @@ impl Node {
     /// The same with further options for pg_basebackup.
     pub(crate) fn copy_with(&self, source: &Self, options: &[String]) -> Result<()> {
         fs::remove_dir_all(self.data())?;
-        run(self
-            .install
-            .command("pg_basebackup", source.namespace.as_deref())
-            .arg("-D")
-            .arg(self.install.inside(&self.data()))
-            .args([
-                "--wal-method=stream",
-                "--checkpoint=fast",
-                "--no-sync",
-                "-U",
-                "postgres",
-                "-h",
-            ])
-            .arg(source.install.inside(&source.directory))
-            .args(["-p", &source.port.to_string()])
-            .args(options))?;
+        source.base_backup(&self.data(), options)?;
         self.configure::<&str, &str>(&[])
     }
 
@@ -187,24 +178,16 @@ impl Node {
             ),
             ("shared_buffers", "32MB".to_owned()),
             ("max_connections", "60".to_owned()),
-            ("wal_level", "logical".to_owned()),
-            ("track_commit_timestamp", "on".to_owned()),
-            ("max_wal_senders", "20".to_owned()),
-            ("max_replication_slots", "20".to_owned()),
-            ("max_worker_processes", "40".to_owned()),
-            ("log_line_prefix", "%m [%p] %b ".to_owned()),
-            ("log_timezone", "UTC".to_owned()),
-            ("timezone", "UTC".to_owned()),
         ];
-        if self.install.knows("output_plugin_libraries") {
-            settings.push((
-                "output_plugin_libraries",
-                "pgoutput, test_decoding, pg_ha".to_owned(),
-            ));
-        }
-        if self.install.knows("max_active_replication_origins") {
-            settings.push(("max_active_replication_origins", "20".to_owned()));
-        }
+        let optional = OPTIONAL_NODE_SETTINGS
+            .into_iter()
+            .filter(|(name, _)| self.install.knows(name));
+        settings.extend(
+            NODE_SETTINGS
+                .into_iter()
+                .chain(optional)
+                .map(|(name, value)| (name, value.to_owned())),
+        );
         if self.install.has_extension {
             settings.push(("shared_preload_libraries", "pg_ha".to_owned()));
             // Who has failed several times need not wait for half a minute to be seen getting up.
@@ -220,11 +203,7 @@ impl Node {
     }
 
     pub(crate) fn data(&self) -> PathBuf {
-        self.directory.join("data")
-    }
-
-    fn log_file(&self) -> PathBuf {
-        self.directory.join("log")
+        self.paths.data.clone()
     }
 
     fn socket_file_length(&self) -> usize {
@@ -262,100 +241,25 @@ impl Node {
         self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes a file of the data directory, readable by the server and by nobody else.
-    pub(crate) fn write_file(&self, name: &str, text: &str) -> Result<()> {
-        use std::os::unix::fs::PermissionsExt;
-        let path = self.data().join(name);
-        fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-        self.install.hand_over(&path)
-    }
-
     /// Sets configuration parameters; they take effect at the next start or reload.
     pub(crate) fn configure<K: AsRef<str>, V: AsRef<str>>(&self, settings: &[(K, V)]) -> Result<()> {
-        let mut text = String::new();
-        {
-            let mut state = self.state();
-            for (name, value) in settings {
-                state
-                    .settings
-                    .insert(name.as_ref().to_owned(), value.as_ref().to_owned());
-            }
-            for (name, value) in &state.settings {
-                text.push_str(&format!("{name} = '{}'\n", value.replace('\'', "''")));
-            }
+        let mut state = self.state();
+        for (name, value) in settings {
+            state
+                .settings
+                .insert(name.as_ref().to_owned(), value.as_ref().to_owned());
         }
-        self.write_file("pg_ha_test.conf", &text)
-    }
-
-    pub(crate) fn pid(&self) -> Result<u32> {
-        match &self.state().running {
-            Some(running) => Ok(running.pid),
-            None => bail!("{} does not run", self.name),
-        }
-    }
-
-    /// What the server has used of the processors since it started.
-    pub(crate) fn processor_time(&self) -> Result<std::time::Duration> {
-        Ok(process::processor_time(self.pid()?))
-    }
-
-    /// What its walsenders and pg_ha's workers that run now have used.
-    pub(crate) fn replication_time(&self) -> Result<std::time::Duration> {
-        Ok(process::replication_time(self.pid()?))
-    }
-
-    pub(crate) fn is_frozen(&self) -> bool {
-        self.state().frozen
-    }
-
-    pub(crate) fn is_running(&self) -> bool {
-        self.state().running.is_some()
+        let all = state
+            .settings
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()));
+        self.write_file("pg_ha_test.conf", &config_lines(all))
     }
 
     /// Starts the server and waits until it accepts sessions.
     pub(crate) fn start(&self) -> Result<()> {
         self.launch()?;
         self.wait_accepting()
-    }
-
-    /// Starts the server's process without waiting for it.
-    pub(crate) fn launch(&self) -> Result<()> {
-        self.launch_by(
-            self.install
-                .command_in("postgres", self.namespace.as_deref(), &self.environment),
-        )
-    }
-
-    /// The same by another program, which counts as the server's process from then on.
-    pub(crate) fn launch_under(&self, starter: &[&str]) -> Result<()> {
-        self.launch_by(self.install.command_under("postgres", starter, &self.environment))
-    }
-
-    fn launch_by(&self, mut command: std::process::Command) -> Result<()> {
-        let mut state = self.state();
-        if state.running.is_some() {
-            bail!("{} runs already", self.name);
-        }
-        let log = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.log_file())?;
-        command.arg("-D").arg(self.install.inside(&self.data()));
-        let child = command
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .with_context(|| format!("starting {}: {command:?}", self.name))?;
-        let pid = child.id();
-        let registration = cleanup::register(&self.scenario, Resource::Process(pid));
-        state.running = Some(Running {
-            child,
-            pid,
-            _registration: registration,
-        });
-        state.frozen = false;
-        Ok(())
     }
 
     pub(crate) fn wait_accepting(&self) -> Result<()> {
@@ -372,21 +276,6 @@ impl Node {
         })?
     }
 
-    /// How the server ended by itself, if it did; it counts as stopped from then on.
-    pub(crate) fn exit_status(&self) -> Result<Option<String>> {
-        let mut state = self.state();
-        let Some(running) = &mut state.running else {
-            return Ok(Some("not running".to_owned()));
-        };
-        match running.child.try_wait()? {
-            Some(status) => {
-                state.running = None;
-                Ok(Some(status.to_string()))
-            }
-            None => Ok(None),
-        }
-    }
-
     pub(crate) fn stop(&self, how: Stop) -> Result<()> {
         let signal = match how {
             Stop::Fast => Signal::SIGINT,
@@ -401,28 +290,22 @@ impl Node {
         })
     }
 
+    // Deref does not cover paths such as `Node::freeze`, by which scenarios pass faults as values.
+    pub(crate) fn kill_server(&self) -> Result<()> {
+        self.server.kill_server()
+    }
+
+    pub(crate) fn freeze(&self) -> Result<()> {
+        self.server.freeze()
+    }
+
+    pub(crate) fn thaw(&self) -> Result<()> {
+        self.server.thaw()
+    }
+
     pub(crate) fn restart(&self) -> Result<()> {
         self.stop(Stop::Fast)?;
         self.start()
-    }
-
-    /// What a power cut does to it: SIGKILL for the postmaster and everything it started.
-    pub(crate) fn kill_server(&self) -> Result<()> {
-        let pid = self.pid()?;
-        let tree = process::kill_tree(pid);
-        if let Some(mut running) = self.state().running.take() {
-            running.child.wait()?;
-        }
-        self.state().frozen = false;
-        // Shared memory is free only once the last of them is gone.
-        wait::until(
-            &format!("the killed processes of {} are gone", self.name),
-            PATIENCE,
-            || {
-                let left: Vec<&u32> = tree.iter().filter(|pid| process::is_alive(**pid)).collect();
-                Ok(Probe::when(left.is_empty(), format!("{left:?} still there")))
-            },
-        )
     }
 
     /// SIGKILL for one backend, chosen by its type as pg_stat_activity shows it. The server answers by
@@ -446,29 +329,6 @@ impl Node {
             },
         )?;
         process::signal(pid.parse()?, Signal::SIGKILL);
-        Ok(())
-    }
-
-    pub(crate) fn freeze(&self) -> Result<()> {
-        process::freeze_tree(self.pid()?);
-        self.state().frozen = true;
-        Ok(())
-    }
-
-    /// Everything stands still but the process with these words in its title.
-    pub(crate) fn freeze_all_but(&self, words: &str) -> Result<()> {
-        let spared = process::child_titled(self.pid()?, words);
-        self.freeze()?;
-        match spared {
-            Some(pid) => process::signal(pid, Signal::SIGCONT),
-            None => bail!("{} has no process {words:?}", self.name),
-        }
-        Ok(())
-    }
-
-    pub(crate) fn thaw(&self) -> Result<()> {
-        process::thaw_tree(self.pid()?);
-        self.state().frozen = false;
         Ok(())
     }
 
@@ -522,36 +382,6 @@ impl Node {
 
     pub(crate) fn number(&self, database: &str, sql: &str) -> Result<i64> {
         self.ask(database, |session| session.number(sql))
-    }
-
-    /// How another node reaches this one.
-    pub(crate) fn dsn(&self, database: &str) -> String {
-        format!(
-            "host={} port={} dbname={database} user=postgres",
-            self.address, self.port
-        )
-    }
-
-    /// Where the log ends now, for `log_since`.
-    pub(crate) fn log_position(&self) -> u64 {
-        fs::metadata(self.log_file()).map(|meta| meta.len()).unwrap_or(0)
-    }
-
-    pub(crate) fn log_since(&self, position: u64) -> Result<String> {
-        let mut file = File::open(self.log_file())?;
-        file.seek(SeekFrom::Start(position))?;
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    }
-
-    pub(crate) fn log_tail(&self, lines: usize) -> String {
-        let start = self.log_position().saturating_sub(64 * 1024);
-        let text = self
-            .log_since(start)
-            .unwrap_or_else(|error| format!("(no log: {error})"));
-        let all: Vec<&str> = text.lines().collect();
-        all[all.len().saturating_sub(lines)..].join("\n")
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use postgres::error::DbError;
 use postgres::{Client, Config, NoTls, SimpleQueryMessage};
+pub(crate) use testkit::group::literal;
 
 pub(crate) type Row = Vec<Option<String>>;
 
@@ -191,15 +192,6 @@ pub(crate) fn refusal(error: &anyhow::Error) -> Option<Refusal> {
         detail: server.detail().unwrap_or_default().to_owned(),
         hint: server.hint().unwrap_or_default().to_owned(),
     })
-}
-
-/// A string literal.
-pub(crate) fn literal(text: &str) -> String {
-    if text.contains('\\') {
-        format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-    } else {
-        format!("'{}'", text.replace('\'', "''"))
-    }
 }
 
 /// Rows as a small table for messages.

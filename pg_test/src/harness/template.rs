@@ -20,17 +20,7 @@ fn template_path(install: &Install) -> PathBuf {
 pub(crate) fn create(install: &Install) -> Result<()> {
     let path = template_path(install);
     install.private_directory(&path)?;
-    run(install
-        .command("initdb", None)
-        .arg("-D")
-        .arg(install.inside(&path))
-        .args([
-            "--username=postgres",
-            "--auth=trust",
-            "--encoding=UTF8",
-            "--locale=C",
-            "--no-sync",
-        ]))?;
+    testkit::server::initdb(&install.user, &install.bin, &path)?;
     if install.has_extension {
         // By the file: a database that is written to the WAL would be copied twice for every node.
         single(

@@ -14,16 +14,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use postgres::{Config, NoTls};
+pub(crate) use testkit::group::ACKNOWLEDGED_TABLE as TABLE;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
-
-/// The table that it fills.
-pub(crate) const TABLE: &str =
-    "CREATE TABLE acknowledged (id bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
 
 /// With each row the server says who it is, its epoch, and where its WAL ends.
 const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING

@@ -47,7 +47,7 @@ impl Install {
         symlink(directory.join(self.bin.strip_prefix(root)?), &bin)?;
         Ok(Install {
             bin,
-            chroot: self.chroot.clone(),
+            user: self.user.clone(),
             settings: self.settings.clone(),
             pgbench: self.pgbench.clone(),
             base: self.base.clone(),
