@@ -119,39 +119,9 @@ pub fn grants(state: &GroupState, epoch: Epoch, node: NodeId, voter: NodeId) -> 
         && state.voters().any(|member| member.id.node == voter)
 }
 
-/// What a backend finds in shared memory when it is about to commit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CommitFence {
-    /// Commits are permitted until then; 0: not at all.
-    pub until: Millis,
-    /// Whether the postmaster lives: its backends may outlive it.
-    pub postmaster_alive: bool,
-}
-
-/// Whether a commit may go on. To be asked before the commit record is written, and again before it is acknowledged: if
-/// the answer has changed meanwhile, the connection is closed without an acknowledgement.
-pub fn may_commit(fence: CommitFence, now: Millis) -> bool {
-    fence.postmaster_alive && now < fence.until
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_fence_opens_for_a_time() {
-        let fence = CommitFence {
-            until: Millis(100),
-            postmaster_alive: true,
-        };
-        assert!(may_commit(fence, Millis(99)));
-        assert!(!may_commit(fence, Millis(100)));
-        let orphaned = CommitFence {
-            postmaster_alive: false,
-            ..fence
-        };
-        assert!(!may_commit(orphaned, Millis(0)));
-    }
 
     #[test]
     fn a_grant_outlasts_the_lease_on_a_clock_that_runs_faster() {
