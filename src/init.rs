@@ -4,7 +4,7 @@ use pgrx::pg_guard;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use crate::group::fence::{self, reads};
-use crate::group::{recovery_settings, rejoin, restart};
+use crate::group::{recovery_settings, rejoin, restart, settings};
 use crate::guc;
 use crate::hooks::{object_access, redact_log, shmem, utility, xact};
 use crate::logical::clock;
@@ -32,11 +32,14 @@ extern "C-unwind" fn _PG_init() {
     if restart::is_starting_postmaster() && server::is_ordinary() {
         restart::register();
         error::answer(
-            rejoin::run_pending()
+            settings::refuse_shared_state_directory()
+                .and_then(|()| rejoin::run_pending())
+                .and_then(|()| settings::clean_auto_conf())
                 .and_then(|()| rejoin::adopt_new_copy())
                 .and_then(|()| rejoin::forget_unused_timelines())
                 .and_then(|()| rejoin::replay_everything()),
         );
+        settings::register();
         recovery_settings::raise_at_start();
     }
     xact::register();

@@ -6,6 +6,7 @@ pub(crate) mod holdback;
 pub(crate) mod layout;
 pub(crate) mod mailbox;
 pub(crate) mod seen_history;
+pub(crate) mod streams;
 pub(crate) mod subscription;
 pub(crate) mod table_stats;
 pub(crate) mod tablesync;

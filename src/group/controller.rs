@@ -25,6 +25,7 @@ mod rpc;
 mod self_check;
 mod slot_sync;
 mod status;
+mod streams;
 mod sync_standby_names;
 mod transport;
 
@@ -40,7 +41,7 @@ use pg_ha_model::{Millis, NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
 use super::membership::{self, Membership};
-use super::{fence as commit_fence, rejoin, restart};
+use super::{fence as commit_fence, restart, run_id, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::peer::dns::Resolver;
@@ -103,6 +104,7 @@ struct Controller {
     requests: Requests,
     observer: Observer,
     names: Names,
+    streams: streams::StreamWatch,
     status: ServerStatus,
     /// A promotion that is under way.
     promoting: Option<Promotion>,
@@ -162,6 +164,7 @@ impl Controller {
             requests: Requests::default(),
             observer: Observer::new(),
             names: Names::default(),
+            streams: streams::StreamWatch::default(),
             status: ServerStatus::unknown(),
             promoting: None,
             held_up: None,
@@ -173,7 +176,7 @@ impl Controller {
             upkeep: maintenance::Upkeep::default(),
             slots: slot_sync::Slots::default(),
             lost_state: false,
-            life: random::number().max(1),
+            life: run_id::new_boot_id(),
             lives: BTreeMap::new(),
             complaints: Complaints::default(),
             monitor: impairment::Monitor::default(),
@@ -343,16 +346,9 @@ impl Controller {
                 membership.node_name, membership.system_identifier
             ));
         }
-        if let Some(name) =
-            guc::node_name().filter(|name| membership.several && *name != membership.node_name)
-        {
-            // Until then it must not stream in that one's name.
-            let streams = server::setting("primary_conninfo").is_some_and(|conninfo| !conninfo.is_empty());
-            if server::in_recovery() && streams {
-                rejoin::change_settings(&[("primary_conninfo", Some(""))])
-                    .map_err(|report| report.message().to_owned())?;
-                restart::reload();
-            }
+        if let Some(name) = guc::node_name().filter(|name| {
+            membership.several && !crate::pg::encoding::is_spelling_of(name, &membership.node_name)
+        }) {
             return Err(format!(
                 "the state directory is that of member \"{}\", and ha.node_name says \"{name}\": if this server was copied from \
                  that one, remove the state directory and register it as a member of its own",
@@ -509,7 +505,8 @@ impl Controller {
             {
                 // Whether the server starts fenced from now on.
                 part.membership.several = several;
-                if let Err(error) = membership::save(&part.membership) {
+                let released = if several { Ok(()) } else { settings::release() };
+                if let Err(error) = released.and_then(|()| membership::save(&part.membership)) {
                     log!("pg_ha controller ends: {error}");
                     bgworker::exit(1)
                 }
@@ -538,6 +535,7 @@ impl Controller {
     fn decide(&mut self, actions: &mut Vec<Action>) {
         self.finish_promotion();
         self.cancel_reads_in_the_way();
+        self.verify_streams();
         let impairments = self.check_impairments();
         let Some(part) = &mut self.part else {
             self.status = self.observer.look(None, &mut self.names);

@@ -12,6 +12,9 @@
 //!
 //! Under a sync policy a commit waits for standbys whatever the session's `synchronous_commit` is, and a request to
 //! cancel does not end that wait: it would be answered as a commit. It is kept until the commit is through.
+//!
+//! PostgreSQL's wait trusts a setting and the names that clients give. So the second check also verifies that enough
+//! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
 #![allow(unsafe_code)]
 
 pub(crate) mod reads;
@@ -20,14 +23,15 @@ use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI32};
 
+use pg_ha_model::Lsn;
 use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use crate::pg::compat;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement};
-use crate::shmem;
 use crate::shmem::fence::{self, Reason};
+use crate::shmem::{self, streams};
 
 /// This process commits whatever the fence says.
 static EXEMPT: AtomicBool = AtomicBool::new(false);
@@ -35,6 +39,8 @@ static EXEMPT: AtomicBool = AtomicBool::new(false);
 static REPORTS: AtomicBool = AtomicBool::new(false);
 /// The commit under way writes and is subject to the fence.
 static COMMITTING: AtomicBool = AtomicBool::new(false);
+/// The transaction under way has written WAL before its commit record. PostgreSQL waits for no other.
+static WROTE_WAL: AtomicBool = AtomicBool::new(false);
 /// A request to cancel came while a commit was under way.
 static CANCEL_DEFERRED: AtomicBool = AtomicBool::new(false);
 static HANDLER_INSTALLED: AtomicBool = AtomicBool::new(false);
@@ -145,8 +151,9 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
     };
     match event {
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE if crate::pg::xact::wrote() => begin_commit(),
-        XACT_EVENT_COMMIT | XACT_EVENT_PREPARE => end_commit(true),
-        XACT_EVENT_ABORT => end_commit(false),
+        XACT_EVENT_COMMIT => end_commit(Outcome::Committed),
+        XACT_EVENT_PREPARE => end_commit(Outcome::TwoPhase),
+        XACT_EVENT_ABORT => end_commit(Outcome::Aborted),
         _ => {}
     }
 }
@@ -164,14 +171,54 @@ fn begin_commit() {
         defer_cancels();
         raise_synchronous_commit();
     }
+    // SAFETY: a plain global of this process.
+    WROTE_WAL.store(unsafe { pg_sys::XactLastRecEnd } != 0, Relaxed);
     COMMITTING.store(true, Relaxed);
     // A request that came before that is still to be heeded, and would end the wait for standbys. The abort clears the
     // flag.
     crate::pg::server::check_for_interrupts();
 }
 
+/// How a transaction has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Aborted,
+    Committed,
+    /// PREPARE TRANSACTION, COMMIT PREPARED or ROLLBACK PREPARED.
+    TwoPhase,
+}
+
+/// Waits until the group's sync rule is met for the record that was just written. False if the wait was given up,
+/// because the fence closed or the process must exit. As a rule PostgreSQL has waited already, and this returns at once.
+fn wait_for_members(outcome: Outcome) -> bool {
+    const LONGEST_PAUSE_MS: i64 = 16;
+    let Some(area) = shmem::area().filter(|_| !REPORTS.load(Relaxed)) else {
+        return true;
+    };
+    let end = match outcome {
+        // SAFETY: a plain global of this process.
+        Outcome::Committed if WROTE_WAL.load(Relaxed) => unsafe { pg_sys::XactLastCommitEnd },
+        // The server does not keep the end of these records, but it has flushed them.
+        Outcome::TwoPhase if !crate::pg::server::in_recovery() => crate::pg::flushed_wal(),
+        _ => return true,
+    };
+    let mut pause = 1;
+    while !fence::is_open(&area.fence) && !streams::is_confirmed(area, Lsn(end)) {
+        // SAFETY: a flag that this process's signal handler sets.
+        if why_closed().is_some() || unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() } != 0 {
+            return false;
+        }
+        let events = pg_sys::WL_TIMEOUT | pg_sys::WL_POSTMASTER_DEATH;
+        let wait_event = pg_sys::WaitEventIPC::WAIT_EVENT_SYNC_REP;
+        // SAFETY: sleeps without touching the latch or handling interrupts.
+        unsafe { pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, pause, wait_event) };
+        pause = (pause * 2).min(LONGEST_PAUSE_MS);
+    }
+    true
+}
+
 /// The second look, after the commit became durable and before anybody is told; nothing may be raised here.
-fn end_commit(committed: bool) {
+fn end_commit(outcome: Outcome) {
     let asked = ASKED_SYNCHRONOUS_COMMIT.swap(-1, Relaxed);
     if asked >= 0 {
         set_synchronous_commit(asked);
@@ -179,7 +226,7 @@ fn end_commit(committed: bool) {
     if !COMMITTING.swap(false, Relaxed) {
         return;
     }
-    if committed && why_closed().is_some() {
+    if outcome != Outcome::Aborted && (!wait_for_members(outcome) || why_closed().is_some()) {
         // SAFETY: what the server itself does where a commit must not be acknowledged (syncrep.c).
         unsafe {
             pg_sys::whereToSendOutput = pg_sys::CommandDest::DestNone;
@@ -257,7 +304,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
     matches!(kind, TRANS_STMT_COMMIT_PREPARED | TRANS_STMT_ROLLBACK_PREPARED).then(|| {
         begin_commit();
-        AfterStep::new(|| end_commit(true))
+        AfterStep::new(|| end_commit(Outcome::TwoPhase))
     })
 }
 

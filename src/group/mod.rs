@@ -6,5 +6,6 @@ pub(crate) mod membership;
 pub(crate) mod recovery_settings;
 pub(crate) mod rejoin;
 pub(crate) mod restart;
-mod restore_command;
+mod run_id;
+pub(crate) mod settings;
 pub(crate) mod slot_sync;

@@ -26,7 +26,7 @@ use pg_ha_model::conninfo::{self, Conninfo};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::{membership, restart};
+use super::{membership, restart, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{identity, state_dir};
@@ -363,13 +363,7 @@ fn finish(rejoin: &Rejoin) -> Answer<()> {
     let data = server::data_directory();
     leave_staging()?;
     pgdata::restore_kept_files().map_err(refused("restore the configuration files in", &data))?;
-    change_settings(
-        &rejoin
-            .settings
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_deref()))
-            .collect::<Vec<_>>(),
-    )?;
+    settings::follow(&rejoin.settings)?;
     make_standby()?;
     if rejoin.clone {
         // Whoever was there may have been copied, and may have had less than this member once had.
@@ -435,11 +429,7 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
         None => return Ok(()),
     };
     log(&format!("pg_ha: {what}, and starts as a standby"));
-    change_settings(&[
-        ("primary_conninfo", Some("")),
-        ("primary_slot_name", Some("")),
-        ("synchronous_standby_names", Some("")),
-    ])?;
+    settings::detach()?;
     make_standby()
 }
 
@@ -554,7 +544,7 @@ pub(crate) fn make_standby() -> Answer<()> {
 /// Changes `postgresql.auto.conf`, as ALTER SYSTEM would; the server reads it at its next start or reload.
 pub(crate) fn change_settings(settings: &[(&str, Option<&str>)]) -> Answer<()> {
     let path = server::data_directory().join("postgresql.auto.conf");
-    let text = match fs::read_to_string(&path) {
+    let text = match crate::pg::encoding::read_file(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(refused("read", &path)(error)),
@@ -563,13 +553,7 @@ pub(crate) fn change_settings(settings: &[(&str, Option<&str>)]) -> Answer<()> {
     if changed == text {
         return Ok(());
     }
-    pgdata::write_durably(&path, changed.as_bytes()).map_err(refused("write", &path))
-}
-
-/// What `postgresql.auto.conf` says of a setting.
-pub(crate) fn written_setting(name: &str) -> Option<String> {
-    let text = fs::read_to_string(server::data_directory().join("postgresql.auto.conf")).ok()?;
-    auto_conf::value(&text, name)
+    pgdata::write_durably(&path, &pg_ha_model::raw_text::encode(&changed)).map_err(refused("write", &path))
 }
 
 /// `text` without the secrets of a connection string.

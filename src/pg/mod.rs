@@ -5,6 +5,7 @@
 pub(crate) mod bgworker;
 pub(crate) mod boottime;
 pub(crate) mod compat;
+pub(crate) mod config;
 pub(crate) mod datum;
 pub(crate) mod encoding;
 pub(crate) mod error;

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Acquire;
 use pg_ha_failover::slots::{self, Hold};
 use pg_ha_model::{Lsn, NodeId, slot_name};
 
-use super::fence;
 use super::layout::{Area, HoldsView, MAX_HOLDS, MAX_MEMBERS};
+use super::{fence, streams};
 use crate::pg::wal;
 
 /// How far WAL may be sent to subscribers.
@@ -57,12 +57,9 @@ fn nodes(numbers: &[u32; MAX_MEMBERS]) -> impl Iterator<Item = NodeId> {
 /// How far a standby that streams from here has flushed. During shutdown the slot position of a standby that has just
 /// disconnected counts, since it has received everything by then.
 fn flushed(area: &Area, senders: &[wal::Sender], node: NodeId) -> Lsn {
-    let slot = slot_name::of_standby(node);
-    let reader = wal::slot_reader(&slot).unwrap_or(0);
-    let sender = senders.iter().find(|sender| reader != 0 && sender.pid == reader);
-    match sender {
+    match streams::sender_of(area, senders, node) {
         Some(sender) => sender.flushed,
-        None if area.controller_pid.load(Acquire) == 0 => wal::slot_position(&slot),
+        None if area.controller_pid.load(Acquire) == 0 => wal::slot_position(&slot_name::of_standby(node)),
         None => Lsn(0),
     }
 }

@@ -73,6 +73,7 @@ pub(crate) struct Area {
     /// What nodes had applied of others when, see [`super::seen_history`].
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
     pub(crate) fence: Fence,
+    pub(crate) streams: super::streams::Streams,
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,
@@ -389,7 +390,7 @@ pub(crate) struct RunningCopy {
 
 impl Area {
     /// Lightweight locks that the area needs.
-    pub(crate) const LOCKS: usize = 6;
+    pub(crate) const LOCKS: usize = 7;
 
     /// Gives every guarded value its lock: one for all subscriptions' text, since it is touched a few times a minute.
     pub(crate) fn attach_locks(&self, mut attach: impl FnMut(usize, &AtomicPtr<pgrx::pg_sys::LWLock>)) {
@@ -398,6 +399,7 @@ impl Area {
         attach(3, self.group.lock_slot());
         attach(4, self.slots.lock_slot());
         attach(5, self.holds.lock_slot());
+        attach(6, self.streams.rule.lock_slot());
         for subscription in &self.subscriptions {
             attach(2, subscription.text.lock_slot());
         }

@@ -33,6 +33,11 @@ impl Lives {
         }
     }
 
+    /// The boot id that last answered at the member's address, and when.
+    pub fn last_answer(&self) -> Option<(u64, Millis)> {
+        self.home
+    }
+
     /// Somebody asks as the member. `recent`: for how long an answer from its address means that it is still there.
     pub fn asks(&mut self, life: u64, now: Millis, recent: Millis) -> Claim {
         let Some((_, answered)) = self

@@ -35,6 +35,7 @@ pub mod rejoin;
 pub mod slots;
 mod stale_data;
 pub mod state_table;
+pub mod stream_owner;
 mod switchover;
 pub mod sync_set;
 

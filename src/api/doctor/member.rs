@@ -1,5 +1,7 @@
 //! What `ha.doctor` looks at on a member of a group of several, besides what every node needs.
 
+mod settings;
+
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -18,6 +20,7 @@ pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
     let mut checks = super::server::member_checks();
     checks.push(survives());
     checks.extend(super::rejoin::checks());
+    checks.extend(settings::checks());
     if guc::lacks_restart_command() {
         checks.push(Check::new(
             "ha.restart_command",

@@ -36,7 +36,7 @@ fn excess_bytes(state: &GroupState, member: &Member) -> usize {
         incarnation: 1,
     };
     application_name::upstream_conninfo(state, standby, member).map_or(0, |conninfo| {
-        conninfo.len().saturating_sub(PRIMARY_CONNINFO_MAX_BYTES)
+        (conninfo.len() + crate::group::run_id::MAX_ADDED_BYTES).saturating_sub(PRIMARY_CONNINFO_MAX_BYTES)
     })
 }
 

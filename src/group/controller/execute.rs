@@ -10,12 +10,12 @@ use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::json;
 
-use super::sync_standby_names::followers;
+use super::streams::followers;
 use super::{Controller, Part, application_name};
 use crate::group::rejoin::journal::{self, Incomplete, Rejoin, Step};
 use crate::group::rejoin::{self};
 use crate::group::restart::{self, systemd};
-use crate::group::restore_command;
+use crate::group::settings;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Answer, Report};
@@ -183,16 +183,14 @@ impl Controller {
             // come, or kept waiting by somebody who reads here.
             wal::end_receiver();
         }
-        keep_restore_command()?;
-        rejoin::change_settings(&[("primary_conninfo", Some("")), ("restore_command", Some(""))])?;
+        settings::detach()?;
         restart::reload();
         Ok(())
     }
 
     fn follow(&mut self, node: NodeId) -> Answer<()> {
         restart::withdraw_promotion();
-        let settings = self.settings_to_follow(node)?;
-        rejoin::change_settings(&borrowed(&settings))?;
+        settings::follow(&self.settings_to_follow(node)?)?;
         restart::reload();
         Ok(())
     }
@@ -214,19 +212,11 @@ impl Controller {
             .filter(|source| !source.dsn.is_empty())
             .ok_or_else(unknown)?;
         let conninfo = application_name::upstream_conninfo(state, part.me, source).ok_or_else(unknown)?;
-        let mut settings = vec![
+        let slot_name = application_name::slot_name(part.me.node);
+        Ok(vec![
             ("primary_conninfo".to_owned(), Some(conninfo)),
-            (
-                "primary_slot_name".to_owned(),
-                Some(application_name::slot_name(part.me.node)),
-            ),
-            ("recovery_target_timeline".to_owned(), None),
-        ];
-        // What a cut has put there makes way for the administrator's own.
-        if rejoin::written_setting("restore_command").as_deref() == Some("") {
-            settings.push(("restore_command".to_owned(), restore_command::kept()));
-        }
-        Ok(settings)
+            ("primary_slot_name".to_owned(), Some(slot_name)),
+        ])
     }
 
     fn promote(&mut self, ticket: u64, timeline: Timeline) -> Answer<()> {
@@ -295,12 +285,8 @@ impl Controller {
 
     /// Ends this server so that it starts as a standby without a stream. `deposed`: nobody waits for what it has yet.
     fn end_as_standby(&mut self, deposed: bool) -> Answer<()> {
-        keep_restore_command()?;
-        rejoin::change_settings(&[
-            ("primary_conninfo", Some("")),
-            ("restore_command", Some("")),
-            ("synchronous_standby_names", Some("")),
-        ])?;
+        settings::detach()?;
+        settings::set_synchronous_standby_names("")?;
         rejoin::make_standby()?;
         let kept: Vec<i32> = match self.part.as_ref().and_then(Part::state) {
             // The last record is to reach those that follow.
@@ -429,6 +415,8 @@ impl Controller {
             self.observer.done = self.observer.done.max(promotion.ticket);
             self.promoting = None;
             self.upkeep.checkpoint_wanted();
+            // A primary has the administrator's restore_command again.
+            restart::reload();
         }
     }
 
@@ -484,20 +472,5 @@ impl Controller {
         let text = format!("ha.restart_command did not restart this server: {what}");
         events::record("restart_failed", Severity::Error, &text, json!({}));
         self.complain(text);
-    }
-}
-
-fn borrowed(settings: &[(String, Option<String>)]) -> Vec<(&str, Option<&str>)> {
-    settings
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.as_deref()))
-        .collect()
-}
-
-/// Before it is emptied; what a cut has emptied before is kept already.
-fn keep_restore_command() -> Answer<()> {
-    match rejoin::written_setting("restore_command").as_deref() {
-        Some("") => Ok(()),
-        command => restore_command::keep(command).map_err(Report::from),
     }
 }

@@ -8,7 +8,7 @@ use pg_ha_model::{Epoch, NodeId};
 
 use super::requests::{self, Goal, no_member};
 use super::{Controller, Part, now, raft};
-use crate::group::{membership, rejoin, restart};
+use crate::group::{membership, restart, settings};
 use crate::node::events::{self, Severity};
 use crate::shmem::mailbox::Taken;
 use crate::shmem::mailbox::request::{Refused, Request};
@@ -69,8 +69,7 @@ impl Controller {
         let failed =
             |error: String| Refused::new("58030", "the new generation cannot be written down").detail(error);
         // Nobody is left to wait for.
-        rejoin::change_settings(&[("synchronous_standby_names", Some(""))])
-            .map_err(|report| failed(report.message().to_owned()))?;
+        settings::set_synchronous_standby_names("").map_err(|report| failed(report.message().to_owned()))?;
         restart::reload();
         let records: Vec<Vec<u8>> = founding_records(&next)
             .iter()

@@ -10,6 +10,7 @@ use super::transport::packet::{Invitation, Packet, Verdict};
 use super::{Controller, Part, now, raft};
 use crate::group::membership::{self, Membership};
 use crate::group::rejoin::REWIND_SLOT;
+use crate::group::settings;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, FORMAT, Identity};
@@ -315,6 +316,9 @@ impl Controller {
         self.part = None;
         self.peers.clear();
         self.observer.witness = false;
+        if let Err(error) = settings::release() {
+            self.complain(error.to_string());
+        }
         self.forget_copies();
         for slot in wal::standby_slots()
             .iter()

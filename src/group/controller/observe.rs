@@ -9,10 +9,11 @@ use pg_ha_model::{Lsn, NodeId, Timeline};
 
 use super::application_name;
 use super::self_check::Pulse;
-use super::sync_standby_names::{Names, followers};
+use super::streams::followers;
+use super::sync_standby_names::Names;
 use super::transport::packet::Vitals;
 use crate::group::rejoin::journal::{self, Incomplete};
-use crate::group::rejoin::{self};
+use crate::group::{run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
 use crate::pg::{self, server};
 use crate::shmem::mailbox::request::MemberFault;
@@ -58,7 +59,8 @@ pub(super) struct Observer {
     awaited_after: Option<Lsn>,
     past: (Timeline, Vec<WalEnd>),
     shutdown: (WalEnd, bool),
-    upstream_text: String,
+    /// The stored `primary_conninfo`, and the value that puts it in force.
+    upstream_text: Option<(String, String)>,
     mend_failures: u32,
     pulse: Pulse,
 }
@@ -82,7 +84,7 @@ impl Observer {
             awaited_after: None,
             past: (Timeline(0), Vec::new()),
             shutdown: (WalEnd::default(), false),
-            upstream_text: String::new(),
+            upstream_text: None,
             mend_failures: 0,
             pulse: Pulse::default(),
         }
@@ -192,7 +194,10 @@ impl Observer {
         }
         self.files_at = Some(Instant::now());
         self.checkpoint = wal::checkpoint().unwrap_or(self.checkpoint);
-        self.upstream_text = rejoin::written_setting("primary_conninfo").unwrap_or_default();
+        self.upstream_text = settings::stored_conninfo().map(|stored| {
+            let in_force = run_id::add_to(&stored);
+            (stored, in_force)
+        });
         self.mend_failures = journal::failures();
     }
 
@@ -225,11 +230,11 @@ impl Observer {
 
     /// Whom this standby streams from, or would: what is written, once it is what the server has read.
     fn upstream(&mut self, known: Option<(&GroupState, MemberId)>) -> Upstream {
-        let in_force = server::setting("primary_conninfo").unwrap_or_default();
-        if in_force != self.upstream_text {
+        let read = server::setting("primary_conninfo").unwrap_or_default();
+        let Some((in_force, _)) = self.upstream_text.clone().filter(|(_, wanted)| *wanted == read) else {
             self.quiet_since = None;
             return Upstream::Unknown;
-        }
+        };
         if in_force.is_empty() {
             let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
             if wal::receiver_runs() || archive {

@@ -171,7 +171,7 @@ pub(crate) struct Rejoin {
     /// Names and connection strings of the other members with data, from which a base backup can be taken as well.
     #[serde(default)]
     pub(crate) others: Vec<(String, String)>,
-    /// Settings of `postgresql.auto.conf` for the time after.
+    /// The settings with which the server follows its source afterwards.
     pub(crate) settings: Vec<(String, Option<String>)>,
     pub(crate) attempts: u32,
 }

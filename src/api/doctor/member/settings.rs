@@ -1,0 +1,92 @@
+//! Checks of `ha.doctor` on a member's configuration: what would stop a failover, or undo the group at the next restart.
+//! They need no database.
+
+use crate::api::doctor::server::Check;
+use crate::pg::config::{self, Files};
+use crate::pg::server;
+
+/// All of them.
+pub(super) fn checks() -> Vec<Check> {
+    let files = config::read_files();
+    let setting = |name: &str| server::setting(name).unwrap_or_default();
+    let (delay, interval) = (
+        setting("recovery_min_apply_delay"),
+        setting("wal_receiver_status_interval"),
+    );
+    let names = config::configured_value(c"synchronous_standby_names");
+    let mut checks = vec![
+        Check::new(
+            "configuration files",
+            files.errors.is_empty(),
+            files.errors.first().map_or("no errors", String::as_str),
+            "no errors",
+            "Correct the file. Until then the server ignores every reload, so this member cannot take part in a failover.",
+        ),
+        Check::new(
+            "recovery_min_apply_delay",
+            delay == "0",
+            format!("{delay} ms"),
+            "0",
+            "Reset it and reload the configuration. A delayed member cannot follow a new primary, or report its position \
+             after a restart, until the delay has passed. Run a delayed standby outside the group.",
+        ),
+        Check::new(
+            "wal_receiver_status_interval",
+            interval != "0",
+            format!("{interval} s"),
+            "more than 0",
+            "Reset it and reload the configuration. With 0 a standby does not confirm commits.",
+        ),
+        Check::new(
+            "synchronous_standby_names",
+            names.is_empty(),
+            if names.is_empty() {
+                "set by the group alone".to_owned()
+            } else {
+                format!("'{names}' is configured and ignored")
+            },
+            "set by the group alone",
+            "Remove it from the configuration. Use ha.config_set() with sync_policy and sync_count to choose what commits \
+             wait for.",
+        ),
+    ];
+    if files.errors.is_empty() {
+        checks.push(next_start(&files));
+    }
+    checks
+}
+
+/// Whether the server would still be this member after a restart. `ALTER SYSTEM RESET ALL` can change that.
+fn next_start(files: &Files) -> Check {
+    let mut changes = Vec::new();
+    for name in [
+        c"shared_preload_libraries",
+        c"ha.state_directory",
+        c"ha.node_name",
+    ] {
+        if config::comes_from_command_line(name) {
+            continue;
+        }
+        let text = name.to_string_lossy();
+        let next = files.values.get(&*text).map_or("", String::as_str);
+        let harmless = match &*text {
+            "shared_preload_libraries" => next.contains("pg_ha"),
+            _ => next == config::configured_value(name),
+        };
+        if !harmless {
+            changes.push(format!("\"{text}\" would change"));
+        }
+    }
+    Check::new(
+        "configuration at the next start",
+        changes.is_empty(),
+        if changes.is_empty() {
+            "the same member".to_owned()
+        } else {
+            changes.join(", ")
+        },
+        "the same member",
+        "Restore the parameter in the configuration files. A primary that restarts without pg_ha accepts commits that \
+         its group does not know of.",
+    )
+}

@@ -1,0 +1,122 @@
+//! Stream verification on the primary: which walsenders on the members' slots really serve those members.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
+use pg_ha_model::group::{GroupState, Member};
+use pg_ha_model::{Lsn, Millis, NodeId};
+
+use super::{Controller, Part, application_name, now};
+use crate::group::run_id;
+use crate::node::events::{self, Severity};
+use crate::pg::server;
+use crate::pg::wal::{self, Sender};
+use crate::shmem::{self, streams};
+
+/// A foreign standby reconnects every few seconds. It is reported once in this time.
+const REPORT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The controller's memory of the streams.
+#[derive(Debug, Default)]
+pub(super) struct StreamWatch {
+    /// When each walsender on a member's slot was first seen, by process id.
+    first_seen: BTreeMap<i32, Millis>,
+    /// When a foreign standby was last reported on a member's slot.
+    reported: BTreeMap<NodeId, Instant>,
+}
+
+/// A member that streams from this server.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Follower {
+    pub(super) node: NodeId,
+    pub(super) flushed: Lsn,
+    pub(super) sender: Sender,
+}
+
+/// The members whose streams are verified.
+pub(super) fn followers(state: &GroupState) -> Vec<Follower> {
+    let senders = wal::senders();
+    state
+        .members
+        .keys()
+        .filter_map(|node| {
+            let sender = streams::sender_of(shmem::area()?, &senders, *node)?;
+            Some(Follower {
+                node: *node,
+                flushed: sender.flushed,
+                sender,
+            })
+        })
+        .collect()
+}
+
+impl Controller {
+    /// Publishes the walsenders that serve members, and terminates those that occupy a member's slot for another server.
+    pub(super) fn verify_streams(&mut self) {
+        let state = self.part.as_ref().and_then(Part::state);
+        let (Some(area), Some(state), false) = (shmem::area(), state, server::in_recovery()) else {
+            return;
+        };
+        let senders = wal::senders();
+        let (mut verified, mut foreign, mut first_seen) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (node, member) in &state.members {
+            let reader = wal::slot_reader(&application_name::slot_name(*node));
+            let Some(sender) = senders.iter().find(|sender| Some(sender.pid) == reader) else {
+                continue;
+            };
+            let since = self.streams.first_seen.get(&sender.pid);
+            let stream = Stream {
+                run_id: streams::run_id(area, sender.pid),
+                since: since.copied().unwrap_or_else(now),
+                verified: streams::sender_of(area, &senders, *node)
+                    .is_some_and(|known| known.pid == sender.pid),
+            };
+            first_seen.insert(sender.pid, stream.since);
+            match stream_owner::owner(stream, self.last_reply(member)) {
+                Owner::Member => verified.push((*node, sender.pid)),
+                Owner::Unknown => {}
+                Owner::Foreign => foreign.push((*node, member.name.clone(), *sender)),
+            }
+        }
+        streams::set_verified(area, &verified);
+        self.streams.first_seen = first_seen;
+        for (node, name, sender) in foreign {
+            wal::end_sender(&sender);
+            self.report_foreign_stream(node, &name, sender.pid);
+        }
+    }
+
+    fn last_reply(&self, member: &Member) -> Option<MemberReply> {
+        let heard = self.heard.get(&member.id.node)?;
+        if !heard.vitals.extension_version.starts_with("0.1.") {
+            let (boot_id, at) = self.lives.get(&member.id)?.last_answer()?;
+            let run = MemberRun::Id(run_id::of_boot_id(boot_id));
+            return Some(MemberReply { run, at });
+        }
+        let age = u64::try_from(heard.at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Some(MemberReply {
+            run: match heard.vitals.state.as_str() {
+                "streaming" => MemberRun::LegacyStreaming,
+                "detached" => MemberRun::LegacyDetached,
+                _ => MemberRun::LegacyOther,
+            },
+            at: Millis(now().0.saturating_sub(age)),
+        })
+    }
+
+    fn report_foreign_stream(&mut self, node: NodeId, name: &str, pid: i32) {
+        let last = self.streams.reported.get(&node);
+        if last.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+            return;
+        }
+        self.streams.reported.insert(node, Instant::now());
+        let slot = application_name::slot_name(node);
+        let message = format!(
+            "terminated walsender {pid} on replication slot \"{slot}\" because its client is not the running member \"{name}\""
+        );
+        pgrx::log!("pg_ha controller: {message}");
+        let details = serde_json::json!({"slot_name": slot});
+        events::record("foreign_standby", Severity::Warning, &message, details);
+    }
+}

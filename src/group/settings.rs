@@ -1,0 +1,201 @@
+//! The PostgreSQL settings that a group controls: `primary_conninfo`, `primary_slot_name`, `synchronous_standby_names`
+//! and, on a detached standby, `restore_command`.
+//!
+//! They are stored in the file `settings` of the state directory. Every process applies them as overrides at the start
+//! and at each reload. So no backup carries them away, no configuration file or command line outranks them, and the
+//! administrator's own values apply again when the membership ends.
+
+mod legacy;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
+
+use super::rejoin::journal::{read_json, write_json};
+use super::{membership, restart, run_id};
+use crate::guc;
+use crate::node::state_dir;
+use crate::pg::error::{Answer, Report};
+use crate::pg::{config, encoding, server};
+
+pub(crate) use legacy::clean_auto_conf;
+
+/// The content of `settings`. A value of `None` is left to the administrator.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Stored {
+    /// The member that these settings are for.
+    node_name: String,
+    /// The data directory that it last ran on.
+    data_directory: String,
+    /// Without the run id. Empty: the standby is detached.
+    primary_conninfo: Option<String>,
+    primary_slot_name: Option<String>,
+    synchronous_standby_names: Option<String>,
+}
+
+fn path() -> PathBuf {
+    state_dir::directory().join("settings")
+}
+
+/// Whether `ha.node_name` allows this server to be that member. A clone of a whole machine has the member's files.
+fn may_be(node_name: &str) -> bool {
+    guc::node_name().is_none_or(|name| encoding::is_spelling_of(&name, node_name))
+}
+
+/// `None` if the file is missing or cannot be read.
+fn load() -> Option<Stored> {
+    let stored: Stored = read_json(&path()).ok()??;
+    Some(if may_be(&stored.node_name) {
+        stored
+    } else {
+        Stored::default()
+    })
+}
+
+/// The name of the member that the state directory belongs to, if it has data and its group has other members.
+fn member_name() -> Result<Option<String>, state_dir::Error> {
+    let member = match membership::load() {
+        // The controller reports this and removes the file.
+        Err(state_dir::Error::Damaged { .. }) => None,
+        member => member?,
+    };
+    Ok(member
+        .filter(|member| member.several && member.witness.is_none())
+        .map(|member| member.node_name))
+}
+
+/// Changes the file durably. It takes effect at the next reload or start. Does nothing on a server that is no member.
+fn change(edit: impl FnOnce(&mut Stored)) -> Answer<()> {
+    let Some(node_name) = member_name()?.filter(|name| may_be(name)) else {
+        return Ok(());
+    };
+    let before = load().unwrap_or_default();
+    let mut stored = Stored {
+        node_name,
+        data_directory: server::data_directory().to_string_lossy().into_owned(),
+        ..before.clone()
+    };
+    edit(&mut stored);
+    if stored != before {
+        write_json(&path(), &stored)?;
+    }
+    Ok(())
+}
+
+/// Makes this standby stream from another member. `settings` has `primary_conninfo` and `primary_slot_name`, in the form
+/// in which a rejoin records them in its journal.
+pub(crate) fn follow(settings: &[(String, Option<String>)]) -> Answer<()> {
+    let value = |name: &str| settings.iter().find(|(known, _)| known == name)?.1.clone();
+    change(|stored| {
+        stored.primary_conninfo = Some(value("primary_conninfo").unwrap_or_default());
+        stored.primary_slot_name = value("primary_slot_name");
+    })
+}
+
+/// Keeps this standby from receiving WAL, by a stream or from the archive.
+pub(crate) fn detach() -> Answer<()> {
+    change(|stored| stored.primary_conninfo = Some(String::new()))
+}
+
+/// Sets `synchronous_standby_names`.
+pub(crate) fn set_synchronous_standby_names(names: &str) -> Answer<()> {
+    change(|stored| stored.synchronous_standby_names = Some(names.to_owned()))
+}
+
+/// Returns all settings to the administrator, and reloads the configuration.
+pub(crate) fn release() -> Result<(), state_dir::Error> {
+    let Some(stored) = load().filter(|stored| *stored != Stored::default()) else {
+        return Ok(());
+    };
+    // The file stays, since a process that finds none keeps its overrides.
+    let released = Stored {
+        node_name: stored.node_name,
+        ..Stored::default()
+    };
+    write_json(&path(), &released)?;
+    restart::reload();
+    Ok(())
+}
+
+/// The stored `primary_conninfo`. The value in force also has the run id, see [`run_id::add_to`].
+pub(crate) fn stored_conninfo() -> Option<String> {
+    load()?.primary_conninfo
+}
+
+/// Applies the file to this process. If it cannot be read, the overrides stay as they are.
+fn apply() {
+    let Some(stored) = load() else { return };
+    let exists = |name: &str| server::data_directory().join(name).exists();
+    // A restored backup may need the archive for its first checkpoint, and the controller can do nothing before that.
+    let detached =
+        stored.primary_conninfo.as_deref() == Some("") && exists("standby.signal") && !exists("backup_label");
+    let conninfo = stored.primary_conninfo.as_deref().map(run_id::add_to);
+    for (name, value) in [
+        (c"primary_conninfo", conninfo.as_deref()),
+        (c"primary_slot_name", stored.primary_slot_name.as_deref()),
+        (c"restore_command", detached.then_some("")),
+        (
+            c"synchronous_standby_names",
+            stored.synchronous_standby_names.as_deref(),
+        ),
+    ] {
+        config::set_override(name, value);
+    }
+}
+
+/// Puts the settings in force in a postmaster that starts, and at every reload from then on.
+pub(crate) fn register() {
+    run_id::register();
+    let prepared = match member_name() {
+        // A member without stored settings waits for its controller to name a primary.
+        Ok(Some(_)) => change(|stored| {
+            stored.primary_conninfo.get_or_insert_default();
+            stored.synchronous_standby_names.get_or_insert_default();
+        }),
+        Ok(None) if path().exists() => state_dir::remove(&path()).map_err(Report::from),
+        Ok(None) => Ok(()),
+        Err(error) => Err(error.into()),
+    };
+    if let Err(report) = prepared {
+        report.log();
+    }
+    apply();
+    config::on_reload(apply);
+}
+
+/// Refuses to start on the state directory of a member that is running. A copy of the member on the same machine
+/// inherits `ha.state_directory` with the configuration files, and would vote and confirm commits in its name.
+pub(crate) fn refuse_shared_state_directory() -> Answer<()> {
+    let Ok(Some(stored)) = read_json::<Stored>(&path()) else {
+        return Ok(());
+    };
+    let other = Path::new(&stored.data_directory);
+    let file_id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    if guc::state_directory().is_none()
+        || file_id(other).is_none_or(|id| Some(id) == file_id(&server::data_directory()))
+    {
+        return Ok(());
+    }
+    let lock_file = fs::read_to_string(other.join("postmaster.pid")).unwrap_or_default();
+    let pid = lock_file.lines().next().unwrap_or_default();
+    // A postmaster works in its data directory. A process that has merely inherited the number does not.
+    if file_id(Path::new(&format!("/proc/{pid}/cwd"))) != file_id(other) {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_IN_USE,
+        format!(
+            "state directory \"{}\" is in use by another server",
+            state_dir::directory().display()
+        ),
+    )
+    .detail(format!(
+        "Member \"{}\" is running with PID {pid} in data directory \"{}\".",
+        stored.node_name, stored.data_directory
+    ))
+    .hint("If this server is a copy of that member, set \"ha.state_directory\" to a directory of its own."))
+}

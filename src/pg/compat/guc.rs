@@ -1,0 +1,26 @@
+//! Lookup in the server's table of settings.
+
+use std::ffi::CStr;
+
+use pgrx::pg_sys;
+
+/// The server's record of a setting, or null if there is none. It lives as long as the process.
+pub(crate) fn find(name: &CStr) -> *mut pg_sys::config_generic {
+    #[cfg(feature = "pg15")]
+    // SAFETY: the array has as many elements as the server says, each with a zero-terminated name.
+    unsafe {
+        let settings = pg_sys::get_guc_variables();
+        (0..usize::try_from(pg_sys::GetNumConfigOptions()).unwrap_or_default())
+            .map(|index| *settings.add(index))
+            .find(|setting| {
+                let known = CStr::from_ptr((**setting).name);
+                known.to_bytes().eq_ignore_ascii_case(name.to_bytes())
+            })
+            .unwrap_or(std::ptr::null_mut())
+    }
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    // SAFETY: a hash lookup that creates no placeholder and raises nothing.
+    unsafe {
+        pg_sys::find_option(name.as_ptr(), false, true, pg_sys::DEBUG5 as i32)
+    }
+}
