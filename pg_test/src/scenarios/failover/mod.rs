@@ -1,5 +1,7 @@
 //! Failover: groups of a primary and its physical standbys.
 
+pub(crate) mod copies;
+pub(crate) mod edited_settings;
 pub(crate) mod fence;
 pub(crate) mod health;
 pub(crate) mod incomplete_rewind;
@@ -33,6 +35,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     slot_sync::SCENARIOS,
     regions::SCENARIOS,
     fence::SCENARIOS,
+    copies::SCENARIOS,
+    edited_settings::SCENARIOS,
     membership::SCENARIOS,
     stale_data::SCENARIOS,
     region_preference::SCENARIOS,

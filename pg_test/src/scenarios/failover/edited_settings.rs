@@ -1,0 +1,214 @@
+//! Failure story: an operator, a tool or a command line changes a setting that the group relies on. Commits are then
+//! acknowledged without a standby, or no failover happens, and nothing warns of it.
+
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
+
+use crate::harness::cluster::Cluster;
+use crate::harness::node::{Node, Stop};
+use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::{group, process, sql};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "group_alter_system",
+        "after ALTER SYSTEM and a reload, commits are acknowledged that no standby has, or standbys stop streaming",
+        alter_system,
+    ),
+    Scenario::new(
+        "group_command_line",
+        "with restore_command or another of the group's settings on the command line, no failover ever happens",
+        command_line,
+    ),
+    Scenario::new(
+        "group_settings_doctor",
+        "a setting that breaks failover, or the next restart, is no finding of ha.doctor()",
+        doctor,
+    ),
+];
+
+/// A statement that has committed locally and is not acknowledged.
+pub(super) struct WaitingCommit(JoinHandle<Result<()>>);
+
+impl WaitingCommit {
+    /// Runs the statement in a session of its own, until it waits for standbys.
+    pub(super) fn start(cluster: &Cluster, primary: &Node, statement: &'static str) -> Result<Self> {
+        let mut session = primary.session(&cluster.database)?;
+        let pid = session.number("SELECT pg_backend_pid()")?;
+        let running = thread::spawn(move || session.exec(statement));
+        let event = format!("SELECT coalesce(wait_event, '') FROM pg_stat_activity WHERE pid = {pid}");
+        wait::until("the commit waits for a standby", PATIENCE, || {
+            let event = primary.text(&cluster.database, &event)?;
+            Ok(Probe::when(event == "SyncRep" || running.is_finished(), event))
+        })?;
+        Ok(Self(running))
+    }
+
+    pub(super) fn keeps_waiting(&self) -> Result<()> {
+        wait::holds("the commit is not acknowledged", Duration::from_secs(1), || {
+            ensure!(!self.0.is_finished(), "the session got an answer");
+            Ok(())
+        })
+    }
+
+    pub(super) fn finish(self) -> Result<()> {
+        self.0.join().map_err(|_| anyhow!("the session panicked"))?
+    }
+}
+
+/// Lengthens the lease, so that a loaded machine does not close the fence while a commit waits.
+pub(super) fn long_lease(cluster: &Cluster, primary: &Node) -> Result<()> {
+    primary.exec(&cluster.database, "SELECT ha.config_set('lease_duration', '20s')")
+}
+
+pub(super) fn wal_receiver(node: &Node) -> Result<u32> {
+    process::child_titled(node.pid()?, "walreceiver")
+        .with_context(|| format!("{} has no walreceiver", node.name))
+}
+
+pub(super) fn wait_for_text(node: &Node, database: &str, query: &str, wanted: &str) -> Result<()> {
+    wait::until(
+        &format!("{query} gives {wanted:?} on {}", node.name),
+        PATIENCE,
+        || {
+            let seen = sql::show(&node.rows(database, query)?);
+            Ok(Probe::when(seen == wanted, seen))
+        },
+    )
+}
+
+/// Runs `ALTER SYSTEM` with each of the clauses, and waits until the reload has happened.
+fn alter(node: &Node, clauses: &[&str]) -> Result<()> {
+    let before = node.text("postgres", "SELECT pg_conf_load_time()")?;
+    for clause in clauses {
+        node.exec("postgres", &format!("ALTER SYSTEM {clause}"))?;
+    }
+    node.exec("postgres", "SELECT pg_reload_conf()")?;
+    let reloaded = format!("SELECT pg_conf_load_time() > '{before}'");
+    wait_for_text(node, "postgres", &reloaded, "t")
+}
+
+fn alter_system(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    long_lease(&cluster, one)?;
+    let receivers = [wal_receiver(two)?, wal_receiver(three)?];
+    alter(two, &["RESET ALL"])?;
+    alter(
+        three,
+        &["SET primary_conninfo = ''", "SET primary_slot_name = 'other'"],
+    )?;
+
+    for pid in receivers {
+        process::signal(pid, Signal::SIGSTOP);
+    }
+    let earlier = WaitingCommit::start(&cluster, one, "INSERT INTO acknowledged VALUES (1)")?;
+    alter(one, &["RESET ALL"])?;
+    earlier.keeps_waiting()?;
+    alter(
+        one,
+        &[
+            "SET synchronous_standby_names = ''",
+            "SET synchronous_commit = off",
+        ],
+    )?;
+    let later = WaitingCommit::start(&cluster, one, "INSERT INTO acknowledged VALUES (2)")?;
+    later.keeps_waiting()?;
+    earlier.keeps_waiting()?;
+    for pid in receivers {
+        process::signal(pid, Signal::SIGCONT);
+    }
+    earlier.finish()?;
+    later.finish()?;
+    ensure!(
+        receivers == [wal_receiver(two)?, wal_receiver(three)?],
+        "ALTER SYSTEM has interrupted a stream"
+    );
+
+    // Parallel workers copy the overridden settings from their leader.
+    one.exec(
+        database,
+        "SET parallel_setup_cost = 0; SET parallel_tuple_cost = 0; SET min_parallel_table_scan_size = 0;
+         SET parallel_leader_participation = off; SELECT count(*) FROM acknowledged",
+    )?;
+    one.exec(database, "SELECT ha.config_set('lease_duration', '2s')")?;
+    one.kill_server()?;
+    let next = group::other_primary(&cluster, one)?;
+    next.exec(database, "INSERT INTO acknowledged VALUES (3)")?;
+    for node in [two, three] {
+        wait_for_text(node, database, "SELECT count(*) FROM acknowledged", "3")?;
+    }
+    Ok(())
+}
+
+fn command_line(stage: &Stage) -> Result<()> {
+    const START: &str = "exec \"$@\" -c restore_command=false -c primary_conninfo= -c primary_slot_name= \
+                         -c synchronous_standby_names= -c synchronous_commit=off -c recovery_target_timeline=current";
+    let launch = |node: &Node| {
+        node.launch_under(&["sh", "-c", START, "sh"])?;
+        node.wait_accepting()
+    };
+    let cluster = group::found(stage, group::plan(3))?;
+    let database = cluster.database.as_str();
+    let one = cluster.node(1)?;
+    one.stop(Stop::Fast)?;
+    launch(one)?;
+    for node in cluster.nodes.iter().skip(1) {
+        group::register(one, node, database)?;
+        node.copy_from(one)?;
+        launch(node)?;
+    }
+    group::wait_whole(&cluster)?;
+    one.exec(database, "INSERT INTO acknowledged VALUES (1)")?;
+    one.kill_server()?;
+    let next = group::other_primary(&cluster, one)?;
+    next.exec(database, "INSERT INTO acknowledged VALUES (2)")?;
+    launch(one)?;
+    group::wait_whole(&cluster)?;
+    for node in &cluster.nodes {
+        wait_for_text(node, database, "SELECT count(*) FROM acknowledged", "2")?;
+        wait_for_text(node, database, "SHOW restore_command", "false")?;
+    }
+    Ok(())
+}
+
+fn doctor(stage: &Stage) -> Result<()> {
+    const FINDINGS: &str = "SELECT coalesce(string_agg(check_name, ', '), '') FROM ha.doctor()
+                             WHERE NOT ok AND check_name NOT LIKE 'member %'";
+    let cluster = group::start(stage, group::plan(2))?;
+    let database = cluster.database.as_str();
+    let one = cluster.node(1)?;
+    wait_for_text(one, database, FINDINGS, "")?;
+    for (clause, finding) in [
+        ("SET recovery_min_apply_delay = '1h'", "recovery_min_apply_delay"),
+        (
+            "SET wal_receiver_status_interval = 0",
+            "wal_receiver_status_interval",
+        ),
+        ("SET hot_standby_feedback = off", "hot_standby_feedback"),
+        (
+            "SET synchronous_standby_names = 'mine'",
+            "synchronous_standby_names",
+        ),
+        (
+            "SET shared_preload_libraries = 'auto_explain'",
+            "configuration at the next start",
+        ),
+        ("SET ha.node_name = 'other'", "configuration at the next start"),
+    ] {
+        alter(one, &["RESET ALL", clause])?;
+        wait_for_text(one, database, FINDINGS, finding)?;
+    }
+    alter(one, &["RESET ALL"])?;
+    for broken in ["work_mme = '4MB'\n", "work_mem = '4MB\n"] {
+        one.write_file("postgresql.auto.conf", broken)?;
+        wait_for_text(one, database, FINDINGS, "configuration files")?;
+    }
+    one.write_file("postgresql.auto.conf", "")?;
+    wait_for_text(one, database, FINDINGS, "")
+}
