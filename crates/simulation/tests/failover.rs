@@ -102,6 +102,8 @@ fn everything_happens() {
         ("crashes", sum(|summary| summary.crashes)),
         ("torn records", sum(|summary| summary.torn)),
         ("members without their records", sum(|summary| summary.lost)),
+        ("foreign standbys", sum(|summary| summary.foreign_standbys)),
+        ("edited settings", sum(|summary| summary.edited_settings)),
         ("servers mended", sum(|summary| summary.mended)),
         (
             "commits stopped by the second look",

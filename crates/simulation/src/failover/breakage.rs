@@ -36,11 +36,15 @@ pub enum Breakage {
     NoFence,
     /// A member that has lost its records goes on as who it was.
     OldVote,
+    /// A backend trusts PostgreSQL's wait for standbys.
+    NoCommitVerification,
+    /// A stream with a member's name and slot counts as that member's while the member is away.
+    NameProvesMember,
 }
 
 impl Breakage {
     /// All that are broken.
-    pub const ALL: [Breakage; 15] = [
+    pub const ALL: [Breakage; 17] = [
         Breakage::ReportBeforeCut,
         Breakage::LyingDisk,
         Breakage::OwnTimeline,
@@ -56,5 +60,7 @@ impl Breakage {
         Breakage::AlwaysDrained,
         Breakage::NoFence,
         Breakage::OldVote,
+        Breakage::NoCommitVerification,
+        Breakage::NameProvesMember,
     ];
 }

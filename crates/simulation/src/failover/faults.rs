@@ -53,7 +53,7 @@ impl World {
         self.faults.next = self.now + self.random.below(2 * self.settings.fault_every as usize) as u64;
         let (node, now) = (self.any(), self.now);
         let until = now + 200 + self.random.below(6_000) as u64;
-        match self.random.below(14) {
+        match self.random.below(15) {
             0 => self.crash(node, false, until),
             1 => self.crash(node, true, until),
             2 => {
@@ -98,6 +98,7 @@ impl World {
                 }
             }
             12 | 13 => self.spite(),
+            14 => self.tamper(),
             10 => {
                 // A postmaster and its workers are killed; its backends go on as long as shared memory lets them.
                 let primary = self.checks.global.as_ref().and_then(|(_, state)| state.primary());
@@ -183,7 +184,12 @@ impl World {
         }) && self.nodes.values().filter(others).all(|node| !node.stateless)
     }
 
-    fn crash(&mut self, id: NodeId, power: bool, until: u64) {
+    /// The member crashes at `at` and is back at `until`.
+    pub(super) fn crash_later(&mut self, at: u64, id: NodeId, until: u64) {
+        self.faults.crashes.push((at, id, until));
+    }
+
+    pub(super) fn crash(&mut self, id: NodeId, power: bool, until: u64) {
         let now = self.now;
         let may_lose = self.settings.loses && self.can_spare(id);
         let random = &mut self.random;

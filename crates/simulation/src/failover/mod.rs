@@ -1,6 +1,7 @@
 //! A group under faults: members with clocks that drift, disks that lose or tear what was not flushed, a network that
 //! loses, repeats, reorders and is cut one way, processes that are paused or die, servers with WAL, timelines, streaming
-//! and synchronous commit. What is decided is decided by `pg_ha_consensus` and `pg_ha_failover`, as in the extension.
+//! and synchronous commit, settings that are edited, and foreign standbys with a member's name.
+//! What is decided is decided by `pg_ha_consensus` and `pg_ha_failover`, as in the extension.
 //!
 //! [`run`] makes a history from a seed. At every step it is checked that
 //!
@@ -24,6 +25,7 @@ mod network;
 mod node;
 mod server;
 mod settings;
+mod tampering;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,6 +71,10 @@ pub struct Summary {
     pub mended: usize,
     /// Commits that were closed without an answer by the second look at the fence.
     pub second_look: usize,
+    /// Foreign standbys that took a member's slot.
+    pub foreign_standbys: usize,
+    /// Edits of `synchronous_standby_names` on a primary.
+    pub edited_settings: usize,
     /// Milliseconds from the end of the faults until everything was as it should.
     pub recovery: u64,
 }
@@ -85,6 +91,8 @@ impl Summary {
         self.lost += other.lost;
         self.mended += other.mended;
         self.second_look += other.second_look;
+        self.foreign_standbys += other.foreign_standbys;
+        self.edited_settings += other.edited_settings;
         self.recovery = self.recovery.max(other.recovery);
     }
 }
@@ -350,6 +358,7 @@ impl World {
                 node.serve(around);
             });
             self.check_lease(id);
+            self.verify_streams(id);
             self.pass_time(id);
             self.work(id);
             self.stream(id);
@@ -488,7 +497,8 @@ impl World {
                         .get(&standby)
                         .is_some_and(|flushed| *flushed >= commit.position)
             };
-            if commit.stalled_until > now || commit.position > server.flushed || !rule.met_by(has) {
+            let confirmed = server.confirms(has, now, self.broken);
+            if commit.stalled_until > now || commit.position > server.flushed || !confirmed {
                 server.commits.push(commit);
                 continue;
             }
@@ -526,7 +536,10 @@ impl World {
         let running = server.role == Role::Standby && server.comparable;
         let found = wanted.filter(|_| running).and_then(|upstream| {
             let other = self.nodes.get(&upstream).filter(|node| node.runs(now))?;
-            let sender = other.server.as_ref().filter(|sender| sender.sends())?;
+            let sender = other
+                .server
+                .as_ref()
+                .filter(|sender| sender.sends() && !sender.tampering.occupies(id))?;
             // A connection over which nothing comes back is given up before long.
             if !self.net.connects(id, upstream) || !server.is_beginning_of(sender) {
                 return None;

@@ -6,6 +6,7 @@ use pg_ha_failover::{Order, Upstream};
 use pg_ha_model::group::{SyncPolicy, SyncRule, WalEnd};
 use pg_ha_model::{Epoch, Lsn, NodeId, Timeline};
 
+use super::tampering::Tampering;
 use crate::random::Random;
 
 /// A record of the WAL. Each is made once, at the end of one history: two servers that have the same record at a
@@ -64,6 +65,7 @@ pub(super) struct Server {
     /// What standbys said that they have flushed.
     pub(super) flush_of: BTreeMap<NodeId, usize>,
     pub(super) commits: Vec<Commit>,
+    pub(super) tampering: Tampering,
     pub(super) mend_failures: u32,
     pub(super) comparable: bool,
     /// With their tickets; a closed fence is one that has nothing to do.
@@ -90,6 +92,7 @@ impl Server {
             written: None,
             flush_of: BTreeMap::new(),
             commits: Vec::new(),
+            tampering: Tampering::default(),
             mend_failures: 0,
             comparable: true,
             orders: VecDeque::new(),
