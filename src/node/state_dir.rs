@@ -41,7 +41,7 @@ impl Error {
 /// The state directory's path: `ha.state_directory`, or the data directory's path with `.ha` appended.
 pub(crate) fn directory() -> PathBuf {
     match guc::state_directory() {
-        Some(configured) => PathBuf::from(configured),
+        Some(configured) => crate::pg::encoding::os_string(&configured).into(),
         None => {
             let mut path = server::data_directory().into_os_string();
             path.push(".ha");
