@@ -42,6 +42,19 @@ pub(super) fn copied_on_provider(place: &Subscription, schema: &str, name: &str)
 /// At most one line in the log per this time; the counters tell of all.
 const QUIET: Duration = Duration::from_secs(1);
 
+/// A version for the log: the node's name, or its number if it is not known here, and the commit time.
+fn describe(version: Version) -> String {
+    let nodes = shmem::nodes();
+    let node = nodes
+        .iter()
+        .find(|node| NodeId::new(node.node_id).ok() == Some(version.origin));
+    let node = node.map_or_else(
+        || version.origin.to_string(),
+        |node| format!("\"{}\"", node.node_name.as_str()),
+    );
+    format!("of node {node} at {}", crate::pg::time_text(version.timestamp.0))
+}
+
 /// The conflicts of one subscription.
 pub(super) struct Conflicts {
     place: &'static Subscription,
@@ -122,16 +135,13 @@ impl Conflicts {
             None => self.of.push((counters, 1)),
         }
         if self.line.is_none() && self.last_line.is_none_or(|at| at.elapsed() >= QUIET) {
-            let against = here.map_or_else(String::new, |here| {
-                format!(", local version of node {} at {}", here.origin, here.timestamp.0)
-            });
+            let against = here.map_or_else(String::new, |here| format!(", local version {}", describe(here)));
             self.line = Some(format!(
-                "pg_ha conflict {} on table {}: {} (remote change of node {} at {}{against})",
+                "pg_ha conflict {} on table {}: {} (remote change {}{against})",
                 conflict.kind.as_str(),
                 target.name,
                 conflict.resolution.as_str(),
-                remote.origin,
-                remote.timestamp.0
+                describe(remote)
             ));
         }
         Ok(())
