@@ -5,6 +5,7 @@ pub(crate) mod faults;
 pub(crate) mod frames;
 pub(crate) mod paths;
 pub(crate) mod tablesync;
+pub(crate) mod unappliable;
 
 use crate::runner::scenario::Scenario;
 
@@ -12,6 +13,7 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     basic::SCENARIOS,
     tablesync::SCENARIOS,
+    unappliable::SCENARIOS,
     faults::SCENARIOS,
     frames::SCENARIOS,
     paths::SCENARIOS,

@@ -1,7 +1,7 @@
 //! Tuple building: converts remote values to datums and fills local slots with them.
 #![allow(unsafe_code)]
 
-use pg_ha_replication::protocol::codec::{Column as Value, OldKind, Tuple};
+use pg_ha_replication::protocol::codec::{Column as Value, OMITTED_VALUE, OldKind, Tuple};
 use pgrx::pg_sys;
 
 use super::ApplyError;
@@ -9,6 +9,7 @@ use super::error_context::{During, shown};
 use super::table::{OpenTable, per_tuple_context};
 use super::target::{LocalColumn, Target};
 use crate::pg::datum::identifier;
+use crate::pg::error::Report;
 use crate::pg::unguarded;
 
 impl OpenTable {
@@ -153,6 +154,8 @@ pub(crate) unsafe fn datum_of(
     unsafe {
         match value {
             Value::Null | Value::Unchanged => Ok(None),
+            Value::Text(OMITTED_VALUE) | Value::Binary(OMITTED_VALUE) => omitted(target, column),
+            Value::Plain(OMITTED_VALUE) if column.plain.is_none() => omitted(target, column),
             Value::Plain(bytes) => {
                 if let Some(plain) = column.plain {
                     return plain.decode(bytes).map(Some).ok_or_else(|| bad(bytes.len()));
@@ -274,4 +277,19 @@ unsafe fn input(target: &Target, column: &LocalColumn, text: *mut core::ffi::c_c
     });
     // SAFETY: the type's own input function with its own parameters, kept in the target's memory.
     unsafe { pg_sys::InputFunctionCall(column.input, text, column.io_param, column.typmod) }
+}
+
+/// Rejects a change whose row the provider could not send whole.
+#[cold]
+fn omitted(target: &Target, column: &LocalColumn) -> ! {
+    Report::new(
+        pgrx::PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        format!("row of table {} is too large to replicate", target.name),
+    )
+    .detail(format!(
+        "The row is larger than 1 GB, so the provider omitted the value of column \"{}\".",
+        column.name
+    ))
+    .hint("Discard the change with ha.exception_discard(). Then make the row smaller on the provider, and run ha.sub_resync_table().")
+    .raise()
 }

@@ -9,12 +9,13 @@ use std::ffi::{CStr, CString};
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::types::Operation;
-use pgrx::pg_sys;
 use pgrx::spi::quote_identifier;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::lookup;
 use super::table::OpenTable;
 use super::target::Target;
+use crate::pg::error::Report;
 use crate::pg::run_as::Actor;
 use crate::pg::{compat, datum, unguarded};
 
@@ -99,9 +100,11 @@ impl OpenTable {
         let Some(ruled) = self.rules.as_ref().filter(|ruled| ruled.acts_on(operation)) else {
             return write(self);
         };
+        let ruled = Rc::clone(ruled);
+        let table = &ruled.name;
         // SAFETY: the caller's promise.
         unsafe {
-            let rewritten = self.rewrite(ruled, operation);
+            let rewritten = self.rewrite(&ruled, operation);
             let (before, after) = match operation {
                 Operation::Insert => (&[][..], &rewritten.actions[..]),
                 _ => (&rewritten.actions[..], &[][..]),
@@ -109,6 +112,15 @@ impl OpenTable {
             for action in before {
                 rewritten.run(*action);
                 self.follow_row(operation);
+                if rewritten.own.is_some() && self.has_left_partition() {
+                    Report::new(
+                        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                        format!("a rule on table {table} moved the row to another partition"),
+                    )
+                    .detail("The replicated change of that row cannot be applied after the rule's action.")
+                    .hint("Change the rule so that it leaves the partition key alone, or use a trigger.")
+                    .raise();
+                }
             }
             if rewritten.own.is_some_and(|own| rewritten.run(own) > 0) {
                 (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
@@ -140,6 +152,38 @@ impl OpenTable {
                 pg_sys::ExecMaterializeSlot(self.new_row);
             }
             pg_sys::table_tuple_fetch_row_version(self.relation, &mut place, own_changes, self.local_row);
+        }
+    }
+
+    /// Whether an action has moved the old row to another partition, where no update chain leads.
+    ///
+    /// # Safety
+    /// As [`Self::by_rules`].
+    unsafe fn has_left_partition(&self) -> bool {
+        // SAFETY: the row is locked, so only this transaction has written its newer versions, and none is pruned. The
+        // slot of a heap holds a heap tuple.
+        unsafe {
+            let form = &*(*self.relation).rd_rel;
+            if !form.relispartition || form.relam != pg_sys::HEAP_TABLE_AM_OID {
+                return false;
+            }
+            let version = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
+            let (mut place, mut moved) = ((*self.local_row).tts_tid, false);
+            while pg_sys::table_tuple_fetch_row_version(
+                self.relation,
+                &mut place,
+                &raw mut pg_sys::SnapshotAnyData,
+                version,
+            ) {
+                let mut next = (*(*(*version.cast::<pg_sys::HeapTupleTableSlot>()).tuple).t_data).t_ctid;
+                moved = u32::from(next.ip_posid) == pg_sys::MovedPartitionsOffsetNumber;
+                if moved || pg_sys::ItemPointerEquals(&mut next, &mut place) {
+                    break;
+                }
+                place = next;
+            }
+            pg_sys::ExecDropSingleTupleTableSlot(version);
+            moved
         }
     }
 

@@ -1,12 +1,16 @@
 //! Tuple encoding: converts WAL rows to columns of the stream.
 #![allow(unsafe_code)]
 
-use pg_ha_replication::protocol::codec::Encoder;
+use pg_ha_replication::protocol::codec::{Encoder, MAX_BODY_BYTES, OMITTED_VALUE};
 use pgrx::pg_sys;
 
 use crate::logical::output::relation::{Column, Published};
 use crate::logical::output::session::{ColumnForm, Session};
-use crate::pg::datum;
+use crate::pg::datum::{self, Plain};
+use crate::pg::error::Report;
+
+/// The largest frame, with room for the headers that the walsender and the subscriber add.
+const MAX_FRAME_BYTES: usize = MAX_BODY_BYTES - (1 << 20);
 
 /// Writes the columns of one row; `key_only`: of its identity columns alone. Values that the row lacks are taken from
 /// `complete`, where that is not null.
@@ -38,6 +42,11 @@ pub(super) unsafe fn write_row(
         }
         let convert = session.converts_text();
         let out = session.encoder();
+        // Only values that are stored out of line, or were in an old row, can add up to that.
+        let is_large = u32::from((*(*row).t_data).t_infomask) & pg_sys::HEAP_HASEXTERNAL != 0
+            || (*row).t_len > pg_sys::BLCKSZ;
+        let is_oversized =
+            is_large && out.len() + stored_bytes(published, key_only, datums, nulls) > MAX_FRAME_BYTES;
         for column in &published.columns {
             let index = column.index;
             if key_only && !column.key {
@@ -53,8 +62,59 @@ pub(super) unsafe fn write_row(
                 out.unchanged();
                 continue;
             }
-            write_value(column, datum, convert, out);
+            if !(is_large && column.varlena) {
+                write_value(column, datum, convert, out);
+            } else if is_oversized && pg_sys::toast_raw_datum_size(datum) > pg_sys::BLCKSZ as usize {
+                omit(published, column, out);
+            } else {
+                // A value may be larger as text, or in the subscriber's encoding.
+                let before = out.mark();
+                write_value(column, datum, convert, out);
+                if out.len() > MAX_FRAME_BYTES {
+                    out.truncate_to(before);
+                    omit(published, column, out);
+                }
+            }
         }
+    }
+}
+
+/// The uncompressed size of the variable-length values that are sent of a row.
+///
+/// # Safety
+/// The slices hold a row of the table.
+unsafe fn stored_bytes(
+    published: &Published,
+    key_only: bool,
+    datums: &[pg_sys::Datum],
+    nulls: &[bool],
+) -> usize {
+    let sent = published.columns.iter().filter(|column| column.key || !key_only);
+    sent.filter(|column| column.varlena && !nulls[column.index])
+        .map(|column| datums[column.index])
+        // SAFETY: the caller's promise; only headers are read.
+        .filter(|value| !unsafe { datum::is_external_ondisk(*value) })
+        // SAFETY: as above.
+        .map(|value| unsafe { pg_sys::toast_raw_datum_size(value) })
+        .sum()
+}
+
+/// Sends [`OMITTED_VALUE`] instead of a value, so that the subscriber quarantines the change and the stream goes on.
+#[cold]
+fn omit(published: &Published, column: &Column, out: &mut Encoder) {
+    Report::new(
+        pgrx::PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        format!(
+            "cannot send column \"{}\" of a row of table \"{}.{}\"",
+            column.name, published.namespace, published.name
+        ),
+    )
+    .detail("The row is larger than 1 GB. The subscriber cannot apply this change.")
+    .warn();
+    match column.form {
+        ColumnForm::Plain(Plain::Bytea) => out.text(OMITTED_VALUE),
+        ColumnForm::Plain(_) => out.binary(OMITTED_VALUE),
+        ColumnForm::Binary(_) | ColumnForm::Text(_) => out.plain(OMITTED_VALUE),
     }
 }
 

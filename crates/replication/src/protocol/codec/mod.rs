@@ -101,6 +101,9 @@ pub const PROTOCOL_MAX: u16 = 1;
 pub const MAX_COLUMNS: u16 = 1664;
 /// The longest message body in bytes: PostgreSQL's MaxAllocSize, 1 GiB - 1.
 pub const MAX_BODY_BYTES: usize = 0x3FFF_FFFF;
+/// Stands for a value that makes its row too large for a frame. It is sent in a form in which it is invalid for the
+/// column's type, so that a subscriber that does not know it rejects the change too.
+pub const OMITTED_VALUE: &[u8] = b"\\xz\0pg_ha: value omitted";
 /// Bytes before each body: tag and length.
 pub const HEADER_BYTES: usize = 5;
 /// A decoder may skip an unknown message whose tag has this bit.
