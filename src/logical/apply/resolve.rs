@@ -612,7 +612,7 @@ impl Judge for Judging<'_> {
         let others = rivals.iter().filter(|rival| !rival.own);
         let ranks = others
             .clone()
-            .map(|rival| (ranked(rival.version), rival.key.as_slice()));
+            .map(|rival| (ranked(rival.version), rival.key.exact.as_slice()));
         let placement = place(&(ranked(version), key), ranks);
         let concurrent = others.clone().any(|rival| match rival.version {
             RowVersion::Known(other) => !(self.saw(other) || other > self.own && self.was_seen_by(other)),

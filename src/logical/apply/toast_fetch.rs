@@ -453,8 +453,11 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, Complete
     let waits = waits.map_or_else(
         || "NULL::bytea".to_owned(),
         |(_, key)| {
-            let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("pg_catalog.decode('{hex}', 'hex')")
+            let digests = key.all().map(|digest| {
+                let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+                format!("pg_catalog.decode('{hex}', 'hex')")
+            });
+            digests.collect::<Vec<_>>().join(", ")
         },
     );
     Ok(Some(format!(
@@ -469,6 +472,6 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, Complete
                                 ha_answer (ha_values, ha_xmin, ha_root, ha_at, ha_origin)) ha_columns) ha_row \
            LEFT JOIN ha.origin_ids ha_o ON ha_o.roident = ha_origin \
            LEFT JOIN ha.row_versions ha_v ON ha_v.relation = ha_root AND ha_v.key = ha_key AND ha_v.holds_for::text = ha_xmin \
-           LEFT JOIN ha.waiting_row_entries ha_w ON ha_xmin IS NULL AND ha_w.key = {waits} AND ha_w.relation = ha_root"
+           LEFT JOIN ha.waiting_row_entries ha_w ON ha_xmin IS NULL AND ha_w.key IN ({waits}) AND ha_w.relation = ha_root"
     )))
 }

@@ -267,7 +267,7 @@ impl Judge for Returning<'_> {
     ) -> (Placement, Option<Conflict>) {
         let others = rivals
             .iter()
-            .map(|rival| (ranked(rival.version), rival.key.as_slice()));
+            .map(|rival| (ranked(rival.version), rival.key.exact.as_slice()));
         let placement = place(&(ranked(version), key), others);
         self.stands = placement == Placement::Stands;
         // It was told of when it met the other one.

@@ -15,6 +15,7 @@ use pg_ha_replication::protocol::codec::{Note, NoteKind};
 use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
 use super::insert_recheck;
+use crate::logical::apply::conflict::row_versions::KeyDigest;
 use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
 use crate::logical::apply::exec::{Stamp, lookup};
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
@@ -215,7 +216,7 @@ unsafe fn value(
 
 /// The local node's origin id; None if its changes are not sent. After a start, backends may write before the
 /// supervisor has published the id.
-fn here() -> Option<NodeId> {
+pub(super) fn here() -> Option<NodeId> {
     if let Some(local) = shmem::local_node() {
         return local.origin().ok();
     }
@@ -242,7 +243,7 @@ unsafe fn known_death(
 }
 
 /// Like [`known_tombstone`], for a key digest. In a transaction.
-pub(super) fn newest_foreign(root: pg_sys::Oid, table: pg_sys::Oid, name: &[u8]) -> Option<Death> {
+pub(super) fn newest_foreign(root: pg_sys::Oid, table: pg_sys::Oid, name: &KeyDigest) -> Option<Death> {
     let here = here()?;
     let newest = tombstones::newest_death(root, table, name, &mut newer(here))?;
     Some(death(here, newest.newest)).filter(|death| death.version.origin != here)

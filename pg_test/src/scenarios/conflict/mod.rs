@@ -2,6 +2,7 @@
 
 pub(crate) mod clock_floor;
 pub(crate) mod convergence;
+pub(crate) mod equal_keys;
 pub(crate) mod false_missing;
 pub(crate) mod history;
 pub(crate) mod last_write_wins;
@@ -24,6 +25,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     random::SCENARIOS,
     convergence::SCENARIOS,
     special_cases::SCENARIOS,
+    equal_keys::SCENARIOS,
     tombstones::SCENARIOS,
     preimage::SCENARIOS,
     unique::SCENARIOS,

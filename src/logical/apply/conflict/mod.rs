@@ -3,6 +3,7 @@
 pub(crate) mod commit_ts_cache;
 pub(crate) mod history;
 pub(crate) mod json;
+mod normal_key;
 pub(crate) mod parked_rows;
 pub(crate) mod row_versions;
 pub(crate) mod sync_versions;

@@ -15,6 +15,7 @@ use std::ffi::CStr;
 use pg_ha_replication::conflict::RowVersion;
 use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 
+use super::row_versions::KeyDigest;
 use super::tombstones::{add, column, each, find};
 use crate::guc;
 use crate::logical::apply::exec::{Stamp, claim_tag};
@@ -34,7 +35,7 @@ thread_local! {
 
 /// The metadata of a parked row that was loaded into a slot of its table.
 pub(crate) struct Waits {
-    pub(crate) key: Vec<u8>,
+    pub(crate) key: KeyDigest,
     pub(crate) stamp: Stamp,
     /// Delta columns that are NULL in the row's version, although other nodes have added to them.
     pub(crate) null_columns: Vec<i16>,
@@ -45,7 +46,7 @@ pub(crate) struct Waits {
 #[derive(Clone, Copy)]
 pub(crate) struct Named<'n> {
     pub(crate) root: pg_sys::Oid,
-    pub(crate) key: &'n [u8],
+    pub(crate) key: &'n KeyDigest,
 }
 
 /// Prevents other transactions from parking or unparking rows of a table until this one ends. `moves`: this transaction
@@ -142,7 +143,7 @@ pub(crate) unsafe fn set_aside(
         };
         let fields = [
             Some(pg_sys::Datum::from(name.root)),
-            name.key.into_datum(),
+            name.key.identity().into_datum(),
             Some(pg_sys::Datum::from((*relation).rd_id)),
             Some(array(&names)),
             Some(array(&texts)),
@@ -164,6 +165,21 @@ pub(crate) unsafe fn set_aside(
     met();
 }
 
+/// Shows the entries of a parked row.
+///
+/// # Safety
+/// As [`each`].
+unsafe fn each_entry(
+    entries: (pg_sys::Oid, pg_sys::Oid),
+    name: Named<'_>,
+    mut show: impl FnMut(*mut pg_sys::TupleTableSlot),
+) {
+    for key in name.key.all() {
+        // SAFETY: the caller's promise.
+        unsafe { each(entries, name.root, key, &mut show) };
+    }
+}
+
 /// Loads the parked row with this identity into a slot of its table.
 ///
 /// # Safety
@@ -176,7 +192,7 @@ pub(crate) unsafe fn load(
     let mut found = None;
     // SAFETY: columns are those of the extension's table; input functions are those of the columns' types.
     unsafe {
-        each(find(TABLE, INDEX)?, name.root, name.key, |entry| {
+        each_entry(find(TABLE, INDEX)?, name, |entry| {
             let timestamp = column::<i64>(entry, 6).unwrap_or(i64::MIN);
             let stamp = match column::<i32>(entry, 7) {
                 Some(node) => Stamp::True {
@@ -187,7 +203,7 @@ pub(crate) unsafe fn load(
             };
             fill(relation, row, &members(entry, 4), &members(entry, 5));
             found = Some(Waits {
-                key: name.key.to_vec(),
+                key: name.key.clone(),
                 stamp,
                 null_columns: column::<Vec<i16>>(entry, 8).unwrap_or_default(),
                 rivals: column::<pgrx::Array<'_, &[u8]>>(entry, 9)
@@ -210,9 +226,7 @@ pub(crate) unsafe fn forget(name: Named<'_>) {
         let mut left = true;
         while left {
             let mut places = Vec::new();
-            each(entries, name.root, name.key, |entry| {
-                places.push((*entry).tts_tid)
-            });
+            each_entry(entries, name, |entry| places.push((*entry).tts_tid));
             left = !remove(entries.0, places);
         }
     }
@@ -258,7 +272,7 @@ pub(crate) unsafe fn is_waiting(table: pg_sys::Oid, row: *mut pg_sys::TupleTable
             && tombstone_hints::has_waiting(root.to_u32())
             && let Some(entries) = find(TABLE, INDEX)
         {
-            each(entries, root, &key, |_| found = true);
+            each_entry(entries, Named { root, key: &key }, |_| found = true);
         }
     }
     found

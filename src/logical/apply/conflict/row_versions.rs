@@ -4,9 +4,9 @@
 //! younger than the conflict horizon is recorded in `ha.row_versions`. The origin shows whether a row was copied, so
 //! most rows need no lookup.
 //!
-//! A row is identified by the oid of its table (the root, for a partition) and a digest of its key. The digest covers,
+//! A row is identified by the oid of its table (the root, for a partition) and a [`KeyDigest`]. The digest covers,
 //! for each column of the replica identity or primary key, the value's length in bytes, a colon and the value as text.
-//! Every server computes the same digest; [`key_expression`] computes it in SQL for the provider of a copy.
+//! Every server computes the same digest; [`key_expression`] computes the exact one in SQL for the provider of a copy.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -17,6 +17,7 @@ use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::pg_sys;
 use sha2::{Digest, Sha256};
 
+use super::normal_key::{KeyType, append_part};
 use super::{sync_versions, tombstones};
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::target::Target;
@@ -28,6 +29,45 @@ use crate::shmem::tombstone_hints;
 
 /// Bytes of a digest that are kept.
 const DIGEST: usize = 16;
+
+/// The digests of a row's key.
+#[derive(Clone)]
+pub(crate) struct KeyDigest {
+    /// Of the key as it is spelled. `ha.row_versions` uses it, since an entry there is about one stored row.
+    pub(crate) exact: Vec<u8>,
+    /// Of the key's normal form, where that is another text.
+    normal: Option<Vec<u8>>,
+}
+
+impl KeyDigest {
+    /// The same for all keys that the index treats as equal. Tombstones and parked rows are stored under it.
+    pub(crate) fn identity(&self) -> &[u8] {
+        self.normal.as_ref().unwrap_or(&self.exact)
+    }
+
+    /// The digests under which a tombstone or parked row may be found: version 0.1.0 stored the exact one.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &[u8]> {
+        self.normal.as_deref().into_iter().chain([self.exact.as_slice()])
+    }
+}
+
+/// The texts that a [`KeyDigest`] is computed from.
+#[derive(Default)]
+struct KeyText {
+    exact: Vec<u8>,
+    /// None as long as it equals `exact`.
+    normal: Option<Vec<u8>>,
+}
+
+impl KeyText {
+    fn digest(self) -> KeyDigest {
+        let digest = |text: Vec<u8>| Sha256::digest(text)[..DIGEST].to_vec();
+        KeyDigest {
+            exact: digest(self.exact),
+            normal: self.normal.map(digest),
+        }
+    }
+}
 
 /// The columns that identify a table's rows.
 pub(crate) struct KeyColumns {
@@ -42,6 +82,8 @@ struct KeyColumn {
     output: pg_sys::Oid,
     /// How it looks as text may depend on the time zone.
     zoned: bool,
+    /// Its type, if equal values can have different texts.
+    variants: Option<KeyType>,
 }
 
 thread_local! {
@@ -92,8 +134,11 @@ pub(crate) unsafe fn true_version(
         if !copied && !tombstone_hints::has_versions(table.to_u32()) {
             return None;
         }
-        let key = key_columns(table)?;
-        tombstones::noted_version((key.root, table), &key.name_of_row(row)?, xmin).or(unnoted)
+        let Some(key) = key_columns(table) else {
+            // Only a rewrite records anything about rows without a key.
+            return tombstones::noted_version((table, table), tombstones::WHOLE_TABLE, xmin);
+        };
+        tombstones::noted_version((key.root, table), &key.digest_of_row(row)?.exact, xmin).or(unnoted)
     }
 }
 
@@ -111,9 +156,9 @@ pub(crate) unsafe fn noted_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
         let mut null = false;
         let xmin = pg_sys::slot_getsysattr(row, pg_sys::MinTransactionIdAttributeNumber, &mut null);
         let xmin = pg_sys::TransactionId::from(xmin.value() as u32);
-        let noted = key_columns(table).and_then(|key| Some((key.root, key.name_of_row(row)?)));
+        let noted = key_columns(table).and_then(|key| Some((key.root, key.digest_of_row(row)?)));
         noted.map_or_else(Vec::new, |(root, name)| {
-            tombstones::noted_nulls(root, &name, xmin)
+            tombstones::noted_nulls(root, &name.exact, xmin)
         })
     }
 }
@@ -123,7 +168,7 @@ pub(crate) unsafe fn noted_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
 pub(crate) fn name_of(
     target: &Target,
     row: &Tuple<'_>,
-) -> Result<Option<(pg_sys::Oid, Vec<u8>)>, ApplyError> {
+) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
     // Functions of the key's types are run.
     let acting = target.act();
     let name = name_as_owner(target, (OldKind::Full, row));
@@ -135,14 +180,14 @@ pub(crate) fn name_of(
 pub(crate) fn name_as_owner(
     target: &Target,
     (kind, row): (OldKind, &Tuple<'_>),
-) -> Result<Option<(pg_sys::Oid, Vec<u8>)>, ApplyError> {
+) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
     // SAFETY: the table is locked; values are decoded as the target's columns say and printed as such.
     unsafe {
         let Some(key) = key_columns(target.oid) else {
             return Ok(None);
         };
         let values: Vec<_> = row.columns().collect();
-        let mut text = Vec::new();
+        let mut text = KeyText::default();
         for column in &key.columns {
             let place = target
                 .columns
@@ -164,7 +209,7 @@ pub(crate) fn name_as_owner(
             };
             column.append(value, &mut text);
         }
-        Ok(Some((key.root, digest(&text))))
+        Ok(Some((key.root, text.digest())))
     }
 }
 
@@ -175,11 +220,11 @@ pub(crate) fn name_as_owner(
 pub(crate) unsafe fn name_of_slot(
     table: pg_sys::Oid,
     row: *mut pg_sys::TupleTableSlot,
-) -> Option<(pg_sys::Oid, Vec<u8>)> {
+) -> Option<(pg_sys::Oid, KeyDigest)> {
     // SAFETY: the caller's promise.
     unsafe {
         let key = key_columns(table)?;
-        Some((key.root, key.name_of_row(row)?))
+        Some((key.root, key.digest_of_row(row)?))
     }
 }
 
@@ -197,15 +242,17 @@ pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::Tupl
     // SAFETY: the caller's promise; the table is locked by the statement that deletes.
     unsafe {
         if let Some(key) = key_columns(table)
-            && let Some(name) = key.name_of_row(row)
+            && let Some(name) = key.digest_of_row(row)
         {
-            let step = [(key.root, &name[..]), (table, tombstones::WHOLE_TABLE)]
-                .into_iter()
+            let step = name
+                .all()
+                .map(|digest| (key.root, digest))
+                .chain([(table, tombstones::WHOLE_TABLE)])
                 .filter(|(relation, _)| has_lives && tombstone_hints::deaths(relation.to_u32()) != 0)
                 .filter_map(|(relation, key)| tombstones::own_death(relation, key))
                 .max()
                 .map_or(0, |step| step.saturating_add(1));
-            tombstones::remember_death(key.root, &name, step, None);
+            tombstones::remember_death(key.root, name.identity(), step, None);
         }
     }
 }
@@ -230,7 +277,7 @@ pub(crate) unsafe fn newest_death(
         if tombstone_hints::deaths(key.root.to_u32()) == 0 && tombstone_hints::deaths(table.to_u32()) == 0 {
             return None;
         }
-        let name = key.name_of_row(row)?;
+        let name = key.digest_of_row(row)?;
         let found = tombstones::newest_death(key.root, table, &name, newer);
         // If this transaction deleted the key, others wait for it, so it must not wait for them.
         let is_own = found.as_ref().is_some_and(|dead| dead.own.is_some());
@@ -277,8 +324,8 @@ impl KeyColumns {
 
     /// # Safety
     /// In a transaction; `row` holds a row of the table.
-    unsafe fn name_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<Vec<u8>> {
-        let mut text = Vec::new();
+    pub(crate) unsafe fn digest_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<KeyDigest> {
+        let mut text = KeyText::default();
         // SAFETY: the columns are the table's.
         unsafe {
             for column in &self.columns {
@@ -289,7 +336,7 @@ impl KeyColumns {
                 }
                 column.append(value, &mut text);
             }
-            Some(digest(&text))
+            Some(text.digest())
         }
     }
 }
@@ -334,32 +381,36 @@ pub(crate) struct KeyExpression {
 impl KeyColumn {
     /// # Safety
     /// The value is one of the column's type.
-    unsafe fn append(&self, value: pg_sys::Datum, text: &mut Vec<u8>) {
+    unsafe fn append(&self, value: pg_sys::Datum, text: &mut KeyText) {
         // SAFETY: the output function of the value's own type; it returns nul-terminated text.
         let print = || unsafe {
-            let printed = pg_sys::OidOutputFunctionCall(self.output, value);
-            core::ffi::CStr::from_ptr(printed).to_bytes().to_vec()
+            let printed = core::ffi::CStr::from_ptr(pg_sys::OidOutputFunctionCall(self.output, value));
+            (
+                printed.to_bytes(),
+                self.variants.map(|compared| compared.normalize(value)),
+            )
         };
-        let printed = if self.zoned {
+        let (printed, normal) = if self.zoned {
             server::with_canonical(print)
         } else {
             print()
         };
-        text.extend_from_slice(printed.len().to_string().as_bytes());
-        text.push(b':');
-        text.extend_from_slice(&printed);
+        let normal = normal.as_deref().unwrap_or(printed);
+        if text.normal.is_some() || normal != printed {
+            append_part(
+                text.normal.get_or_insert_with(|| text.exact.clone()),
+                Some(normal),
+            );
+        }
+        append_part(&mut text.exact, Some(printed));
     }
-}
-
-fn digest(text: &[u8]) -> Vec<u8> {
-    Sha256::digest(text)[..DIGEST].to_vec()
 }
 
 /// The key columns of a table, cached.
 ///
 /// # Safety
 /// In a transaction, with the table locked.
-unsafe fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
+pub(crate) unsafe fn key_columns(table: pg_sys::Oid) -> Option<Rc<KeyColumns>> {
     inval::register();
     let generation = inval::generation();
     if GENERATION.replace(generation) != generation {
@@ -399,10 +450,21 @@ unsafe fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
         if index != pg_sys::InvalidOid {
             let index = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
             let form = &*(*index).rd_index;
-            for attribute in form.indkey.values.as_slice(form.indnkeyatts as usize) {
+            let attributes = form.indkey.values.as_slice(form.indnkeyatts as usize);
+            for (position, attribute) in attributes.iter().enumerate() {
                 if *attribute > 0 {
                     let column = compat::attribute((*relation).rd_att, *attribute as usize - 1);
-                    names.push(datum::identifier(column.attname.data.as_ptr()));
+                    // An index may compare a citext column as text, and has its own collation.
+                    let compared = match *(*index).rd_opcintype.add(position) {
+                        pg_sys::TEXTOID => pg_sys::TEXTOID,
+                        _ => column.atttypid,
+                    };
+                    let compared = KeyType::new(
+                        compared,
+                        column.atttypmod,
+                        *(*index).rd_indcollation.add(position),
+                    );
+                    names.push((datum::identifier(column.attname.data.as_ptr()), compared));
                 }
             }
             pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
@@ -415,7 +477,7 @@ unsafe fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
         let descriptor = (*relation).rd_att;
         let columns = names
             .into_iter()
-            .map(|name| {
+            .map(|(name, compared)| {
                 let number = (0..(*descriptor).natts as usize).find(|number| {
                     let column = compat::attribute(descriptor, *number);
                     !column.attisdropped && datum::identifier(column.attname.data.as_ptr()) == name
@@ -428,6 +490,7 @@ unsafe fn read_key_columns(table: pg_sys::Oid) -> Option<KeyColumns> {
                 Some(KeyColumn {
                     number: number as i16 + 1,
                     output,
+                    variants: compared.has_variants().then_some(compared),
                     // Strings, booleans, and numbers that are written in one way.
                     zoned: !matches!(category as u8, b'N' | b'S' | b'B') && type_oid != pg_sys::UUIDOID
                         || matches!(type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID | pg_sys::MONEYOID),

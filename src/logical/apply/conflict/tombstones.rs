@@ -11,6 +11,7 @@ use std::cell::Cell;
 use pg_ha_replication::conflict::Death;
 use pgrx::{FromDatum, IntoDatum, pg_sys};
 
+use super::row_versions::KeyDigest;
 use super::sync_versions;
 use crate::logical::apply::exec::lookup::{stamp_of, writer_of};
 use crate::logical::apply::exec::{Dead, Stamp};
@@ -169,14 +170,14 @@ unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> Stamp {
 pub(crate) fn newest_death(
     root: pg_sys::Oid,
     table: pg_sys::Oid,
-    key: &[u8],
+    key: &KeyDigest,
     newer: &mut dyn FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32),
 ) -> Option<Dead> {
     let (mut newest, mut own) = (None, None);
     // SAFETY: columns are those of the extension's table.
     unsafe {
         let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
-        for (relation, key) in [(root, key), (table, WHOLE_TABLE)] {
+        for (relation, key) in key.all().map(|key| (root, key)).chain([(table, WHOLE_TABLE)]) {
             if tombstone_hints::deaths(relation.to_u32()) == 0 {
                 continue;
             }
@@ -235,11 +236,11 @@ pub(super) fn own_death(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
 
 /// Waits for transactions that are recording a tombstone for this key; false if there was none. In a transaction.
 /// Deadlocks are detected.
-pub(crate) fn await_deaths(root: pg_sys::Oid, key: &[u8]) -> bool {
+pub(crate) fn await_deaths(root: pg_sys::Oid, key: &KeyDigest) -> bool {
     // SAFETY: in a transaction.
     unsafe {
         find(c"dead_row_entries", c"dead_row_entries_key")
-            .is_some_and(|entries| await_writers(entries, root, key))
+            .is_some_and(|entries| await_writers(entries, root, key.identity()))
     }
 }
 
@@ -331,7 +332,7 @@ pub(crate) unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerD
 ///
 /// # Safety
 /// In a transaction.
-pub(super) unsafe fn noted_version(
+pub(crate) unsafe fn noted_version(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
     xmin: pg_sys::TransactionId,

@@ -76,10 +76,17 @@ impl Apply {
                             self.note_emptied(id, |row, here| {
                                 // What its writer wrote after it has come by a way that brings no TRUNCATE.
                                 if verdict != Verdict::Apply && matches!(here, RowVersion::Known(here) if here.origin == version.origin && here > version) {
-                                    later.keys.extend(row.key());
+                                    later.keys.extend(row.key().map(|key| key.exact));
                                     return true;
                                 }
-                                later.tables.contains(&row.table()) || !keys.is_empty() && row.key().is_some_and(|key| keys.contains(&key))
+                                if later.tables.contains(&row.table()) {
+                                    return true;
+                                }
+                                let key = (!keys.is_empty()).then(|| row.key()).flatten();
+                                let key = key.filter(|key| key.all().any(|digest| keys.contains(digest)));
+                                // The DELETE that follows computes exact digests.
+                                later.keys.extend(key.iter().map(|key| key.exact.clone()).filter(|key| !keys.contains(key)));
+                                key.is_some()
                             })?;
                             match later.is_empty() {
                                 true => ids.push(id),

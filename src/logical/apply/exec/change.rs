@@ -1,7 +1,7 @@
 //! Row changes: finds the local row, resolves any conflict and executes the plan.
 #![allow(unsafe_code)]
 
-use pg_ha_replication::conflict::{Death, Kind, Outcome, Plan, RowVersion, Write};
+use pg_ha_replication::conflict::{Death, Kind, Outcome, Plan, RowVersion, Whose, Write};
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
@@ -368,7 +368,7 @@ impl OpenTable {
             && let Some(new) = change.new
             && let Some((root, key)) = row_versions::name_as_owner(target, (OldKind::Full, new))?
         {
-            tombstones::forget_noted(root, &key);
+            tombstones::forget_noted(root, &key.exact);
         }
         let own = judge.own();
         let writes = matches!(plan.write, Write::Insert | Write::Update);
@@ -404,17 +404,24 @@ impl OpenTable {
         {
             let version = (death.version != own || sync_versions::catches_up())
                 .then(|| (death.version.timestamp.0, death.version.origin.get()));
-            tombstones::remember_death(root, &key, death.step, version);
+            tombstones::remember_death(root, key.identity(), death.step, version);
         }
         if let (Some(version), Some(new)) = (version, change.new)
-            && let Some((root, key)) = row_versions::name_as_owner(target, (OldKind::Full, new))?
+            && let Some((root, key)) = match (plan.write, plan.plain) {
+                // The row keeps its own spelling of the key, which may differ from the change's.
+                // SAFETY: the caller's promise; the slot holds the row that was written.
+                (Write::Update, Whose::Local) => unsafe {
+                    row_versions::name_of_slot(target.oid, self.new_row)
+                },
+                _ => row_versions::name_as_owner(target, (OldKind::Full, new))?,
+            }
         {
             let node = match version {
                 RowVersion::Known(version) => Some(version.origin.get()),
                 RowVersion::NotAfter(_) => None,
             };
             let nulls = self.null_columns.clone();
-            tombstones::note_version((root, target.oid), &key, version.timestamp().0, node, nulls);
+            tombstones::note_version((root, target.oid), &key.exact, version.timestamp().0, node, nulls);
         }
         Ok(())
     }

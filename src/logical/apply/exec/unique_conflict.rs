@@ -14,7 +14,8 @@ use super::table::{KeyChange, OpenTable, per_tuple_context};
 use super::target::{Key, Target};
 use super::{ApplyError, Judge, Stamp, lookup};
 use crate::logical::apply::conflict::parked_rows::{self, Named};
-use crate::logical::apply::conflict::{row_versions, tombstones};
+use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
+use crate::logical::apply::conflict::tombstones;
 use crate::pg::{compat, origin};
 
 // Exported by the server and not bound by pgrx.
@@ -45,7 +46,7 @@ pub(crate) fn looks() -> bool {
 pub(crate) struct Rival {
     pub(crate) version: RowVersion,
     /// Its key's digest.
-    pub(crate) key: Vec<u8>,
+    pub(crate) key: KeyDigest,
     /// The open transaction wrote it.
     pub(crate) own: bool,
 }
@@ -86,7 +87,7 @@ impl OpenTable {
             let Some((root, key)) = row_versions::name_of_slot(target.oid, self.new_row) else {
                 return Ok(true);
             };
-            let (placement, conflict) = judge.place(change.kind, (version, &key), &rivals);
+            let (placement, conflict) = judge.place(change.kind, (version, &key.exact), &rivals);
             let newest = rivals
                 .iter()
                 .zip(&held)
@@ -109,7 +110,7 @@ impl OpenTable {
                             held.slot,
                             rival.version,
                             nulls,
-                            vec![key.clone()],
+                            vec![key.exact.clone()],
                         );
                         let local = core::mem::replace(&mut self.local_row, held.slot);
                         // The delete is not replicated: each node reaches the same result by itself.
@@ -134,7 +135,7 @@ impl OpenTable {
     unsafe fn waits_for(
         &self,
         target: &Target,
-        (root, key): (pg_sys::Oid, &[u8]),
+        (root, key): (pg_sys::Oid, &KeyDigest),
         version: RowVersion,
         (rivals, held): (&[Rival], &[Held]),
         judge: &dyn Judge,
@@ -147,10 +148,16 @@ impl OpenTable {
                     let node = Some(known.origin.get());
                     let time = known.timestamp.0;
                     let name = (root, target.oid);
-                    tombstones::note_version_of(name, &rival.key, (time, node), Vec::new(), held.writer);
+                    tombstones::note_version_of(
+                        name,
+                        &rival.key.exact,
+                        (time, node),
+                        Vec::new(),
+                        held.writer,
+                    );
                 }
             }
-            let mut keys: Vec<Vec<u8>> = rivals.iter().map(|rival| rival.key.clone()).collect();
+            let mut keys: Vec<Vec<u8>> = rivals.iter().map(|rival| rival.key.exact.clone()).collect();
             keys.sort_unstable();
             let as_before = self.waits.as_ref().is_some_and(|waits| waits.rivals == keys);
             if !(judge.returns() && as_before) {

@@ -4,7 +4,7 @@
 use pgrx::pg_sys;
 
 use crate::logical::apply::conflict::json::{self, Rows};
-use crate::logical::apply::conflict::row_versions;
+use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, Stamp, lookup, truncate};
 
@@ -27,7 +27,7 @@ impl StandingRow<'_> {
     }
 
     /// The digest of its key.
-    pub(crate) fn key(&self) -> Option<Vec<u8>> {
+    pub(crate) fn key(&self) -> Option<KeyDigest> {
         // SAFETY: as above.
         let name = self.as_owner(|| unsafe { row_versions::name_of_slot(self.table.oid, self.slot) });
         name.map(|(_, key)| key)
