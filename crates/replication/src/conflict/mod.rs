@@ -18,6 +18,7 @@
 
 pub mod clock_floor;
 pub mod commit_ts_cache;
+pub mod frozen;
 pub mod key_text;
 mod merge;
 mod resolve;

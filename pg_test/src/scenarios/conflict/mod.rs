@@ -16,6 +16,7 @@ pub(crate) mod random;
 pub(crate) mod special_cases;
 pub(crate) mod tombstones;
 pub(crate) mod unique;
+pub(crate) mod wraparound;
 pub(crate) mod wrong_clock;
 
 use crate::runner::scenario::Scenario;
@@ -25,6 +26,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     random::SCENARIOS,
     convergence::SCENARIOS,
     special_cases::SCENARIOS,
+    wraparound::SCENARIOS,
     equal_keys::SCENARIOS,
     tombstones::SCENARIOS,
     preimage::SCENARIOS,

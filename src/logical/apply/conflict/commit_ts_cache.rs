@@ -8,7 +8,7 @@ use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::commit_ts_cache::Writers;
 use pgrx::pg_sys;
 
-use super::row_versions;
+use super::{frozen, row_versions};
 use crate::guc;
 use crate::logical::apply::exec::{Judge, Stamp, lookup};
 
@@ -29,7 +29,7 @@ pub(crate) unsafe fn version_for(row: *mut pg_sys::TupleTableSlot, judge: &mut d
         let xmin = lookup::writer_of(row);
         let stamp = bound(xmin.into())
             .filter(|bound| judge.follows(*bound))
-            .unwrap_or_else(|| lookup::stamp_of(xmin));
+            .unwrap_or_else(|| frozen::checked(lookup::stamp_of(xmin), xmin, row));
         row_versions::true_version(stamp, xmin, row).unwrap_or(stamp)
     }
 }

@@ -1,6 +1,7 @@
 //! Conflict metadata stored beside the rows: tombstones, row versions, parked rows and the conflict history.
 
 pub(crate) mod commit_ts_cache;
+pub(crate) mod frozen;
 pub(crate) mod history;
 pub(crate) mod json;
 mod normal_key;

@@ -11,6 +11,7 @@ use pgrx::pg_sys;
 
 use super::Stamp;
 use super::target::LocalColumn;
+use crate::logical::apply::conflict::{frozen, row_versions};
 use crate::pg::compat;
 
 /// The index by which a table's rows are found, opened for the current transaction.
@@ -600,8 +601,8 @@ pub(super) unsafe fn version_of(row: *mut pg_sys::TupleTableSlot) -> Stamp {
     // longer has.
     unsafe {
         let xmin = writer_of(row);
-        let stamp = stamp_of(xmin);
-        crate::logical::apply::conflict::row_versions::true_version(stamp, xmin, row).unwrap_or(stamp)
+        let stamp = frozen::checked(stamp_of(xmin), xmin, row);
+        row_versions::true_version(stamp, xmin, row).unwrap_or(stamp)
     }
 }
 

@@ -1,0 +1,108 @@
+//! Frozen rows after the transaction counter has wrapped around.
+
+use anyhow::{Result, ensure};
+
+use super::special_cases::{all_show, cut_all, heal_all};
+use crate::harness::cluster::Plan;
+use crate::harness::install::run;
+use crate::harness::node::{Node, Stop};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::add_everywhere;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "frozen_rows_after_wraparound",
+    "a frozen row takes the commit time of the transaction that reuses its xmin, and beats a newer change",
+    wraparound,
+)];
+
+/// The transaction that writes the rows, in the first epoch.
+const WRITER: u32 = 3000;
+
+/// Commits empty transactions until `xid` of the current epoch is used.
+fn consume_up_to(node: &Node, database: &str, xid: u32) -> Result<()> {
+    let mut session = node.session(database)?;
+    session.exec("SET synchronous_commit = off")?;
+    session.exec(&format!(
+        "DO $$ BEGIN WHILE txid_current() % 4294967296 < {xid} LOOP COMMIT; END LOOP; END $$"
+    ))
+}
+
+fn freeze_all(node: &Node) -> Result<()> {
+    for database in node
+        .rows("postgres", "SELECT datname FROM pg_database")?
+        .concat()
+        .into_iter()
+        .flatten()
+    {
+        node.exec(&database, "VACUUM FREEZE")?;
+    }
+    Ok(())
+}
+
+/// Freezes all databases, and restarts the server with its transaction counter moved forward.
+fn advance(node: &Node, epoch: u32, xid: u32) -> Result<()> {
+    freeze_all(node)?;
+    node.stop(Stop::Fast)?;
+    // The server expects the current segment of pg_xact to exist: 32 pages of 32,768 transactions.
+    let segment = node.data().join(format!("pg_xact/{:04X}", xid >> 20));
+    std::fs::write(&segment, vec![0; 32 * 8192])?;
+    node.install.hand_over(&segment)?;
+    let (epoch, xid) = (epoch.to_string(), xid.to_string());
+    let mut reset = node.install.command("pg_resetwal", None);
+    reset.args([
+        "-e",
+        &epoch,
+        "-x",
+        &xid,
+        "-u",
+        &xid,
+        "-c",
+        &format!("{xid},{xid}"),
+    ]);
+    run(reset.arg(node.data()))?;
+    node.start()
+}
+
+fn wraparound(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2).with("autovacuum", "off"))?;
+    cluster.create_nodes()?;
+    let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let tables = ["old", "frozen", "clustered"];
+    for table in tables {
+        cluster.everywhere(&format!("CREATE TABLE {table} (id int PRIMARY KEY, v text)"))?;
+    }
+    consume_up_to(one, db, WRITER - 1)?;
+    cluster.everywhere(
+        "INSERT INTO old VALUES (1, 'old'), (2, 'old'); INSERT INTO frozen TABLE old; INSERT INTO clustered TABLE old",
+    )?;
+    one.exec("postgres", "ALTER DATABASE template0 ALLOW_CONNECTIONS true")?;
+    advance(one, 0, 1_500_000_000)?;
+    advance(one, 0, 3_000_000_000)?;
+    advance(one, 1, 1000)?;
+    // Otherwise an anti-wraparound VACUUM would start at any moment.
+    freeze_all(one)?;
+    add_everywhere(&cluster, "default", &tables)?;
+    cluster.mesh()?;
+
+    cut_all(&cluster)?;
+    two.exec(
+        db,
+        "UPDATE old SET v = 'n2' WHERE id = 1; DELETE FROM old WHERE id = 2;
+         UPDATE frozen SET v = 'n2'; UPDATE clustered SET v = 'n2'",
+    )?;
+    consume_up_to(one, db, WRITER + 100)?;
+    let committed = two.text(db, "SELECT pg_xact_commit_timestamp(xmin) FROM old")?;
+    let misdated = format!("SELECT count(*) FROM old WHERE pg_xact_commit_timestamp(xmin) > '{committed}'");
+    ensure!(one.number(db, &misdated)? == 2, "the rows' xmin was not reused");
+    // Rows that are newer keep their versions, though they are frozen at once.
+    one.exec(db, "UPDATE frozen SET v = 'n1'; UPDATE clustered SET v = 'n1'")?;
+    one.exec(db, "VACUUM FREEZE frozen")?;
+    one.exec(db, "VACUUM FULL clustered")?;
+    heal_all(&cluster)?;
+    all_show(&cluster, "SELECT id || '=' || v FROM old", "1=n2")?;
+    all_show(
+        &cluster,
+        "SELECT DISTINCT v FROM (TABLE frozen UNION ALL TABLE clustered) rows",
+        "n1",
+    )
+}
