@@ -274,3 +274,24 @@ CREATE EVENT TRIGGER ha_check_dropped_tables ON sql_drop WHEN TAG IN ('DROP TABL
     EXECUTE FUNCTION ha.warn_of_replaced_tables();
 REVOKE ALL ON FUNCTION ha.hide_triggers(oid[]), ha.maintain_triggers(), ha.create_missing_triggers(),
     ha.restore_triggers(), ha.warn_of_replaced_tables() FROM PUBLIC;
+
+-- Changes that stay on one node -------------------------------------------------------------------------------
+
+-- Without a unique index, so that sessions that add the same row do not wait for each other.
+CREATE TABLE ha.unsent_changes (
+    relation  oid NOT NULL,
+    operation text NOT NULL,
+    first_at  timestamptz NOT NULL
+);
+ALTER TABLE ha.unsent_changes REPLICA IDENTITY FULL;
+COMMENT ON TABLE ha.unsent_changes IS
+    'tables on which an UPDATE, DELETE or TRUNCATE ran that none of their replication sets sends. ha.doctor() reports them until their rows here are deleted';
+COMMENT ON COLUMN ha.unsent_changes.relation IS 'the table that is a member of the sets';
+COMMENT ON COLUMN ha.unsent_changes.operation IS 'UPDATE, DELETE or TRUNCATE';
+COMMENT ON COLUMN ha.unsent_changes.first_at IS 'when it first happened';
+GRANT SELECT ON ha.unsent_changes TO pg_monitor;
+
+-- The library keeps row versions across a rewrite by itself, also where event triggers do not fire.
+DROP EVENT TRIGGER ha_keep_versions;
+COMMENT ON FUNCTION ha.keep_versions() IS 'internal: no longer used';
+COMMENT ON FUNCTION ha.note_rewrite(oid) IS 'internal: no longer used';

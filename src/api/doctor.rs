@@ -3,6 +3,7 @@
 
 mod archive;
 pub(crate) mod connection;
+mod divergence;
 pub(crate) mod group;
 mod member;
 mod rejoin;
@@ -87,6 +88,7 @@ fn checks(scope: Scope) -> Answer<Vec<Check>> {
         return Ok(checks);
     };
     checks.push(rules::check_triggers()?);
+    checks.extend(divergence::checks()?);
     checks.push(own_dsn(&local));
     checks.push(own_clock());
     let known = catalog::all()?;

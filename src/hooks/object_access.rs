@@ -1,4 +1,4 @@
-//! Refuses to drop what a node stands on: its database, and the extension. And hears of TRUNCATE.
+//! Refuses to drop what a node stands on: its database, and the extension. And reports TRUNCATE and table rewrites.
 //!
 //! Through `object_access_hook` rather than by reading statements: it sees every way to drop something (DROP OWNED,
 //! CASCADE, inside DO blocks), after the permission checks and before anything is removed.
@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::api::node::drop_checks;
+use crate::logical::capture::{delete_trigger, rewrite};
 use crate::pg::error::answer;
 use crate::pg::server;
 
@@ -37,15 +38,21 @@ unsafe extern "C-unwind" fn on_object_access(
         // SAFETY: the hook that was there before us, with the arguments that are meant for it.
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(access, class, object, part, arg)) };
     }
-    if access == pg_sys::ObjectAccessType::OAT_TRUNCATE && class == pg_sys::RelationRelationId {
-        crate::logical::capture::delete_trigger::truncates(object);
+    let is_relation = class == pg_sys::RelationRelationId && part == 0;
+    match access {
+        pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => delete_trigger::truncates(object),
+        pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
+            rewrite::alter_table::relation_created(object)
+        }
+        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => rewrite::repack::function_called(object),
+        _ => {}
     }
     if access != pg_sys::ObjectAccessType::OAT_DROP {
         return;
     }
     if class == pg_sys::DatabaseRelationId {
         answer(drop_checks::database(object.to_u32()));
-    } else if class == pg_sys::RelationRelationId && part == 0 && announces_end_of_extension(object) {
+    } else if is_relation && announces_end_of_extension(object) {
         answer(drop_checks::extension());
     }
 }

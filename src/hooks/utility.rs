@@ -9,6 +9,8 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
+use crate::logical::capture::{rewrite, trigger_guard};
+use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, and ask for a step
@@ -21,6 +23,9 @@ const FEATURES: &[Feature] = &[
     utility::track,
     database::before_utility,
     log_old_value::before_utility,
+    trigger_guard::before_utility,
+    rewrite::repack::before_utility,
+    rewrite::alter_table::before_utility,
 ];
 
 type AfterSteps = [Option<AfterStep>; FEATURES.len()];
@@ -41,8 +46,9 @@ unsafe extern "C-unwind" {
 
 static PREVIOUS: OnceLock<pg_sys::ProcessUtility_hook_type> = OnceLock::new();
 
-/// Sets the hook. Called once, in `_PG_init`.
+/// Sets the hook, and the one for all other statements. Called once, in `_PG_init`.
 pub(crate) fn register() {
+    super::executor::register();
     // SAFETY: in _PG_init, in a process with one thread; the hook is a function of a library that is never unloaded.
     unsafe {
         let previous = pg_sys::ProcessUtility_hook;
@@ -73,18 +79,25 @@ unsafe extern "C-unwind" fn on_utility(
     let mut steps: AfterSteps = [None; FEATURES.len()];
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server; the steps run within this call.
     unsafe {
-        let mut statement = Statement::new(planned, read_only_tree, context);
+        let mut statement = Statement::new(planned, read_only_tree);
         before(&mut statement, &mut steps);
-        next(
-            statement.planned(),
-            query,
-            statement.is_read_only_tree(),
-            context,
-            params,
-            environment,
-            receiver,
-            completion,
-        );
+        let (planned, read_only_tree) = (statement.planned(), statement.is_read_only_tree());
+        let run = || {
+            next(
+                planned,
+                query,
+                read_only_tree,
+                context,
+                params,
+                environment,
+                receiver,
+                completion,
+            )
+        };
+        match statement.is_in_subtransaction() {
+            true => subxact::wrap_rewrite(run),
+            false => run(),
+        }
         if steps.iter().any(Option::is_some) {
             after(&steps);
         }

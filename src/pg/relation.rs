@@ -2,6 +2,7 @@
 
 use pgrx::pg_sys::Oid;
 
+use super::server;
 use super::spi::{Error, Row, read, read_one};
 
 /// A relation.
@@ -185,5 +186,13 @@ pub(crate) fn leaf_partitions(root: Oid) -> Result<Vec<Relation>, Error> {
 pub(crate) fn with_partitions(table: &str) -> String {
     format!(
         "ARRAY(SELECT {table}::oid UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree({table}::oid))"
+    )
+}
+
+/// A relation's name with its schema, unquoted, for messages.
+pub(crate) fn label(oid: Oid) -> String {
+    server::relation_name(oid).map_or_else(
+        || oid.to_u32().to_string(),
+        |(schema, name)| format!("{schema}.{name}"),
     )
 }

@@ -1,4 +1,7 @@
-//! Work that may fail while the transaction around it goes on.
+//! Subtransactions: for work that may fail while the transaction goes on, and for rows that need their own `xmin`.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys;
 
@@ -25,5 +28,58 @@ pub(crate) fn run<T, E>(work: impl FnOnce() -> Result<T, E>) -> Result<Result<T,
         pg_sys::MemoryContextSwitchTo(memory);
         pg_sys::CurrentResourceOwner = owner;
         outcome
+    }
+}
+
+// Declared here to be called without the guard that pgrx puts around each call.
+unsafe extern "C-unwind" {
+    fn BeginInternalSubTransaction(name: *const core::ffi::c_char);
+    fn ReleaseCurrentSubTransaction();
+    fn RollbackAndReleaseCurrentSubTransaction();
+    fn CopyErrorData() -> *mut pg_sys::ErrorData;
+    fn FlushErrorState();
+    fn ReThrowError(error: *mut pg_sys::ErrorData) -> !;
+}
+
+static WRAPPING: AtomicBool = AtomicBool::new(false);
+
+/// Whether the caller runs within [`wrap_rewrite`].
+pub(crate) fn is_wrapping() -> bool {
+    WRAPPING.load(Relaxed)
+}
+
+/// Runs a statement that may rewrite tables: in a subtransaction, and with scans that start at a table's first page, so
+/// that rows keep their order. An ERROR is raised again with all of its fields, which a pgrx guard would not do.
+///
+/// # Safety
+/// In a transaction. Neither `statement` nor a frame between the caller and the server has anything to drop.
+pub(crate) unsafe fn wrap_rewrite(statement: impl FnOnce() + Copy) {
+    // SAFETY: PG_TRY and PG_CATCH, as PL/pgSQL uses them around a subtransaction. No local changes after sigsetjmp.
+    unsafe {
+        let (memory, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
+        let (handler, contexts) = (pg_sys::PG_exception_stack, pg_sys::error_context_stack);
+        BeginInternalSubTransaction(core::ptr::null());
+        pg_sys::CurrentMemoryContext = memory;
+        let outer = WRAPPING.swap(true, Relaxed);
+        let synchronized = (&raw mut pg_sys::synchronize_seqscans).replace(false);
+        let failed = cee_scape::call_with_sigsetjmp(false, |jump| {
+            pg_sys::PG_exception_stack = std::ptr::from_ref(jump).cast_mut().cast();
+            statement();
+            ReleaseCurrentSubTransaction();
+            0
+        }) != 0;
+        (pg_sys::PG_exception_stack, pg_sys::error_context_stack) = (handler, contexts);
+        pg_sys::synchronize_seqscans = synchronized;
+        WRAPPING.store(outer, Relaxed);
+        pg_sys::CurrentMemoryContext = memory;
+        let error = failed.then(|| CopyErrorData());
+        if failed {
+            FlushErrorState();
+            RollbackAndReleaseCurrentSubTransaction();
+        }
+        (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner) = (memory, owner);
+        if let Some(error) = error {
+            ReThrowError(error);
+        }
     }
 }

@@ -13,7 +13,7 @@ pub(crate) struct Statement {
     planned: *mut pg_sys::PlannedStmt,
     /// The parse tree must not be changed.
     read_only_tree: bool,
-    context: pg_sys::ProcessUtilityContext::Type,
+    in_subtransaction: bool,
 }
 
 /// A kind of parse node.
@@ -36,6 +36,9 @@ macro_rules! parse_nodes {
 parse_nodes! {
     AlterTableStmt: T_AlterTableStmt,
     CopyStmt: T_CopyStmt,
+    CreateTrigStmt: T_CreateTrigStmt,
+    DropStmt: T_DropStmt,
+    LockStmt: T_LockStmt,
     RenameStmt: T_RenameStmt,
     TransactionStmt: T_TransactionStmt,
 }
@@ -43,15 +46,11 @@ parse_nodes! {
 impl Statement {
     /// # Safety
     /// The arguments of the utility hook; the result is used only during that call.
-    pub(crate) unsafe fn new(
-        planned: *mut pg_sys::PlannedStmt,
-        read_only_tree: bool,
-        context: pg_sys::ProcessUtilityContext::Type,
-    ) -> Self {
+    pub(crate) unsafe fn new(planned: *mut pg_sys::PlannedStmt, read_only_tree: bool) -> Self {
         Self {
             planned,
             read_only_tree,
-            context,
+            in_subtransaction: false,
         }
     }
 
@@ -61,6 +60,15 @@ impl Statement {
 
     pub(crate) fn is_read_only_tree(&self) -> bool {
         self.read_only_tree
+    }
+
+    /// Lets the server run the statement within [`super::subxact::wrap_rewrite`]. It must not commit.
+    pub(crate) fn run_in_subtransaction(&mut self) {
+        self.in_subtransaction = true;
+    }
+
+    pub(crate) fn is_in_subtransaction(&self) -> bool {
+        self.in_subtransaction
     }
 
     /// The parse tree, if the statement is of this kind.
@@ -103,14 +111,6 @@ impl AfterStep {
     }
 }
 
-/// Whether the statement that runs is all of its transaction.
-static ALONE: AtomicBool = AtomicBool::new(false);
-
-/// Whether the utility statement that runs is all of its transaction: neither in a block nor in a function.
-pub(crate) fn runs_alone() -> bool {
-    ALONE.load(Relaxed)
-}
-
 /// Whether the ALTER TABLE that runs, or ran last, attaches a partition.
 static ATTACHES: AtomicBool = AtomicBool::new(false);
 
@@ -119,17 +119,8 @@ pub(crate) fn attaches_partition() -> bool {
     ATTACHES.load(Relaxed)
 }
 
-/// Records the facts that [`runs_alone`] and [`attaches_partition`] report.
+/// Records the fact that [`attaches_partition`] reports.
 pub(crate) fn track(statement: &mut Statement) -> Option<AfterStep> {
-    match statement.context {
-        pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL => {
-            // SAFETY: reads the transaction state of this process.
-            ALONE.store(!unsafe { pg_sys::IsTransactionBlock() }, Relaxed);
-        }
-        // A part of the statement that was tracked before.
-        pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND => {}
-        _ => ALONE.store(false, Relaxed),
-    }
     let alter = statement.node::<pg_sys::AlterTableStmt>()?;
     // SAFETY: the grammar makes `cmds` a list of AlterTableCmd.
     let attaches = unsafe {
@@ -139,6 +130,19 @@ pub(crate) fn track(statement: &mut Statement) -> Option<AfterStep> {
     };
     ATTACHES.store(attaches, Relaxed);
     None
+}
+
+/// The relation that a statement names, if it exists. Takes no lock.
+///
+/// # Safety
+/// In a transaction; `name` is null or from a parse tree.
+pub(crate) unsafe fn find_table(name: *const pg_sys::RangeVar) -> Option<pg_sys::Oid> {
+    let (lock, missing_ok) = (pg_sys::NoLock as i32, pg_sys::RVROption::RVR_MISSING_OK);
+    // SAFETY: the caller's promise.
+    let oid = unsafe {
+        pg_sys::RangeVarGetRelidExtended(name.as_ref()?, lock, missing_ok, None, core::ptr::null_mut())
+    };
+    (oid != pg_sys::InvalidOid).then_some(oid)
 }
 
 /// The members of a list of nodes.

@@ -29,6 +29,9 @@ pub(crate) fn ensure(major: Major) -> Result<()> {
 pub(crate) fn ensure_for_verify(majors: &[Major]) -> Result<()> {
     let mut wanted: Vec<String> = majors.iter().flat_map(|major| packages_for(*major)).collect();
     wanted.extend(SCENARIOS.iter().map(|name| (*name).to_owned()));
+    // Before the servers are copied. The scenario for pg_repack is skipped on other versions.
+    let on_host = majors.iter().filter(|major| offered_by_host(**major));
+    wanted.extend(on_host.map(|major| format!("postgresql-{major}-repack")));
     wanted.sort();
     wanted.dedup();
     install(&wanted)

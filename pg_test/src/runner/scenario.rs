@@ -21,6 +21,8 @@ pub(crate) enum Need {
     /// Disks that can hang: loop devices and fsfreeze.
     LoopDevice,
     Openssl,
+    /// pg_repack, installed for this server.
+    Repack,
     /// The sources of locales.
     Locales,
     /// A second server, of another major version.
@@ -39,6 +41,7 @@ impl Need {
             Need::Compiler => answers("cc", "--version"),
             Need::LoopDevice => install.is_root() && faults::can_hang(),
             Need::Openssl => answers("openssl", "version"),
+            Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
             Need::Release => private_copy::release_files().is_ok(),
@@ -49,6 +52,7 @@ impl Need {
             Need::Compiler => "needs cc to build a wrong clock",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
+            Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::Release => "needs the files of the previous release in PG_HA_RELEASE",

@@ -1,25 +1,6 @@
-//! ALTER TABLE that writes all rows of a table anew.
-//!
-//! For the server they are all changed then, and by this node: changes of other nodes that are still on their way would lose
-//! against rows that nobody has changed.
+//! `ha.note_rewrite()`, which the event trigger of the 0.1.0 catalog calls before a table is rewritten.
 
-use pgrx::pg_sys::Oid;
-
-use crate::logical::apply::conflict::tombstones;
-use crate::pg::utility;
-use crate::shmem::watermarks;
-use crate::{guc, pg};
-
-/// Notes that the rows of a table are as old as they were; false where the transaction may have changed some besides.
-///
-/// The table cannot be read any more: its definition is the new one already, its rows are not. So its rows are not told
-/// apart: all count as older than whatever still arrives.
-pub(crate) fn note(relation: Oid) -> bool {
-    if !utility::runs_alone() {
-        return false;
-    }
-    let retained = i64::try_from(guc::conflict_horizon().as_micros()).unwrap_or(i64::MAX);
-    let oldest = pg::now().saturating_sub(retained);
-    tombstones::note_rewrite(relation, watermarks::settled().0.max(oldest));
+/// Whether the rewrite keeps row versions. It always does, or is rejected: see [`crate::logical::capture::rewrite`].
+pub(crate) fn note(_relation: pgrx::pg_sys::Oid) -> bool {
     true
 }

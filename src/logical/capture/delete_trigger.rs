@@ -4,8 +4,9 @@
 
 use pgrx::{pg_guard, pg_sys};
 
+use super::{trigger_guard, unsent};
 use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
-use crate::logical::catalog::merge_columns;
+use crate::logical::catalog::{membership, merge_columns};
 use crate::pg::server;
 use crate::shmem::tombstone_hints;
 
@@ -37,12 +38,19 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
             // Any user can create this trigger: a new partition gets it with its creator's privileges.
             if (*data).tg_event & timing == pg_sys::TRIGGER_EVENT_ROW
                 && !old.is_null()
-                && is_remembered((*data).tg_relation)
-                && merge_columns::is_published((*data).tg_relation)
+                && let Some(sets) = membership::of((*(*data).tg_relation).rd_id)
             {
                 let relation = (*data).tg_relation;
                 let table = (*relation).rd_id;
                 let event = (*data).tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
+                match event {
+                    pg_sys::TRIGGER_EVENT_DELETE if !sets.delete => unsent::report(sets.member, "DELETE"),
+                    pg_sys::TRIGGER_EVENT_UPDATE if !sets.update => unsent::report(sets.member, "UPDATE"),
+                    _ => {}
+                }
+                if !is_remembered(relation) {
+                    return pg_sys::Datum::from(0);
+                }
                 let left = match event {
                     pg_sys::TRIGGER_EVENT_DELETE => true,
                     pg_sys::TRIGGER_EVENT_UPDATE => {
@@ -67,21 +75,21 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
 /// A relation is about to be truncated.
 pub(crate) fn truncates(relation: pg_sys::Oid) {
     // The hook runs in all databases. Without the extension, a schema `ha` may belong to any user and hold anything.
-    if !server::has_extension() {
+    if !server::has_extension() || trigger_guard::in_own_worker() {
         return;
     }
-    // SAFETY: a variable of this process; look-ups of a relation that is locked.
+    // SAFETY: look-ups of a relation that is locked.
     unsafe {
-        if tombstone_hints::any_waiting()
-            && pg_sys::SessionReplicationRole != pg_sys::SESSION_REPLICATION_ROLE_REPLICA as i32
-        {
+        if tombstone_hints::any_waiting() {
             parked_rows::forget_all(relation);
         }
-        if pg_sys::SessionReplicationRole == pg_sys::SESSION_REPLICATION_ROLE_REPLICA as i32
-            || relation.to_u32() < pg_sys::FirstNormalObjectId
+        if relation.to_u32() < pg_sys::FirstNormalObjectId
             || pg_sys::get_rel_persistence(relation) as u8 != pg_sys::RELPERSISTENCE_PERMANENT
         {
             return;
+        }
+        if let Some(sets) = membership::of(relation).filter(|sets| !sets.truncate) {
+            unsent::report(sets.member, "TRUNCATE");
         }
         let table = pg_sys::relation_open(relation, pg_sys::NoLock as i32);
         let remembered = is_remembered(table);

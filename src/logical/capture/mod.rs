@@ -1,5 +1,8 @@
-//! Triggers on the writing node that record what conflict resolution needs later.
+//! Triggers and hooks on the writing node that record what conflict resolution needs later.
 
 pub(crate) mod delete_trigger;
 pub(crate) mod insert_recheck;
 pub(crate) mod merge_trigger;
+pub(crate) mod rewrite;
+pub(crate) mod trigger_guard;
+mod unsent;

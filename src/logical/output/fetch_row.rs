@@ -125,7 +125,18 @@ pub(crate) fn find(
             })
         })
     })??;
-    Ok(found.unwrap_or_default())
+    let mut found: AskedRow = found.unwrap_or_default();
+    // The commit of a rewrite is not the row's version. The subscriber looks up entries of single rows itself.
+    let rewritten = read_one(
+        "SELECT 1 FROM ha.row_versions WHERE key = '' AND holds_for::text = $2 \
+            AND relation IN (SELECT $1 UNION ALL SELECT relid::oid FROM pg_catalog.pg_partition_tree($1))",
+        &[asked.relation.into(), found.writer.as_deref().into()],
+        |row| row.get::<i32>(1),
+    )?;
+    if rewritten.is_some() {
+        found.committed_at = None;
+    }
+    Ok(found)
 }
 
 /// Why a row could not be read.

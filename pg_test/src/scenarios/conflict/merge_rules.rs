@@ -425,7 +425,8 @@ fn shapes(stage: &Stage) -> Result<()> {
     write(
         &cluster,
         two,
-        "ALTER TABLE t DISABLE TRIGGER \"~ha_merge_columns\"",
+        // Version 0.1.0 let ALTER TABLE do this.
+        "UPDATE pg_trigger SET tgenabled = 'D' WHERE tgrelid = 't'::regclass AND tgname = '~ha_merge_columns'",
     )?;
     let found = two.text(&cluster.database, doctor)?;
     ensure!(

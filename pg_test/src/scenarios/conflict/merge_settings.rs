@@ -333,6 +333,7 @@ fn restored_before(cluster: &Cluster) -> Result<()> {
         "CREATE TABLE dumped (id int PRIMARY KEY, junk int, n int);
          ALTER TABLE dumped DROP COLUMN junk;
          SELECT ha.column_set_merge('dumped', 'n', 'delta');
+         SET check_function_bodies = off;
          DROP TRIGGER \"~ha_merge_columns\" ON dumped;
          CREATE TRIGGER \"~ha_merge_columns\" BEFORE INSERT OR UPDATE ON dumped
              FOR EACH ROW EXECUTE FUNCTION ha.merge_columns('2')",

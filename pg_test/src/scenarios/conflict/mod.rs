@@ -6,6 +6,7 @@ pub(crate) mod equal_keys;
 pub(crate) mod false_missing;
 pub(crate) mod history;
 pub(crate) mod last_write_wins;
+pub(crate) mod local_changes;
 pub(crate) mod merge_order;
 pub(crate) mod merge_rules;
 pub(crate) mod merge_settings;
@@ -13,6 +14,7 @@ pub(crate) mod merge_tpcb;
 pub(crate) mod old_rows;
 pub(crate) mod preimage;
 pub(crate) mod random;
+pub(crate) mod rewrite;
 pub(crate) mod special_cases;
 pub(crate) mod tombstones;
 pub(crate) mod unique;
@@ -27,7 +29,9 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     convergence::SCENARIOS,
     special_cases::SCENARIOS,
     wraparound::SCENARIOS,
+    rewrite::SCENARIOS,
     equal_keys::SCENARIOS,
+    local_changes::SCENARIOS,
     tombstones::SCENARIOS,
     preimage::SCENARIOS,
     unique::SCENARIOS,

@@ -395,34 +395,14 @@ fn rewrite(stage: &Stage) -> Result<()> {
     })?;
     cut_all(&cluster)?;
     one.exec(db, "UPDATE t SET v = 'on its way' WHERE id <= 10; DELETE FROM t WHERE id = 11; INSERT INTO t VALUES (60, 'new')")?;
-    let since = two.log_position();
-    for node in &cluster.nodes {
-        node.exec(db, "ALTER TABLE t ALTER n TYPE bigint")?;
-    }
-    let said = two.log_since(since)?;
-    ensure!(
-        !said.contains("count as changed now"),
-        "a warning without need:\n{said}"
-    );
+    cluster.everywhere("ALTER TABLE t ALTER n TYPE bigint")?;
     // What is changed afterwards is newer than what was on its way.
     two.exec(db, "UPDATE t SET v = 'later' WHERE id = 5")?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
     all_show(&cluster, "SELECT count(*) FROM t WHERE v = 'on its way'", "9")?;
     all_show(&cluster, "SELECT v FROM t WHERE id = 5", "later")?;
-    all_show(&cluster, "SELECT count(*) FROM t WHERE id IN (11, 60)", "1")?;
-    // Together with other changes it cannot be told which rows are changed: that is said.
-    let since = two.log_position();
-    two.exec(
-        db,
-        "BEGIN; ALTER TABLE t ALTER n TYPE numeric; UPDATE t SET v = 'more' WHERE id = 1; COMMIT",
-    )?;
-    let said = two.log_since(since)?;
-    ensure!(
-        said.contains("all rows of public.t count as changed now"),
-        "nobody was told:\n{said}"
-    );
-    Ok(())
+    all_show(&cluster, "SELECT count(*) FROM t WHERE id IN (11, 60)", "1")
 }
 
 /// n1 deletes what n2 has inserted, and n3 gets the delete first, in a transaction that is held up there while the insert

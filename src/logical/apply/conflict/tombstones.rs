@@ -403,9 +403,10 @@ pub(crate) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::Tr
     newest.map(|(_, _, nulls)| nulls).unwrap_or_default()
 }
 
-/// Records that the current transaction rewrites a table without changing its rows, none of which is later than `time`.
-pub(crate) fn note_rewrite(table: pg_sys::Oid, time: i64) {
-    note_version((table, table), WHOLE_TABLE, time, None, Vec::new());
+/// Records that the rows which `writer` inserted when it rewrote a table are not later than `time`, except those with an
+/// entry of their own.
+pub(crate) fn note_rewrite(table: pg_sys::Oid, time: i64, writer: pg_sys::TransactionId) {
+    note_version_of((table, table), WHOLE_TABLE, (time, None), Vec::new(), writer);
 }
 
 /// Records the true version of a row that the current transaction writes to `table`, whose partition root is `root`.

@@ -1,0 +1,49 @@
+//! The `ExecutorStart` hook of sessions that run with `session_replication_role = replica`.
+
+use std::ffi::c_int;
+use std::sync::OnceLock;
+
+use pgrx::{pg_guard, pg_sys};
+
+use crate::logical::capture::trigger_guard;
+
+// Declared here to be called without the guard that pgrx puts around each call.
+unsafe extern "C-unwind" {
+    fn standard_ExecutorStart(query: *mut pg_sys::QueryDesc, flags: c_int);
+}
+
+static PREVIOUS: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
+
+/// Sets the hook. Called once, in `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: in _PG_init, in a process with one thread; the hook is a function of a library that is never unloaded.
+    unsafe {
+        if PREVIOUS.set(pg_sys::ExecutorStart_hook).is_ok() {
+            pg_sys::ExecutorStart_hook = Some(on_executor_start);
+        }
+    }
+}
+
+/// Not guarded: an ERROR of the query jumps over this frame, which has nothing to drop.
+unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, flags: c_int) {
+    let next = PREVIOUS
+        .get()
+        .copied()
+        .flatten()
+        .unwrap_or(standard_ExecutorStart);
+    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
+    unsafe {
+        if trigger_guard::is_bypassed() {
+            before(query);
+        }
+        next(query, flags);
+    }
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn before(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise; a query has a plan.
+    unsafe { trigger_guard::before_query(&*(*query).plannedstmt) };
+}

@@ -1,0 +1,87 @@
+//! The changes of a table that its replication sets send, cached for the triggers of the writing session.
+#![allow(unsafe_code)]
+
+use std::cell::{Cell, RefCell};
+use std::ffi::CStr;
+
+use pgrx::pg_sys;
+use rustc_hash::FxHashMap;
+
+use crate::pg::inval;
+use crate::pg::systable::{get_partition_ancestors, scan};
+
+/// What all sets of a table send together.
+#[derive(Clone, Copy)]
+pub(crate) struct Membership {
+    /// The table itself if it is a member of a set, otherwise the nearest partitioned table above it that is.
+    pub(crate) member: pg_sys::Oid,
+    pub(crate) update: bool,
+    pub(crate) delete: bool,
+    pub(crate) truncate: bool,
+}
+
+thread_local! {
+    // A backend has one thread, and no catalog is read while the map is borrowed.
+    static CACHE: RefCell<FxHashMap<pg_sys::Oid, Option<Membership>>> = RefCell::default();
+    static GENERATION: Cell<u64> = const { Cell::new(0) };
+}
+
+/// None if the table is in no set. In a transaction.
+pub(crate) fn of(table: pg_sys::Oid) -> Option<Membership> {
+    inval::register();
+    let generation = inval::generation();
+    if GENERATION.replace(generation) != generation {
+        CACHE.with_borrow_mut(FxHashMap::clear);
+    }
+    if let Some(cached) = CACHE.with_borrow(|cache| cache.get(&table).copied()) {
+        return cached;
+    }
+    let found = read(table);
+    CACHE.with_borrow_mut(|cache| cache.insert(table, found));
+    found
+}
+
+/// A table or index in schema `ha`; None if the installed version of the extension lacks it. In a transaction.
+pub(crate) fn extension_relation(name: &CStr) -> Option<pg_sys::Oid> {
+    // SAFETY: lookups by nul-terminated names.
+    let oid =
+        unsafe { pg_sys::get_relname_relid(name.as_ptr(), pg_sys::get_namespace_oid(c"ha".as_ptr(), true)) };
+    (oid != pg_sys::InvalidOid).then_some(oid)
+}
+
+fn read(table: pg_sys::Oid) -> Option<Membership> {
+    let sets = extension_relation(c"replication_sets")?;
+    let members = extension_relation(c"replication_set_tables")?;
+    let index = extension_relation(c"replication_set_tables_pkey")?;
+    let (mut holders, mut set_ids, mut member) = (vec![table], Vec::new(), None);
+    // SAFETY: catalog scans in a transaction; the list of ancestors holds oids.
+    unsafe {
+        if pg_sys::get_rel_relispartition(table) {
+            let above = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(table));
+            let count = above.as_ref().map_or(0, |list| list.length);
+            holders.extend((0..count).map(|index| pg_sys::list_nth_oid(above, index)));
+        }
+        for holder in holders {
+            scan(members, index, Some(holder), |row| {
+                if holder == table || row.boolean(c"include_partitions") {
+                    set_ids.push(row.integer(c"set_id"));
+                    member.get_or_insert(holder);
+                }
+            });
+        }
+        let mut found = Membership {
+            member: member?,
+            update: false,
+            delete: false,
+            truncate: false,
+        };
+        scan(sets, pg_sys::InvalidOid, None, |row| {
+            if set_ids.contains(&row.integer(c"set_id")) {
+                found.update |= row.boolean(c"replicate_update");
+                found.delete |= row.boolean(c"replicate_delete");
+                found.truncate |= row.boolean(c"replicate_truncate");
+            }
+        });
+        Some(found)
+    }
+}
