@@ -2,6 +2,7 @@
 
 mod database;
 mod log_old_value;
+mod own_triggers;
 
 use std::ffi::c_char;
 use std::sync::OnceLock;
@@ -21,6 +22,7 @@ type Feature = fn(&mut Statement) -> Option<AfterStep>;
 const FEATURES: &[Feature] = &[
     fence::before_utility,
     utility::track,
+    own_triggers::before_utility,
     database::before_utility,
     log_old_value::before_utility,
     trigger_guard::before_utility,

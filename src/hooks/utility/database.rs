@@ -1,8 +1,5 @@
 //! Statements that need a database to themselves, which the node's database never is.
 
-#[path = "own_triggers.rs"]
-mod own_triggers;
-
 use std::ffi::{CStr, c_char};
 
 use pgrx::pg_sys;
@@ -23,7 +20,6 @@ unsafe impl ParseNode for pg_sys::AlterDatabaseStmt {
 
 /// Rejects them for the node's database.
 pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
-    own_triggers::before_utility(statement);
     let (name, command) = exclusive_use(statement)?;
     // SAFETY: a name from the statement; the lookup returns 0 for an unknown one.
     let database = unsafe { pg_sys::get_database_oid(name, true) };
