@@ -1,4 +1,4 @@
-//! What each command does to the state. The same on every member: nothing here knows who is asking, or the time.
+//! The state machine: applies commands to the group's state. It is deterministic and knows neither sender nor time.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,21 @@ use pg_ha_model::group::{
 use pg_ha_model::{Epoch, Lsn, NodeId, NodeNameError, PgTimestamp, Timeline, validate_node_name};
 use thiserror::Error;
 
-/// At most this many rules at once, and one that promises nothing: what is in force, and changes of it that were begun.
+/// The most sync rules at once, in force or planned. One more is allowed if it requires no standbys.
 const COVERAGE_MAX: usize = 7;
 
 /// Why a command changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// The epoch that it was decided upon is over.
+    /// The command is for another epoch.
     #[error("it is about epoch {wanted}, the group is in epoch {found}")]
     OtherEpoch {
-        /// What it is about.
+        /// The command's epoch.
         wanted: Epoch,
-        /// What is.
+        /// The current epoch.
         found: Epoch,
     },
-    /// The epoch is not in the state that it was decided upon.
+    /// The group is not in the state that the command requires.
     #[error("{0}")]
     NotNow(&'static str),
     /// There is no such member.
@@ -35,39 +35,39 @@ pub enum Refusal {
     /// There is such a member already.
     #[error("{0}")]
     Duplicate(String),
-    /// A node's name is none.
+    /// A node name is invalid.
     #[error(transparent)]
     Name(#[from] NodeNameError),
-    /// A setting cannot be set so.
+    /// A setting's name or value is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
     /// A text or list is too long.
     #[error("{what} is above the limit of {limit}")]
     TooMuch {
-        /// What.
+        /// The quantity that is too large.
         what: &'static str,
         /// The limit.
         limit: usize,
     },
-    /// A rule that cannot hold.
+    /// A sync rule is invalid.
     #[error("the sync rule does not fit the group: {0}")]
     Rule(&'static str),
 }
 
-/// A new group, or a group's new life.
+/// The parameters for bootstrapping a group, or a new generation of one.
 #[derive(Debug, Clone)]
 pub struct Founding {
-    /// Tells this group from all others: any number that no other group has.
+    /// The group's id: any number that no other group has.
     pub group: u64,
     /// 1; one higher for a group of one that lost its state.
     pub generation: u32,
     /// The only member. It becomes a voter, and primary.
     pub member: Member,
-    /// Where its WAL is.
+    /// The end of its WAL.
     pub wal: WalEnd,
     /// The time.
     pub at: PgTimestamp,
-    /// Why, for people.
+    /// The reason, for the history.
     pub reason: String,
 }
 
@@ -162,7 +162,7 @@ pub fn force(state: &GroupState, node: NodeId, wal: WalEnd, reason: &str) -> Res
     Ok(next)
 }
 
-/// Carries a command out; on a refusal nothing has changed.
+/// Applies a command. After an error the state is unchanged.
 pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
     match command {
         Command::AddLearner(member) => add_learner(state, member),
@@ -325,7 +325,7 @@ fn check_rule(state: &GroupState, rule: &SyncRule) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The rule is the reigning primary's.
+/// Checks that a rule is valid and belongs to the confirmed primary.
 fn reigning(state: &GroupState, epoch: Epoch, rule: &SyncRule) -> Result<(), Refusal> {
     check_epoch(state, epoch)?;
     check_rule(state, rule)?;
@@ -365,7 +365,7 @@ fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Its details stay; its vote goes, as if it had left.
+/// Replaces a member with its next incarnation, as a learner. Its other properties stay.
 fn renew_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
     let schedule = state.schedule;
     let mut member = known(state, id)?.clone();
@@ -506,8 +506,8 @@ fn confirm(
     Ok(())
 }
 
-/// One rule in place of all others. Where it promises nothing about standbys, what the others promised ends at `since`:
-/// nobody who has less than that becomes primary.
+/// Replaces all rules with one. If it is `async`, the earlier guarantee ends at `since`, which becomes the floor: no
+/// member with less WAL may become primary.
 fn replace_coverage(state: &mut GroupState, rule: &SyncRule, since: WalEnd) {
     if rule.is_async() && state.coverage.iter().any(|old| !old.is_async()) {
         state.floor = state.floor.max(since);
@@ -520,7 +520,7 @@ fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), R
     if plan != state.sync_plan {
         return Err(Refusal::NotNow("another rule was planned since"));
     }
-    // While a handover is prepared commits go on, and so does what they wait for.
+    // Commits continue while a switchover is prepared, so the sync set must be able to change.
     if state.handover.is_some_and(|handover| handover.fenced.is_some()) {
         return Err(Refusal::NotNow("the primary is being changed"));
     }

@@ -1,4 +1,4 @@
-//! Commands and the state as bytes.
+//! The binary encoding of commands and snapshots.
 
 use std::collections::BTreeMap;
 
@@ -109,7 +109,7 @@ fn read_wal_end(reader: &mut Reader<'_>) -> Result<WalEnd, WireError> {
     })
 }
 
-/// A command as it stands in the log.
+/// Encodes a command for the log.
 pub fn encode_command(command: &Command) -> Vec<u8> {
     let tagged = |tag| Writer::new(VERSION, tag);
     let mut writer;
@@ -240,7 +240,7 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
     writer.finish()
 }
 
-/// The command that these bytes are.
+/// Decodes a command.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
     let r = &mut reader;
@@ -317,7 +317,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
     Ok(command)
 }
 
-/// The state, as in a snapshot.
+/// Encodes the state for a snapshot.
 pub fn encode_state(state: &GroupState) -> Vec<u8> {
     let mut writer = Writer::new(VERSION, STATE);
     let w = &mut writer;
@@ -389,7 +389,7 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
     writer.finish()
 }
 
-/// The state that these bytes are.
+/// Decodes and validates a snapshot's state.
 pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
     if tag != STATE {

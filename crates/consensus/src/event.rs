@@ -1,4 +1,4 @@
-//! What goes into a member and what comes out of it.
+//! Options, outputs and errors of a Raft member.
 
 use pg_ha_model::group::{Command, MemberId};
 use pg_ha_model::wire::WireError;
@@ -7,18 +7,18 @@ use thiserror::Error;
 use crate::apply::Refusal;
 use crate::record::Record;
 
-/// How a member behaves; the same on all members but for nothing.
+/// Raft's timing and log compaction. They should be the same on all members.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Ticks between two signs of life of a leader, from 1.
+    /// Ticks between a leader's heartbeats, at least 1.
     pub heartbeat_ticks: usize,
-    /// Ticks without a sign of life after which the first member stands for election; above `heartbeat_ticks`.
+    /// Ticks without a heartbeat after which the first member stands for election; above `heartbeat_ticks`.
     pub election_ticks: usize,
     /// Ticks that each further member waits longer, so that they do not stand at once; the primary is the last.
     pub spread_ticks: usize,
-    /// The file is begun anew when the log has grown to this many entries.
+    /// The log is compacted when it has grown to this many entries.
     pub compact_after: u64,
-    /// A member that has nothing yet joins this group only; none: whichever asks first.
+    /// The only group that a member without state may join. None: the first that contacts it.
     pub group: Option<u64>,
 }
 
@@ -37,9 +37,9 @@ impl Default for Options {
 /// A message for another member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// To whom.
+    /// The recipient.
     pub to: MemberId,
-    /// What.
+    /// The encoded message.
     pub bytes: Vec<u8>,
 }
 
@@ -54,40 +54,40 @@ pub struct Persist {
     pub rewrite: bool,
 }
 
-/// What the group has decided, in its order.
+/// A committed change, in log order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Applied {
-    /// A command, and what became of it. [`Consensus::state`] is already the state after everything in the output.
+    /// A command and its result. [`Consensus::state`] already reflects the whole output.
     Command {
-        /// Its place in the log.
+        /// Its index in the log.
         index: u64,
         /// The command.
         command: Command,
         /// Why it changed nothing.
         refused: Option<Refusal>,
     },
-    /// The whole state came at once.
+    /// A snapshot replaced the state.
     Restored {
         /// The last entry that it contains.
         index: u64,
     },
 }
 
-/// What is to be done: first `send`; then, where there is `persist`, that and [`Consensus::persisted`].
+/// The work for the caller: first `send`, then any `persist` followed by [`Consensus::persisted`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Output {
-    /// What must be durable, and then be told.
+    /// Records to make durable.
     pub persist: Option<Persist>,
-    /// May go at once. A message that is lost is made up for.
+    /// Messages that may be sent at once. Raft recovers from lost ones.
     pub send: Vec<Envelope>,
-    /// What was decided.
+    /// The committed changes.
     pub applied: Vec<Applied>,
 }
 
-/// What went wrong. The member goes on as before, except after `Damaged`.
+/// An error of a Raft member. The member continues, except after `Damaged`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Fault {
-    /// Bytes that are no message.
+    /// A message could not be decoded.
     #[error("a message cannot be read: {0}")]
     Unreadable(#[from] WireError),
     /// A message of another group.
@@ -98,30 +98,30 @@ pub enum Fault {
         /// Ours.
         ours: u64,
     },
-    /// A message of another generation. A higher one: this member was left behind by a forced promotion and needs
-    /// `ha.rejoin`. An equal one with another founder: two promotions were forced apart from each other.
+    /// A message of another generation. If it is higher, this member is stale after a forced promotion and needs
+    /// `ha.rejoin`. If it is equal with another founder, two promotions were forced independently.
     #[error("a message of generation {found}, founded by {founder}, came to a member of generation {ours}")]
     OtherGeneration {
         /// Theirs.
         found: u32,
-        /// Who founded it.
+        /// The member that bootstrapped it.
         founder: MemberId,
         /// Ours.
         ours: u32,
     },
-    /// A message for another member, or for an earlier life of this one.
+    /// A message for another member, or for an earlier incarnation of this one.
     #[error("a message for {0} came here")]
     OtherMember(MemberId),
-    /// A message that no member can have sent that this one should believe.
+    /// A message that no correct member can have sent.
     #[error("{from} sent what cannot be: {what}")]
     Implausible {
         /// The sender.
         from: MemberId,
-        /// What.
+        /// The violated invariant.
         what: &'static str,
     },
-    /// The member's own records are not what it wrote, or entries are missing that it acknowledged. It must not go on
-    /// under this incarnation.
+    /// The member's own records are corrupt, or entries that it acknowledged are missing. It must not continue under
+    /// this incarnation.
     #[error("this member's records are damaged: {0}")]
     Damaged(&'static str),
     /// There is no leader now, or it cannot take it; try again.
@@ -130,7 +130,7 @@ pub enum Fault {
     /// The command would change nothing.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// raft said no where it should not.
+    /// The Raft library returned an unexpected error.
     #[error("raft: {0}")]
     Raft(String),
 }

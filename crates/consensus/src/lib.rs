@@ -1,11 +1,10 @@
 //! The state that a group's members agree on, replicated by Raft.
 //!
-//! [`Consensus`] wraps raft's `RawNode` into a function of events: what happens goes in (a tick, a message, a
-//! proposal, "this is durable now"), what is to be done comes out ([`Output`]: make these records durable, send these
-//! messages, this is what the group has decided). No I/O, no clock, and no randomness: raft draws its election
-//! time-outs at random, and each draw is overwritten at once by one that follows from the members' order.
+//! [`Consensus`] wraps raft's `RawNode` as a pure state machine. Its inputs are ticks, messages, proposals and
+//! completed writes. Its [`Output`] lists records to persist, messages to send and committed changes. It has no I/O, no
+//! clock and no randomness: raft's random election timeout is overwritten with one that follows the members' order.
 //!
-//! What must hold for whoever performs the commands:
+//! The caller must guarantee:
 //!
 //! - Records are durable (fsynced) before [`Consensus::persisted`] is called with their number; messages and decisions
 //!   that rely on them come out of that call and not before. A decision is handed out only when its being *committed*
@@ -14,9 +13,8 @@
 //!   in place of the old one, as one step.
 //! - A member whose records are lost or damaged starts with none, as another incarnation, never under its old vote.
 //!
-//! Bytes from other servers and from the disk are in this crate's own encoding. raft's protobuf messages never meet
-//! foreign bytes (protobuf 2 has an advisory about parsing hostile input), and what raft takes for granted about a
-//! message is checked before it sees it, since it would panic.
+//! Messages and records use this crate's own encoding. raft's protobuf code never parses external bytes (protobuf 2 has
+//! an advisory about hostile input). Each message is checked against raft's assumptions first, since raft would panic.
 #![forbid(unsafe_code)]
 
 mod apply;

@@ -1,5 +1,5 @@
-//! The log in memory, as raft wants to see it. Everything in it is durable already: raft is told of entries here only
-//! when they are on their way to the disk, and acts on them only when they have arrived.
+//! The in-memory Raft log, which implements raft's `Storage`. Entries are added when their write begins, and raft acts
+//! on them only when they are durable.
 
 use pg_ha_model::group::{GroupState, MemberId, Standing};
 use raft::eraftpb::{ConfState, Entry as RaftEntry, EntryType, HardState, Snapshot};
@@ -8,7 +8,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::encoding::encode_state;
 use crate::record::{Entry, Record};
 
-/// Who votes, as raft wants it.
+/// The voters and learners in raft's form.
 pub(crate) fn conf_state(state: &GroupState) -> ConfState {
     let mut conf = ConfState::default();
     for member in state.members.values() {
@@ -49,7 +49,7 @@ pub(crate) fn from_raft(raft: &RaftEntry) -> Entry {
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     pub(crate) hard: HardState,
-    /// The state after the last entry that is no longer in the log; none on a member that has not heard anything yet.
+    /// The state after the last compacted entry. None on a member that has received nothing yet.
     pub(crate) base: Option<GroupState>,
     base_index: u64,
     base_term: u64,
@@ -142,7 +142,7 @@ impl Log {
         self.entries.get(place as usize).map(|entry| entry.term)
     }
 
-    /// All of it, as records of a new file.
+    /// The whole log, as the records of a new file.
     pub(crate) fn records(&self) -> Vec<Record> {
         let mut records = Vec::new();
         if let Some(state) = &self.base {

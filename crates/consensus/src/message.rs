@@ -1,4 +1,4 @@
-//! Messages between members: raft's, in our own encoding, and proposals on their way to the leader.
+//! Raft messages and forwarded proposals, in this crate's own encoding.
 
 use pg_ha_model::group::{GroupState, MemberId};
 use pg_ha_model::wire::{Reader, WireError, Writer};
@@ -16,7 +16,7 @@ pub(crate) const FRAGMENT: u8 = 3;
 /// raft's mark of an election that the leader itself asked for.
 const TRANSFER: &[u8] = raft::CAMPAIGN_TRANSFER;
 
-/// Who speaks, and of which group.
+/// The group, sender and recipient of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) group: u64,
@@ -33,7 +33,7 @@ pub(crate) enum Body {
     Proposal(Vec<u8>),
 }
 
-/// The types that travel, with their numbers.
+/// The message types and their numbers on the wire.
 const TYPES: [(u8, MessageType); 11] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -65,7 +65,7 @@ pub(crate) fn encode_proposal(header: &Header, command: &[u8]) -> Vec<u8> {
     writer.finish()
 }
 
-/// One of raft's messages; none for those that stay at home.
+/// Encodes a Raft message. None for local message types.
 pub(crate) fn encode_raft(header: &Header, message: &Message) -> Option<Vec<u8>> {
     let kind = message.get_msg_type();
     let (number, _) = TYPES
@@ -94,7 +94,7 @@ pub(crate) fn encode_raft(header: &Header, message: &Message) -> Option<Vec<u8>>
     Some(writer.finish())
 }
 
-/// What a message says.
+/// Decodes and validates a message.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(Header, Body), WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
     let r = &mut reader;

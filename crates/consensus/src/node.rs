@@ -1,4 +1,4 @@
-//! A member's part in the group.
+//! The Raft member: drives `RawNode` and applies committed commands.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,7 +22,7 @@ fn raft_fault(error: raft::Error) -> Fault {
     }
 }
 
-/// What waits for records to become durable.
+/// The part of a `Ready` that waits for its records to become durable.
 #[derive(Debug)]
 struct Waiting {
     number: u64,
@@ -31,7 +31,7 @@ struct Waiting {
     entries: Vec<RaftEntry>,
 }
 
-/// The records of a group's first member, or of one whose state was made by hand.
+/// The initial records of a bootstrapped group, or of a new generation after a forced promotion.
 pub fn founding_records(state: &GroupState) -> Vec<Record> {
     vec![
         Record::Snapshot {
@@ -52,10 +52,10 @@ pub struct Consensus {
     me: MemberId,
     options: Options,
     raft: RawNode<Log>,
-    /// After the last applied entry; none while nothing has come.
+    /// The state after the last applied entry. None until the first snapshot arrives.
     state: Option<GroupState>,
     applied: u64,
-    /// Group, generation and founder that a member without state has heard of.
+    /// On a member without state: the group, generation and founder of the last message.
     heard: Option<(u64, u32, MemberId)>,
     waiting: VecDeque<Waiting>,
     /// Ticks since a snapshot was sent to a member that has not answered.
@@ -114,7 +114,7 @@ impl Consensus {
         Ok((member, output))
     }
 
-    /// Who this is.
+    /// This member's id.
     pub fn me(&self) -> MemberId {
         self.me
     }
@@ -139,7 +139,7 @@ impl Consensus {
         self.raft.raft.state == StateRole::Leader && self.raft.raft.apply_to_current_term()
     }
 
-    /// Who leads, as far as this member knows.
+    /// The leader, as far as this member knows.
     pub fn leader(&self) -> Option<MemberId> {
         MemberId::from_u64(self.raft.raft.leader_id)
     }
@@ -189,7 +189,7 @@ impl Consensus {
     pub fn propose(&mut self, command: &Command) -> Result<Output, Fault> {
         let bytes = encode_command(command);
         let state = self.state.as_ref().ok_or(Fault::NoLeader)?;
-        // A refusal is told at once where the state shows it already.
+        // Fail at once if the local state already rejects the command.
         apply(&mut state.clone(), command)?;
         if self.raft.raft.state != StateRole::Leader {
             let to = self
@@ -291,13 +291,13 @@ impl Consensus {
         Ok(())
     }
 
-    /// What raft takes for granted: it would panic otherwise.
+    /// Checks raft's assumptions about a message, since raft would panic otherwise.
     fn check(&self, message: &Message, from: MemberId) -> Result<(), Fault> {
         let raft = &self.raft.raft;
         let log = &raft.raft_log;
         let implausible = |what| Err(Fault::Implausible { from, what });
         if message.term < raft.term {
-            // It will be passed over.
+            // raft ignores it.
             return Ok(());
         }
         match message.get_msg_type() {
@@ -354,7 +354,7 @@ impl Consensus {
         self.raft.raft.set_randomized_election_timeout(ticks);
     }
 
-    /// A snapshot that got lost would be waited for for ever.
+    /// Reports unanswered snapshots as failed, or raft would wait for a lost one for ever.
     fn mend_snapshots(&mut self) {
         let pending: Vec<u64> = self
             .raft
@@ -375,7 +375,7 @@ impl Consensus {
         }
     }
 
-    /// Leadership goes to another voter that has everything, so that the primary's end does not take it along.
+    /// Transfers leadership from the primary to an up-to-date voter, so that one failure does not remove both roles.
     fn leave_primary(&mut self) {
         self.transfer_in = self.transfer_in.saturating_sub(1);
         let raft = &self.raft.raft;
@@ -394,7 +394,7 @@ impl Consensus {
         }
     }
 
-    /// Whether a member has everything and is there, so that nothing is held up while it takes over.
+    /// Whether a member is active and has the whole log, so that a transfer to it causes no delay.
     fn could_lead(&self, id: MemberId) -> bool {
         let raft = &self.raft.raft;
         let last = raft.raft_log.last_index();
@@ -408,7 +408,7 @@ impl Consensus {
         self.raft.transfer_leader(target.to_u64());
     }
 
-    /// Lets another voter lead, if this member does; soon, and not again at once.
+    /// Transfers leadership to another voter, if this member leads. Transfers are rate-limited.
     pub fn let_lead(&mut self, node: NodeId) -> Result<Output, Fault> {
         let target = self
             .state
@@ -426,7 +426,7 @@ impl Consensus {
         self.drain()
     }
 
-    /// Takes from raft what it has to say.
+    /// Processes all of raft's `Ready` batches.
     fn drain(&mut self) -> Result<Output, Fault> {
         let mut output = Output::default();
         let mut records = Vec::new();
@@ -475,7 +475,7 @@ impl Consensus {
             let this = ready.number();
             self.raft.advance_append_async(ready);
             if durable {
-                // Nothing of it is on its way to the disk.
+                // No write is pending.
                 self.raft.on_persist_ready(this);
                 self.release(waiting, &mut output)?;
             } else {
@@ -506,7 +506,7 @@ impl Consensus {
         }
     }
 
-    /// What waited for the disk.
+    /// Applies the entries and sends the messages that waited for a write.
     fn release(&mut self, waiting: Waiting, output: &mut Output) -> Result<(), Fault> {
         if let Some((index, state)) = waiting.snapshot {
             self.state = Some(state);
@@ -563,7 +563,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Replaces what is to be appended by a whole new file, where the log has become long.
+    /// Turns an append into a rewrite of the file when the log has become long.
     fn compact(&mut self, output: &mut Output) {
         let (Some(state), Some(persist)) = (&self.state, &mut output.persist) else {
             return;
@@ -588,7 +588,7 @@ fn longest_spread(options: &Options) -> usize {
     options.spread_ticks * MEMBERS_MAX
 }
 
-/// What a command means for who votes.
+/// The Raft configuration change that a command implies.
 fn membership(command: &Command) -> Option<ConfChange> {
     let (kind, member) = match command {
         Command::AddLearner(member) => (ConfChangeType::AddLearnerNode, member.id),

@@ -1,4 +1,4 @@
-//! What stands in a member's file: each record is one payload of the state directory's checksummed format
+//! Records of the Raft log file. Each is one payload in the state directory's checksummed format
 //! (`pg_ha_model::record`).
 
 use pg_ha_model::group::{GroupState, MemberId};
@@ -15,7 +15,7 @@ pub struct Entry {
     pub index: u64,
     /// The term of the leader that made it.
     pub term: u64,
-    /// Whether it changes who votes.
+    /// Whether it is a configuration change.
     pub membership: bool,
     /// An encoded command; empty at the beginning of a leader's term.
     pub command: Vec<u8>,
@@ -28,7 +28,7 @@ pub enum Record {
     HardState {
         /// The term.
         term: u64,
-        /// Who was voted for.
+        /// The member that was voted for.
         vote: Option<MemberId>,
         /// Up to here the log is decided.
         commit: u64,
@@ -99,7 +99,7 @@ impl Record {
         }
     }
 
-    /// The record that a payload is.
+    /// Decodes a payload.
     pub fn decode(payload: &[u8]) -> Result<Record, WireError> {
         let (mut reader, tag) = Reader::new(payload, VERSION)?;
         let record = match tag {

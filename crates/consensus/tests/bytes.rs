@@ -1,4 +1,4 @@
-//! Bytes from elsewhere: what was written is read, what was broken is refused, and nothing panics.
+//! Encoding tests: values round-trip, corrupt bytes are rejected, and nothing panics.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 use pg_ha_consensus::{
@@ -109,7 +109,7 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-/// The states on the way through all commands.
+/// The initial state and the state after each command.
 fn states() -> Vec<GroupState> {
     let mut state = found(Founding {
         group: 5,
@@ -147,7 +147,7 @@ fn commands_and_states_come_as_they_went() {
     }
 }
 
-/// A message of each kind that two members exchange on their way to a group of two.
+/// The messages that two members exchange while they elect a leader.
 fn messages() -> Vec<Vec<u8>> {
     let mut state = states().swap_remove(0);
     apply(&mut state, &Command::AddLearner(member(2))).unwrap();

@@ -316,7 +316,7 @@ fn a_member_without_state_is_renewed_in_one_step() {
     assert_eq!(renewed.id, member(3, 2).id);
     assert_eq!(renewed.standing, Standing::Learner);
     assert_eq!(group.state(two).voters().count(), 2);
-    // It starts with nothing and is told everything.
+    // It starts without state and receives a snapshot.
     group.boot(renewed.id);
     group.ticks(10);
     let at = group.leader().unwrap();
@@ -410,13 +410,13 @@ fn generations_do_not_mix() {
     let forced = force(group.state(two), two.node, wal, "by hand").unwrap();
     assert_eq!(forced.epoch.generation, 2);
     assert_eq!(forced.detached.len(), 2);
-    // Two that are forced apart from each other do not share timelines, nor do those that are left behind.
+    // Independent forced promotions share no timelines with each other or with the stale generation.
     let apart = force(group.state(three), three.node, wal, "by hand").unwrap();
     assert!(apart.last_timeline > forced.last_timeline.max(Timeline(forced.last_timeline.0 + 8)));
     assert!(forced.last_timeline > Timeline(group.state(two).last_timeline.0 + 8));
     let founder = forced.founder;
     let (mut lone, _) = Consensus::start(founder, Options::default(), founding_records(&forced)).unwrap();
-    // What the ones left behind say is refused by name.
+    // Messages of the stale generation are rejected with a specific error.
     group.ticks(1);
     let leader = group.leader().unwrap();
     let output = group.members.get_mut(&leader).unwrap().tick().unwrap();

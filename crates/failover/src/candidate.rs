@@ -1,4 +1,4 @@
-//! Who becomes primary, and why.
+//! Candidate selection: chooses the next primary and explains each member's eligibility.
 
 use std::collections::BTreeMap;
 
@@ -12,50 +12,50 @@ use crate::rejoin::is_part;
 use crate::state_table::Condition;
 use crate::sync_set;
 
-/// To replay so many bytes takes seconds; less makes no difference.
+/// Replaying this many bytes takes seconds. Smaller differences do not affect the ranking.
 const LONG_REPLAY: u64 = 256 << 20;
 
-/// A status, and when it came.
+/// The last status received from a member.
 #[derive(Debug, Clone)]
 pub struct Heard {
-    /// When, by the local clock.
+    /// When it was received, by the local clock.
     pub at: Millis,
-    /// What.
+    /// The status.
     pub status: Status,
-    /// Nothing has listened at its port since: there is no point in waiting for its report.
+    /// The member has refused a connection since, so its report is not worth waiting for.
     pub refused: bool,
 }
 
-/// Why nobody can be chosen yet, or ever.
+/// Why no primary can be chosen, for now or for good.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
     /// Acknowledged commits may be on members that have not reported.
     NotCovered {
-        /// Those of whom some must report.
+        /// The members of which some must report.
         missing: Vec<NodeId>,
     },
-    /// Nobody who reported has all commits that were acknowledged under an earlier sync policy.
+    /// No reporting member has all commits that were acknowledged under an earlier sync policy.
     BelowFloor,
     /// Fewer than a majority of the voters have reported.
     NoMajority,
     /// The old primary's lease may still run.
     Lease {
-        /// Until then.
+        /// When it has certainly expired.
         until: Millis,
     },
-    /// Others that are about to report are waited for.
+    /// The leader waits for members that are about to report.
     Grace {
-        /// Until then.
+        /// When the grace period ends.
         until: Millis,
     },
-    /// Nobody who reported may be primary.
+    /// No reporting member is eligible.
     NobodyEligible,
 }
 
 /// A member, as `ha.explain_failover()` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// Who.
+    /// The member.
     pub node: NodeId,
     /// Whether it could become primary now.
     pub eligible: bool,
@@ -63,7 +63,7 @@ pub struct Explanation {
     pub reason: String,
     /// Its timeline, where it is known.
     pub timeline: Option<Timeline>,
-    /// How far its WAL reaches.
+    /// The end of its WAL.
     pub flush: Option<Lsn>,
     /// How much it is known to lack.
     pub bytes_behind: Option<u64>,
@@ -71,7 +71,7 @@ pub struct Explanation {
     pub priority: u32,
 }
 
-/// What the choice is made from.
+/// The input of the choice: the group's state and this member's knowledge of its peers.
 pub(crate) struct Field<'a> {
     pub(crate) state: &'a GroupState,
     pub(crate) heard: &'a BTreeMap<NodeId, Heard>,
@@ -93,7 +93,7 @@ impl Field<'_> {
             .filter(|report| report.epoch == self.state.epoch)
     }
 
-    /// Where the WAL of a member with data ends that has reported. Witnesses never count.
+    /// The reported end of a member's WAL. Witnesses never count.
     fn end(&self, member: &Member) -> Option<WalEnd> {
         if member.kind == MemberKind::Witness {
             return None;
@@ -108,7 +108,7 @@ impl Field<'_> {
             .is_some_and(|member| self.end(member).is_some())
     }
 
-    /// Whether the primary of a rule is known to have stopped for good, with all it ever wrote among the reports.
+    /// Whether the primary of a rule has stopped for good, and the reports include all WAL that it wrote.
     fn ended(&self, rule: &SyncRule) -> bool {
         let Reign::Vacant { clean, .. } = self.state.reign else {
             return self.reported(rule.primary);
@@ -122,8 +122,8 @@ impl Field<'_> {
             })
     }
 
-    /// It has the record with which the primary ended that had stopped accepting commits at `stopped`. An older
-    /// shutdown of the same primary is before that.
+    /// Whether a member has the shutdown checkpoint of a primary that stopped accepting commits at `stopped`. The
+    /// checkpoint of an earlier shutdown lies before that position.
     fn drained(&self, member: &Member, stopped: WalEnd) -> bool {
         self.end(member)
             .is_some_and(|end| end.timeline == stopped.timeline && end.lsn >= stopped.lsn)
@@ -141,7 +141,7 @@ impl Field<'_> {
         self.heard.get(&node).is_some_and(|heard| heard.refused)
     }
 
-    /// Nobody of whom commits may be lost is missing.
+    /// Checks that the reporting members together have every acknowledged commit.
     fn covered(&self) -> Result<(), Obstacle> {
         let mut missing: Vec<NodeId> = Vec::new();
         for rule in &self.state.coverage {
@@ -169,14 +169,14 @@ impl Field<'_> {
         }
     }
 
-    /// Whether commits may still be acknowledged that nobody here will ever see. Under a sync policy the cut is the
-    /// guard; else time is.
+    /// Checks that the old primary cannot acknowledge any more commits. Under a sync policy, detached standbys
+    /// guarantee that. Under `async`, its lease must have expired.
     fn guarded(&self) -> Result<(), Obstacle> {
         let unguarded = |rule: &&SyncRule| rule.is_async() && !self.ended(rule);
         if !self.state.coverage.iter().any(|rule| unguarded(&rule)) {
             return Ok(());
         }
-        // Every one of these has stopped granting before it reported, and a majority that granted has one of them.
+        // Each voter stopped granting before it reported, and any majority that granted includes one of them.
         let mut voters: Vec<Millis> = self
             .state
             .voters()
@@ -188,7 +188,7 @@ impl Field<'_> {
         if voters.len() < self.state.majority() {
             return Err(Obstacle::NoMajority);
         }
-        // Any majority of them will do: the earliest ends are enough.
+        // Any majority will do, so the earliest expiry times are enough.
         let until = voters
             .get(self.state.majority() - 1)
             .copied()
@@ -199,7 +199,7 @@ impl Field<'_> {
         Ok(())
     }
 
-    /// The furthest position that anybody has heard of.
+    /// The furthest position of the primary that any member knows.
     pub(crate) fn known_end(&self) -> WalEnd {
         self.heard
             .values()
@@ -268,8 +268,7 @@ impl Field<'_> {
         })
     }
 
-    /// Whether WAL that ends at `end` is a part of what the most advanced members have, so that the rest of it can be
-    /// fetched.
+    /// Whether WAL that ends at `end` is a prefix of the most advanced member's, so that the rest can be fetched.
     fn can_reach(&self, end: WalEnd, best: WalEnd) -> bool {
         end == best
             || self.state.members.values().any(|member| {
@@ -302,7 +301,7 @@ impl Field<'_> {
         member.electable() || (member.data_voter() && wanted == Some(member.id.node))
     }
 
-    /// Under async a standby must not be known to lack more than is allowed, even after it has got what others have.
+    /// Under `async`, a standby must not be known to lag by more than the limit, even after fetching from others.
     fn lag_allowed(&self, end: WalEnd, best: WalEnd) -> bool {
         let unsafe_rule = self
             .state
@@ -317,7 +316,7 @@ impl Field<'_> {
         if known.timeline < reached.timeline {
             return true;
         }
-        // Of a later timeline it has nothing: all that was written there is missing.
+        // It has nothing of a later timeline, so all WAL written there counts as lag.
         let later = self
             .state
             .history
@@ -329,7 +328,7 @@ impl Field<'_> {
         known.lsn.bytes_since(common) <= self.state.settings.maximum_lag
     }
 
-    /// Members that are alive and about to report may be better.
+    /// Waits for live members that are about to report, since they may be better candidates.
     fn grace(&self, wanted: Option<NodeId>) -> Result<(), Obstacle> {
         let heartbeat = self.state.settings.heartbeat_interval;
         let patience = |node: NodeId| {
@@ -351,7 +350,7 @@ impl Field<'_> {
             .map_or(Ok(()), |until| Err(Obstacle::Grace { until }))
     }
 
-    /// Whom the chosen node's commits will wait for: those that have reported, since they are the ones that are there.
+    /// The chosen node's first sync rule. It names the members that have reported, since they are known to be alive.
     pub(crate) fn first_rule(&self, node: NodeId) -> SyncRule {
         let there = self
             .state
@@ -363,8 +362,7 @@ impl Field<'_> {
         sync_set::desired(self.state, node, &there)
     }
 
-    /// Whether a failover that began now could end, judged by what was heard last: without that, deposing a primary
-    /// would only do harm.
+    /// Checks, by the last statuses, that a failover could finish. Otherwise deposing the primary would only do harm.
     pub(crate) fn could_end(&self, without: NodeId) -> Result<(), String> {
         let there = |node: NodeId| node != without && self.fresh(node);
         let votes = self.state.voters().filter(|member| there(member.id.node)).count();
@@ -416,7 +414,7 @@ impl Field<'_> {
         Ok(())
     }
 
-    /// Every member and why it could become primary, or not.
+    /// Every member's eligibility, with the reason.
     pub(crate) fn explain(&self) -> Vec<Explanation> {
         let primary = self.state.primary();
         let known = self.known_end();
@@ -440,13 +438,13 @@ impl Field<'_> {
             .collect()
     }
 
-    /// What is in the way, for people, and what helps where waiting does not.
+    /// Describes an obstacle for users, with advice if waiting will not help.
     pub(crate) fn sentence(&self, obstacle: &Obstacle) -> String {
         let sentence = obstacle.sentence(self.state);
         let Obstacle::NotCovered { missing } = obstacle else {
             return sentence;
         };
-        // It has reported, and does not have any more what it had.
+        // The member has reported, but has lost WAL that it once had.
         let has_lost = |node: &&NodeId| {
             self.report(**node).is_some_and(|report| report.end.is_none())
                 && self
@@ -530,7 +528,7 @@ pub(crate) fn names(state: &GroupState, nodes: &[NodeId]) -> String {
 }
 
 impl Obstacle {
-    /// For people.
+    /// The message for users.
     pub fn sentence(&self, state: &GroupState) -> String {
         match self {
             Obstacle::NotCovered { missing } => format!(

@@ -1,4 +1,4 @@
-//! One member's policy.
+//! The controller's policy: one member's state, and the step from an input to actions.
 
 use std::collections::BTreeMap;
 
@@ -34,19 +34,19 @@ pub struct Controller {
     watch: Watch,
     pub(crate) heard: BTreeMap<NodeId, Heard>,
     pub(crate) primary_end: WalEnd,
-    /// The first that was heard of since this controller runs.
+    /// The first position that a primary has announced since this controller started.
     pub(crate) first_primary_end: Option<WalEnd>,
-    /// Since when the epoch and its reign are what they are, as seen here.
+    /// When this member saw the epoch or its primary state change last.
     pub(crate) since: Millis,
-    /// Since when this node leads, or whether it does.
+    /// When this member became Raft leader.
     pub(crate) leading_since: Millis,
     pub(crate) fence: Option<FenceReason>,
     fence_ticket: u64,
     pub(crate) opened: Option<(Epoch, Millis)>,
     pub(crate) proof: Proof,
-    /// The rule in force, since when, and where the WAL ended then.
+    /// The sync rule in force, when it came into force, and the end of the WAL at that time.
     pub(crate) names: Option<(SyncRule, Millis, Lsn)>,
-    /// Whether the names were one of the group's rules since the server became primary.
+    /// Whether `synchronous_standby_names` has matched one of the group's rules since the server became primary.
     pub(crate) names_known: bool,
     /// When each standby was last seen streaming from here.
     pub(crate) streaming: BTreeMap<NodeId, Millis>,
@@ -59,22 +59,22 @@ pub struct Controller {
     pub(crate) failures: BTreeMap<NodeId, u32>,
     pub(crate) impairments: Impairments,
     pub(crate) caught_up: Vec<NodeId>,
-    /// Members whose server has lost their state, and when it said so.
+    /// Members that reported lost state, and when.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
-    /// How far the chosen node of this epoch has been on its way (received, replayed, sent on), and since when.
+    /// The progress of this epoch's chosen node (received, replayed, sent to standbys), and when it last advanced.
     pub(crate) underway: (Option<Epoch>, [Lsn; 3], Millis),
-    /// Since when this member, leading, does not see the primary write.
+    /// On the leader: since when it has not seen the primary write.
     pub(crate) unseen_since: Option<Millis>,
-    /// How far the handover is that is under way, as this member, leading, has seen it.
+    /// On the leader: the stage of the running switchover.
     pub(crate) handover_since: Option<Stage>,
-    /// For which handover a checkpoint was asked for, when, and where the WAL ended then.
+    /// The checkpoint requested for a switchover: the epoch, the time, and the end of the WAL at that time.
     pub(crate) checkpoint: Option<(Epoch, Millis, Lsn)>,
     last_note: String,
     pub(crate) actions: Vec<Action>,
 }
 
 impl Controller {
-    /// A member that starts. `instance` is another number in each life of the controller.
+    /// Creates the policy of a starting member. `instance` is a boot id: it differs at each start of the controller.
     pub fn new(me: NodeId, instance: u64, now: Millis) -> Controller {
         Controller {
             me,
@@ -120,7 +120,7 @@ impl Controller {
         }
     }
 
-    /// Takes what was observed and answers what is to be done, in this order. `now` never decreases.
+    /// Takes an observation and returns the actions to perform, in order. `now` never decreases.
     pub fn step(&mut self, now: Millis, input: Input) -> Vec<Action> {
         let idle = now.since(self.now);
         self.now = self.now.max(now);
@@ -157,7 +157,7 @@ impl Controller {
         std::mem::take(&mut self.actions)
     }
 
-    /// What the log says to this member.
+    /// This member's role according to the Raft log.
     pub fn word(&self) -> Word {
         let Some(state) = &self.state else {
             return if self.out { Word::Out } else { Word::Silent };
@@ -175,7 +175,7 @@ impl Controller {
         }
     }
 
-    /// What the local server is.
+    /// The condition of the local server.
     pub fn condition(&self) -> Condition {
         let reigning = self.state.as_ref().and_then(GroupState::confirmed);
         match self.server.role {
@@ -212,7 +212,7 @@ impl Controller {
         }
     }
 
-    /// What this member does now.
+    /// The state table's action for this member.
     pub fn duty(&self) -> Duty {
         duty(self.condition(), self.word())
     }
@@ -241,12 +241,12 @@ impl Controller {
             .map_or(Millis(u64::MAX), |grantor| grantor.left(self.now))
     }
 
-    /// What a member was last heard to be, and when.
+    /// The last status received from a member, and when.
     pub fn heard(&self, node: NodeId) -> Option<(Millis, &Status)> {
         self.heard.get(&node).map(|heard| (heard.at, &heard.status))
     }
 
-    /// Each member, and why it could become primary or not; as far as this member has heard.
+    /// Each member's eligibility with the reason, as far as this member knows.
     pub fn explain(&self) -> Vec<Explanation> {
         self.field().map(|field| field.explain()).unwrap_or_default()
     }
@@ -272,7 +272,7 @@ impl Controller {
             .map_or(Millis(200), |state| state.settings.heartbeat_interval)
     }
 
-    /// Whom the log wants this standby to stream from.
+    /// The upstream that the log assigns to this standby.
     fn named_upstream(&self) -> Option<NodeId> {
         match &self.state.as_ref()?.reign {
             Reign::Vacant { .. } => None,
@@ -281,7 +281,7 @@ impl Controller {
         }
     }
 
-    /// Whether the reigning primary's history does not contain what this standby has.
+    /// Whether this standby has WAL that is not part of the current primary's history.
     fn is_diverged(&self) -> bool {
         if !self.is_comparable() {
             return true;
@@ -299,8 +299,8 @@ impl Controller {
         })
     }
 
-    /// Whether a chosen node cannot be confirmed without this very member, since too few others follow it; a reigning
-    /// one can have it back at any time.
+    /// Whether this member should rejoin now. Under a confirmed primary it always should. Under a chosen one it does
+    /// only if the confirmation needs it, because too few other standbys follow.
     fn is_needed(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let Reign::Chosen { rule, .. } = &state.reign else {
@@ -334,7 +334,7 @@ impl Controller {
             .as_ref()
             .is_none_or(|old| old.confirmed() != state.confirmed());
         self.lease_for_company(&state);
-        // Who begins to vote has not seen what others granted before.
+        // A new voter does not know which leases others granted before.
         let votes = |state: &GroupState| state.voters().any(|member| member.id.node == self.me);
         let begins = votes(&state) && self.state.as_ref().is_some_and(|old| !votes(old));
         if let (true, Some(grantor)) = (begins, &mut self.grantor) {
@@ -354,7 +354,7 @@ impl Controller {
         self.state = Some(state);
     }
 
-    /// Remembers what the next decisions depend on.
+    /// Records depositions and failed promotions, for damping and ranking.
     fn note_change(&mut self, old: GroupState, new: &GroupState) {
         if new.epoch != old.epoch {
             if old.confirmed().is_some() {
@@ -371,8 +371,8 @@ impl Controller {
         }
     }
 
-    /// Whether a standby that streams is there. Its connection outlives it where a machine or a network ends without a word:
-    /// then nothing is heard of it, nor does it confirm what commits wait for.
+    /// Whether a streaming standby is alive. Its connection survives a silent loss of its machine or network. The
+    /// standby then sends no status and does not confirm the WAL that commits wait for.
     fn answers(&self, standby: &Standby, end: Lsn) -> bool {
         let known = self
             .server
@@ -391,7 +391,7 @@ impl Controller {
                 }
             }
             if server.foreign_names {
-                // Commits would wait for others, or for nobody.
+                // Commits would wait for other standbys, or for none.
                 self.names_known = false;
             }
             let same = |(rule, _, _): &(SyncRule, Millis, Lsn)| server.names.as_ref() == Some(rule);
@@ -419,14 +419,14 @@ impl Controller {
             } => {
                 let Some(state) = &self.state else { return };
                 if state.primary() == Some(from) && state.epoch == epoch {
-                    // One that is only chosen has acknowledged nothing that could be missing.
+                    // A node that is only chosen has acknowledged nothing that could be missing.
                     if state.confirmed() == Some(from) {
                         self.primary_end = self.primary_end.max(end);
                         self.first_primary_end.get_or_insert(end);
                     }
                     if holding {
                         if self.sight() == Sight::Gone {
-                            // What is said when it is lost again is news.
+                            // If the primary is lost again, that is logged again.
                             self.last_note.clear();
                         }
                         self.watch.writing(self.now);
@@ -460,7 +460,7 @@ impl Controller {
                 }
             }
             Message::Status(status) => {
-                // Who speaks as a member has its state: it may have been invited just now.
+                // A member that sends its status has state: it may have been invited just now.
                 self.stateless.retain(|id, _| id.node != from);
                 if self
                     .state
@@ -483,7 +483,7 @@ impl Controller {
         }
     }
 
-    /// A voter's own grant to itself goes by the same rules.
+    /// Grants this member's own lease request, by the same rules as any other.
     pub(crate) fn grant_myself(&mut self, request: &Message) {
         let Message::Renew {
             epoch,
@@ -511,7 +511,7 @@ impl Controller {
     fn decide(&mut self) {
         let duty = match self.duty() {
             Duty::Lead | Duty::HandOver if self.is_set_back() => Duty::Demote,
-            // It goes on as before until then.
+            // The primary accepts commits until it is ready to switch over.
             Duty::HandOver if self.proof != Proof::Given || self.prepares_handover() => Duty::Lead,
             duty => duty,
         };
@@ -521,7 +521,7 @@ impl Controller {
             Duty::Resign => self.resign(),
             _ if busy => {}
             Duty::Cut => {
-                // A standby that recovers may be cut already.
+                // A recovering standby may be detached already.
                 if self.server.upstream != Upstream::Nobody {
                     self.order(Order::Cut);
                 }
@@ -550,7 +550,7 @@ impl Controller {
         self.tell(duty);
     }
 
-    /// The server is no primary any more, or never became one again after a restart.
+    /// Ends the epoch: the server is no longer a primary, or did not become one again after a restart.
     fn resign(&mut self) {
         let Some(state) = &self.state else { return };
         // It may be about to start as a primary; only a standby that was really seen counts.
@@ -619,7 +619,7 @@ impl Controller {
         self.actions.push(Action::Propose(command));
     }
 
-    /// Says something once.
+    /// Logs a message, unless it is the same as the last one.
     pub(crate) fn note(&mut self, text: String) {
         if self.last_note != text {
             self.last_note = text.clone();
@@ -652,7 +652,7 @@ impl Controller {
         }
     }
 
-    /// Whether what is known of the server was observed after the fence was closed.
+    /// Whether the server's status was observed after the fence was closed.
     pub(crate) fn fence_is_closed(&self) -> bool {
         self.fence.is_some() && self.server.done >= self.fence_ticket
     }

@@ -1,15 +1,15 @@
-//! What a server had written that is no part of the group's history: which files hold it, and how much of it is kept
-//! when the server comes back.
+//! Diverged WAL: finds the segments that are not part of the group's history, and limits how much of them a rejoin
+//! saves.
 
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::{Lsn, Timeline};
 
-/// How much of a file's beginning [`Segment::read`] looks at: the header of its first page.
+/// The bytes that [`Segment::read`] needs: the header of a file's first page.
 pub const HEADER: usize = 40;
 /// xlp_info of a page that begins a file.
 const LONG_HEADER: u16 = 0x0002;
 
-/// A file of WAL.
+/// A WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
     /// Where it begins.
@@ -21,8 +21,8 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// What a file holds whose first page says the same as its name. Others were given a name for WAL to come: what is in
-    /// them is older, or nothing.
+    /// Identifies a segment whose first page matches its name. Other files are preallocated or recycled, and hold
+    /// older WAL or none.
     pub fn read(name: &str, header: &[u8; HEADER]) -> Option<Segment> {
         if name.len() != 24 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
@@ -46,13 +46,13 @@ impl Segment {
         })
     }
 
-    /// Whether a server that parted from the others there has WAL of its own in it.
+    /// Whether the segment holds WAL that was written after `fork`.
     pub fn is_after(&self, fork: WalEnd) -> bool {
         self.timeline >= fork.timeline && self.start.0.saturating_add(self.size) > fork.lsn.0
     }
 }
 
-/// Where two histories part, by what pg_rewind prints.
+/// Parses the fork point from the output of pg_rewind.
 pub fn fork(output: &str) -> Option<WalEnd> {
     let (_, rest) = output.split_once("servers diverged at WAL location ")?;
     let (lsn, rest) = rest.split_once(" on timeline ")?;
@@ -63,7 +63,7 @@ pub fn fork(output: &str) -> Option<WalEnd> {
     })
 }
 
-/// How many of what was kept earlier has to go, the oldest first, so that there is room for `needed` more.
+/// How many earlier saves must be removed, oldest first, so that `needed` more bytes fit within `limit`.
 pub fn to_remove(earlier: &[u64], needed: u64, limit: u64) -> usize {
     let mut sum = earlier.iter().fold(needed, |sum, size| sum.saturating_add(*size));
     earlier

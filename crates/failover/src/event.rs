@@ -1,4 +1,4 @@
-//! What goes into a member's policy and what comes out of it.
+//! Inputs and actions of a member's policy.
 
 use pg_ha_model::group::{Command, GroupState, MemberId, SyncRule};
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp, Timeline};
@@ -8,72 +8,72 @@ use crate::impairment::Impairments;
 use crate::message::{Message, ServerStatus};
 use crate::rejoin::Mend;
 
-/// What was observed.
+/// An observation.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// Time has passed; at least twice in each heartbeat.
     Tick,
-    /// The group's state has changed, or who leads has. `leading` is true where this member is Raft's leader and has
-    /// applied everything that was decided before it became that.
+    /// The group's state or its Raft leader has changed. `leading` is true if this member is the leader and has
+    /// applied all entries of earlier terms.
     Group {
         /// The state as applied here.
         state: Box<GroupState>,
         /// Whether this member leads.
         leading: bool,
     },
-    /// This member was left behind by a forced promotion: what the group says no longer counts here.
+    /// This member belongs to a stale generation after a forced promotion. Its group state no longer counts.
     Superseded,
-    /// A member's server has no state of it: it cannot vote, nor report.
+    /// A member has lost its state. It can neither vote nor report.
     Stateless(MemberId),
-    /// The local server, as it is.
+    /// The status of the local server.
     Server(Box<ServerStatus>),
-    /// A message of a member.
+    /// A message from a member.
     Message {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// What.
+        /// The message.
         message: Message,
     },
     /// A probe of a member's port has ended.
     Probed {
-        /// Whose.
+        /// The member.
         node: NodeId,
-        /// How.
+        /// The result.
         probe: Probe,
     },
     /// The members that report an impairment, this one included.
     Impaired(Impairments),
-    /// The time of day, for schedules and for people.
+    /// The wall-clock time, for schedules and the history.
     Wall(PgTimestamp),
     /// Raft's leader finds that a learner has the whole log.
     LearnerCaughtUp(NodeId),
 }
 
-/// Something that the local server is to do. Doing it again must be harmless.
+/// An order to the local server. It must be idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order {
-    /// Cut the stream, durably and with archive restore off.
+    /// Stop streaming, durably and with archive restore off.
     Cut,
     /// Stream from this node, durably.
     Follow(NodeId),
     /// Become primary on this timeline and on no other.
     Promote {
-        /// The epoch, for the notes.
+        /// The epoch, for the log.
         epoch: Epoch,
         /// The reserved timeline.
         timeline: Timeline,
     },
-    /// Put the names of this rule in force.
+    /// Set `synchronous_standby_names` to this rule.
     Publish(SyncRule),
-    /// Restart as a standby without a stream. A lease is worth nothing from then on.
+    /// Restart as a detached standby. Any lease is void from then on.
     Demote,
-    /// Stop so that the last record reaches the standbys, start as a standby without a stream.
+    /// Shut down cleanly, so that the last record reaches the standbys, and start as a detached standby.
     HandOver,
-    /// Rewind or clone from this node; what is discarded is exported first.
+    /// Rewind or re-clone from this node. Diverged WAL is saved first.
     Mend {
-        /// How.
+        /// The method.
         how: Mend,
-        /// From whom.
+        /// The member to copy from.
         source: NodeId,
     },
 }
@@ -83,61 +83,61 @@ pub enum Order {
 pub enum FenceReason {
     /// Nothing is known yet.
     Starting,
-    /// The server is a standby, or something is done to it.
+    /// The server is a standby, or is being restarted or rejoined.
     NotPrimary,
     /// No majority has confirmed this primary for a lease's duration.
     LeaseLapsed,
-    /// Another node is primary, or nobody is.
+    /// Another node is primary, or none is.
     Deposed,
-    /// What was recovered is not on enough standbys yet.
+    /// The recovered WAL is not on enough standbys yet.
     Unconfirmed,
-    /// A planned change of primary is under way.
+    /// A switchover is in progress.
     HandingOver,
     /// `synchronous_standby_names` is not yet what the group agreed on.
     NamesUnknown,
     /// Fewer standbys than `sync_strict` asks for.
     TooFewStandbys,
-    /// The member has left the group, or was left behind by a forced promotion.
+    /// The member has left the group, or belongs to a stale generation.
     Out,
 }
 
-/// What is to be done.
+/// An action for the caller to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// To be sent; may get lost.
+    /// Send a message. It may be lost.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// To be proposed to the group; may get lost.
+    /// Propose a command to the group. It may be lost.
     Propose(Command),
-    /// This member leads, and another one should: one that the primary can reach.
+    /// Transfer Raft leadership to this member, which the primary can reach.
     LetLead(NodeId),
-    /// A checkpoint, soon; told by [`ServerStatus::checkpoint`].
+    /// Request a checkpoint. [`ServerStatus::checkpoint`] shows when it is done.
     Checkpoint,
-    /// Something for the server.
+    /// Give an order to the server.
     Order {
-        /// To be noted in [`ServerStatus::done`] once it is carried out or given up.
+        /// To be recorded in [`ServerStatus::done`] once the order is executed or abandoned.
         ticket: u64,
-        /// What.
+        /// The order.
         order: Order,
     },
-    /// Commits are permitted in this epoch until then.
+    /// Permit commits in this epoch.
     Open {
         /// The epoch.
         epoch: Epoch,
-        /// By the clock that `now` is from; `u64::MAX`: without end.
+        /// The deadline, on the clock of `now`. `u64::MAX` means none.
         until: Millis,
     },
-    /// Commits are refused from now on.
+    /// Reject commits from now on.
     Fence {
-        /// To be noted in [`ServerStatus::done`].
+        /// To be recorded in [`ServerStatus::done`].
         ticket: u64,
         /// Why.
         reason: FenceReason,
     },
-    /// For the log and for `ha.events`.
+    /// Write a message to the server log and `ha.events`.
     Note(String),
 }

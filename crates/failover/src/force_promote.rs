@@ -1,4 +1,4 @@
-//! A promotion without a quorum: an operator's word in place of the members that are lost.
+//! Forced promotion: when an operator must promote without a quorum, and what that may lose.
 
 use pg_ha_model::group::{Reign, WalEnd};
 
@@ -15,13 +15,13 @@ pub enum Loss {
     Possible {
         /// Where this member's WAL ends.
         here: WalEnd,
-        /// How far the primary was last heard to be.
+        /// The last known position of the primary.
         primary: WalEnd,
     },
 }
 
 impl Loss {
-    /// How much the primary is known to have had that is not here.
+    /// The bytes of WAL that the primary is known to have had and this member lacks.
     pub fn known_bytes(&self) -> u64 {
         match self {
             Loss::Possible { here, primary } if here.timeline == primary.timeline => {
@@ -33,7 +33,7 @@ impl Loss {
 }
 
 impl Controller {
-    /// How many voters were heard of within a lease, this one included.
+    /// The number of voters that sent a status within one lease, this one included.
     fn voters_there(&self) -> usize {
         let Some(state) = &self.state else { return 0 };
         let lease = state.settings.lease_duration;
@@ -49,8 +49,8 @@ impl Controller {
             .count()
     }
 
-    /// Whether the group cannot go on unless it is forced, as far as this member sees: there is no majority, or those that
-    /// are there lack members that alone may have acknowledged commits.
+    /// Whether the group needs a forced promotion, as far as this member sees. Either there is no majority, or
+    /// acknowledged commits may exist only on absent members.
     pub fn needs_force(&self) -> bool {
         let (Some(state), Some(field)) = (&self.state, self.field()) else {
             return false;
@@ -70,7 +70,7 @@ impl Controller {
         }
     }
 
-    /// Says why the primary's place stays empty where there is no majority: then nobody leads who would.
+    /// Logs why there is no failover without a majority, since no leader exists to do so.
     pub(crate) fn tell_helpless(&mut self) {
         let primary = self.state.as_ref().and_then(|state| state.confirmed());
         let Some(primary) = primary.filter(|node| *node != self.me && !self.leading && !self.out) else {
@@ -88,7 +88,7 @@ impl Controller {
     pub fn loss(&self) -> Loss {
         let here = self.server.end;
         let primary = self.field().map(|field| field.known_end()).unwrap_or_default();
-        // Who was set back has not even what it acknowledged itself.
+        // A member with stale data lacks even commits that it acknowledged itself.
         let reliable = self.reliable_end().is_some() && !self.is_set_back();
         let complete = self.state.as_ref().is_some_and(|state| {
             reliable

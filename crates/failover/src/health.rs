@@ -1,8 +1,8 @@
-//! Whether a member sees the primary at work.
+//! Failure detection: one member's view of the primary's health.
 
 use pg_ha_model::Millis;
 
-/// What a protocol-level handshake with a server's port tells.
+/// The result of a protocol-level handshake with a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
     /// Nothing listens.
@@ -20,26 +20,26 @@ pub enum Probe {
 pub enum Sight {
     /// It holds its lease and its server works.
     Writing,
-    /// Too early to tell.
+    /// It is too early to decide.
     Unclear,
     /// It does not write, whatever else it does.
     Gone,
 }
 
-/// What a member has seen of the primary of the current epoch.
+/// Tracks the health of the current epoch's primary.
 #[derive(Debug, Clone, Copy)]
 pub struct Watch {
-    /// When it last said that it holds its lease, or when this reign was first seen.
+    /// When it last reported that it holds its lease, or when this member first saw it as primary.
     last_writing: Millis,
-    /// Refusals in a row, since it last said so.
+    /// Consecutive refused connections since then.
     refused: u32,
     /// Whether the last probe found it starting.
     starting: bool,
-    /// Whether this member has stood still since, and was given time for it.
+    /// Whether this member was suspended since then, and has extended the timeout for that.
     excused: bool,
 }
 
-/// Two beats may be lost or late before silence means anything.
+/// Two heartbeats may be lost or late before silence means anything.
 fn patience_for_beats(heartbeat: Millis) -> Millis {
     Millis(heartbeat.0 * 2 + heartbeat.0 / 2)
 }
@@ -50,7 +50,7 @@ const REFUSALS: u32 = 2;
 const STARTING_LEASES: u64 = 3;
 
 impl Watch {
-    /// A reign that is seen for the first time.
+    /// Starts to monitor a new primary.
     pub fn new(now: Millis) -> Watch {
         Watch {
             last_writing: now,
@@ -65,8 +65,8 @@ impl Watch {
         *self = Watch::new(now);
     }
 
-    /// This member itself did nothing for a while. If it was asleep, it may wake up before what the primary said meanwhile
-    /// is read: it listens for a moment before it calls the primary gone. Once: one that is always slow must get there too.
+    /// Allows for a pause of this member. After a suspend it may run before it has read the primary's messages, so it
+    /// waits a moment before it suspects the primary. It does so only once, or a slow member would never suspect it.
     pub fn idled(&mut self, now: Millis, idle: Millis, heartbeat: Millis, lease: Millis) {
         if self.excused || idle < Millis(lease.0 / 2).max(patience_for_beats(heartbeat)) {
             return;
@@ -88,7 +88,7 @@ impl Watch {
         }
     }
 
-    /// The verdict. A refused connection only speeds it up: what it proves, others must guard.
+    /// The primary's health. Refused connections only speed up detection; safety never depends on them.
     pub fn sight(&self, now: Millis, heartbeat: Millis, lease: Millis) -> Sight {
         let quiet = now.since(self.last_writing);
         let patience = if self.starting {

@@ -1,4 +1,4 @@
-//! What a member tells the others of itself.
+//! Heartbeats: builds this member's status and sends it to its peers.
 
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::{Millis, NodeId};
@@ -9,17 +9,17 @@ use crate::event::Action;
 use crate::message::{Message, Report, ServerRole, Status, Upstream};
 use crate::state_table::{Condition, Duty, Word};
 
-/// For how long the others wait for the position of a standby that still replays what it had when it started.
+/// How long the others wait for the position of a standby that is still replaying the WAL it started with.
 const REPLAY_PATIENCE: Millis = Millis(30_000);
 
 impl Controller {
-    /// Tells all others how this member is: at each heartbeat, and at once when it matters.
+    /// Sends this member's status to all others: at each heartbeat, and at once after a relevant change.
     pub(crate) fn tell(&mut self, duty: Duty) {
         let Some(state) = &self.state else { return };
         let condition = self.condition();
         let epoch = state.epoch;
         let end = self.reliable_end();
-        // An order that is under way may be one to stream.
+        // An outstanding order might restart streaming.
         let settled = self.server.done >= self.ticket;
         let report = match duty {
             Duty::Report if settled => Some(Report {
@@ -27,7 +27,7 @@ impl Controller {
                 end,
                 drained: self.server.ends_in_shutdown,
             }),
-            // It replays for so long that others cannot wait: it grants nothing any more, and where its WAL ends is not known.
+            // Replay takes too long to wait for. The report has no position, but shows that no lease is granted.
             Duty::Cut
                 if settled
                     && self.server.role == ServerRole::Recovering
@@ -40,7 +40,7 @@ impl Controller {
                     drained: false,
                 })
             }
-            // What it needs next is nowhere any more, and it waits to be copied anew: it has nothing to add but its lease.
+            // The WAL that it needs is gone and it awaits a re-clone. The report counts only for the lease.
             Duty::Cut
                 if settled
                     && condition == Condition::Diverged
@@ -92,7 +92,7 @@ impl Controller {
             };
             self.now.since(*at) >= self.heartbeat() || news(last) != news(&status)
         });
-        // This member's own word counts like the others'.
+        // This member's own status counts like any other.
         self.heard.insert(
             self.me,
             Heard {
@@ -120,7 +120,7 @@ impl Controller {
     }
 }
 
-/// A server's past may be long; nobody lags behind by more than this many timelines and can still follow.
+/// Limits the timeline history in a status. No standby that lags by more timelines can still follow.
 fn newest(timelines: &[WalEnd]) -> Vec<WalEnd> {
     let excess = timelines.len().saturating_sub(100);
     timelines.get(excess..).unwrap_or_default().to_vec()

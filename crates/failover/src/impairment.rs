@@ -13,7 +13,7 @@ use crate::controller::Controller;
 /// Why a member may fail to take over.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Impairment {
-    /// A clause for people, such as "its WAL replay is paused".
+    /// A clause for messages, such as "its WAL replay is paused".
     pub reason: String,
     /// The member cannot persist Raft's log, so it does not count towards the majority that a failover needs.
     pub cannot_vote: bool,

@@ -1,4 +1,4 @@
-//! What Raft's leader decides for the group.
+//! The Raft leader's policy: failover, switchover, and promotion of learners.
 
 use pg_ha_model::group::{Command, GroupState, Handover, MemberKind, Reign, Standing};
 use pg_ha_model::{Lsn, Millis, NodeId};
@@ -11,11 +11,11 @@ use crate::message::Status;
 use crate::state_table::Condition;
 use crate::switchover::{COPIES_PATIENCE, PREPARATION, Stage, Start};
 
-/// A planned stop that takes longer than this many lease durations is given up.
+/// A switchover's shutdown is abandoned after this many lease durations.
 const HANDOVER_LEASES: u64 = 5;
 /// A chosen node that is alive and takes longer than this many lease durations is given up.
 const CHOICE_LEASES: u64 = 15;
-/// After this many heartbeats everybody has told what it sees.
+/// After this many heartbeats, every live member has sent its status.
 pub(crate) const NEWS: u64 = 4;
 /// This many changes of primary within the window go without delay.
 const CALM_CHANGES: usize = 3;
@@ -71,7 +71,7 @@ impl Controller {
                 field.start(schedule.target, waited, COPIES_PATIENCE)
             });
             match start {
-                // What follows goes on: if this is refused, the primary is watched all the same.
+                // No early return: the primary must be monitored even if this is rejected.
                 Start::Now => self.propose(Command::BeginHandover {
                     epoch: state.epoch,
                     target: schedule.target,
@@ -107,8 +107,8 @@ impl Controller {
         }
     }
 
-    /// The primary writes, but not for this leader to see: what it proposes does not arrive here either, as that commits
-    /// should not wait any more for a standby that is as cut off from it. Whoever sees it write can lead.
+    /// Transfers leadership to a voter that sees the primary, if this leader does not. The primary's proposals cannot
+    /// reach this leader either, so it could not drop an unreachable standby from the sync set.
     fn let_others_lead(&mut self, state: &GroupState, primary: NodeId) {
         if self.sight() != Sight::Gone {
             self.unseen_since = None;
@@ -191,7 +191,7 @@ impl Controller {
                     Condition::Rightful | Condition::Down | Condition::Stopping
                 )
         });
-        // Who was to take over may have gone while the primary prepared itself.
+        // The target may have failed while the primary ran its checkpoint.
         let start = self
             .field()
             .map(|field| field.start(handover.target, self.now.since(since), COPIES_PATIENCE));
@@ -200,7 +200,7 @@ impl Controller {
             return;
         }
         let reason = "planned change of primary".to_owned();
-        // It was gone before it could begin to hand over: there is nothing to wait for.
+        // The primary failed before it closed its fence, so there is nothing to wait for.
         let dead = !fenced && self.majority_misses(state, primary);
         if drained || stopped || dead {
             self.propose(Command::Depose {
@@ -228,7 +228,7 @@ impl Controller {
         let Some(field) = self.field() else { return };
         match field.choose() {
             Ok(command) => self.propose(command),
-            // These pass by themselves.
+            // These obstacles are transient.
             Err(Obstacle::Lease { .. } | Obstacle::Grace { .. } | Obstacle::NoMajority) => {}
             Err(obstacle) => {
                 let why = field.sentence(&obstacle);
@@ -239,8 +239,8 @@ impl Controller {
         }
     }
 
-    /// Whether a chosen node is primary but for standbys that it has to wait for and that are not there: no other would
-    /// do better, and each attempt costs it a restart, and those that are coming back their way.
+    /// Whether a chosen node is promoted and only waits for absent standbys. No other candidate would do better, and
+    /// each new attempt would restart this node and interrupt the standbys that are rejoining.
     fn lacks_standbys(&self, state: &GroupState, node: NodeId) -> bool {
         let lease = state.settings.lease_duration;
         let is = |node: NodeId, condition: Condition| {
@@ -253,14 +253,14 @@ impl Controller {
         is(node, Condition::Rightful) && !rule.met_by(|standby| is(standby, Condition::Attached))
     }
 
-    /// When a chosen node was last seen to come nearer: it may have much to fetch, to replay, or to send to those that its
-    /// commits will wait for, which another one would have to begin anew.
+    /// When the chosen node last made progress. It may have much WAL to fetch, to replay, or to send to its synchronous
+    /// standbys, and another candidate would have to start again.
     fn moved(&mut self, state: &GroupState, node: NodeId) -> Millis {
         let lease = state.settings.lease_duration;
         let received = |status: &Status| status.end.map_or(Lsn(0), |end| end.lsn);
         let position = match (self.status(node, lease), &state.reign) {
             (Some(status), Reign::Chosen { rule, .. }) if status.condition == Condition::Rightful => {
-                // All of them together: any may be the one that is needed.
+                // Sum over all standbys: any of them may be the one that is needed.
                 let sent = rule
                     .standbys
                     .iter()
@@ -277,7 +277,7 @@ impl Controller {
         }
         let (_, furthest, at) = &mut self.underway;
         for (furthest, reached) in furthest.iter_mut().zip(position) {
-            // Further than ever: one that starts again and again does not come nearer.
+            // Only a new maximum counts, so a node that keeps restarting makes no progress.
             if reached > *furthest {
                 *furthest = reached;
                 *at = self.now;
@@ -289,7 +289,7 @@ impl Controller {
     /// A chosen node that does not become primary is given up; it has acknowledged nothing.
     fn watch_chosen(&mut self, state: &GroupState, node: NodeId) {
         if self.lacks_standbys(state, node) {
-            // Its time begins when they are there.
+            // The timeout starts when the standbys are present.
             self.leading_since = self.now;
             return;
         }
@@ -343,7 +343,7 @@ mod tests {
     use pg_ha_model::group::{Schedule, Standing, SyncPolicy, SyncRule};
     use pg_ha_model::{PgTimestamp, Timeline};
 
-    /// What n2 proposes, leading a group of three, with these changes to what it knows.
+    /// The proposals of n2 as leader of a group of three, after `change` has modified its knowledge.
     fn proposals(reign: Reign, change: impl Fn(&mut Controller, &mut GroupState)) -> Vec<Command> {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
         look(&group, reign.clone(), &[], |field| {

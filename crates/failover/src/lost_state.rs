@@ -1,5 +1,5 @@
-//! Members whose server has lost its state: it has the data and no vote. Commits stop waiting for it, since it could not
-//! report what it has; then the group gives it another incarnation, under which it learns everything anew.
+//! Lost state: handles members that have their data but no Raft state. Commits stop waiting for such a member, since it
+//! could not report its position. The group then gives it a new incarnation, as a learner.
 
 use pg_ha_model::Millis;
 use pg_ha_model::group::{Command, GroupState, MemberId, Reign, Standing, SyncRule};
@@ -7,7 +7,7 @@ use pg_ha_model::group::{Command, GroupState, MemberId, Reign, Standing, SyncRul
 use crate::controller::Controller;
 
 impl Controller {
-    /// Its server said so a moment ago. It is asked at every heartbeat.
+    /// Whether the member has recently reported lost state. It is asked at every heartbeat.
     fn is_stateless(&self, id: MemberId, state: &GroupState) -> bool {
         let patience = Millis(state.settings.lease_duration.0.saturating_mul(2));
         self.stateless
@@ -15,7 +15,7 @@ impl Controller {
             .is_some_and(|told| self.now.since(*told) < patience)
     }
 
-    /// The group as it is for the choice of those that commits wait for.
+    /// The group's state with such members marked `nosync`, for choosing the sync set.
     pub(crate) fn without_stateless(&self, state: &GroupState) -> GroupState {
         let mut seen = state.clone();
         for member in seen.members.values_mut() {
@@ -24,7 +24,7 @@ impl Controller {
         seen
     }
 
-    /// One at a time. A member that has no vote yet is invited as it is.
+    /// Renews one member at a time. A learner needs no renewal and is simply invited again.
     pub(crate) fn renew_members(&mut self, state: &GroupState) {
         self.stateless
             .retain(|id, _| state.members.get(&id.node).is_some_and(|member| member.id == *id));

@@ -1,4 +1,4 @@
-//! What members tell each other beside the log, and what a member knows of its own server.
+//! Messages that members exchange outside the Raft log, and the status of the local server.
 
 use pg_ha_model::group::{SyncRule, WalEnd};
 use pg_ha_model::wire::{Reader, WireError, Writer};
@@ -10,7 +10,7 @@ use crate::state_table::Condition;
 
 const VERSION: u8 = 1;
 
-/// What the local server is.
+/// The role of the local server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerRole {
     /// There is none: a witness.
@@ -29,71 +29,71 @@ pub enum ServerRole {
     Primary,
 }
 
-/// Whom a standby streams from, or would.
+/// The configured upstream of a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upstream {
-    /// Nobody: the setting is empty, durably, archive restore is off, and no walreceiver is left.
+    /// None: the setting is durably empty, archive restore is off, and no walreceiver is left.
     Nobody,
     /// A member.
     Node(NodeId),
-    /// Somebody, or a walreceiver is still there.
+    /// An unknown server, or a walreceiver is still running.
     Unknown,
 }
 
 /// A standby as its primary sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standby {
-    /// Who.
+    /// The member.
     pub node: NodeId,
-    /// What it has flushed.
+    /// Its flush position.
     pub flushed: Lsn,
 }
 
-/// What is known of the local server; observed as a whole, as often as it changes and at least at each heartbeat.
+/// The status of the local server. It is observed as a whole, on every change and at least at each heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerStatus {
     /// The highest ticket of an order that was carried out, or given up, *before* everything else here was observed.
     pub done: u64,
-    /// What it is.
+    /// Its role.
     pub role: ServerRole,
     /// How far its WAL is durable. On a standby: what would be replayed, received or not; the timeline is that of the
     /// last record.
     pub end: WalEnd,
-    /// On a primary: where the segment begins that it inserts into. A standby is there as soon as it has the record that ends the one
-    /// before, and the primary's WAL is durable up to there only once it has filled the rest with zeros.
+    /// On a primary: the start of the current WAL segment. A standby reaches it as soon as it has the segment switch
+    /// record, but the primary's flush position does only after the rest of the previous segment is zeroed.
     pub segment: Lsn,
-    /// On a standby: whether the last record is the shutdown checkpoint of the primary whose timeline it bears.
+    /// On a standby: whether the last record is the shutdown checkpoint of that timeline's primary.
     pub ends_in_shutdown: bool,
     /// On a standby: how far it has replayed.
     pub replayed: Lsn,
-    /// Whom it streams from.
+    /// Its upstream.
     pub upstream: Upstream,
-    /// From where a recovery by the last checkpoint begins.
+    /// The redo position of the last checkpoint.
     pub checkpoint: Lsn,
     /// On a primary: it can really work (postmaster alive, a WAL flush within the budget, a connection to itself).
     pub working: bool,
     /// On a primary: the standbys that stream from it now.
     pub standbys: Vec<Standby>,
-    /// On a primary: the rule whose names every walsender and the checkpointer have in force; none where that is
-    /// unknown or under way.
+    /// On a primary: the rule that is in force in every walsender and the checkpointer. None while it is unknown or
+    /// changing.
     pub names: Option<SyncRule>,
-    /// On a primary: the names are none that the group has ever published.
+    /// On a primary: `synchronous_standby_names` has a value that the group never set.
     pub foreign_names: bool,
-    /// On a standby: WAL comes by a stream now.
+    /// On a standby: it is streaming WAL.
     pub streams: bool,
     /// The ends of its past timelines.
     pub timelines: Timelines,
-    /// How often mending has failed since the server last followed somebody.
+    /// Failed rejoin attempts since the server last followed a primary.
     pub mend_failures: u32,
-    /// On a standby: it has copies of all logical slots that the primary has told it of, so that their readers can go on
-    /// here.
+    /// On a standby: it has copies of all logical slots that the primary has reported, so their consumers could
+    /// continue here.
     pub copies: bool,
-    /// False where positions prove nothing: the timeline bears a number of another reign, or the files are not whole.
+    /// False if positions prove nothing: the timeline number belongs to another epoch, or files are incomplete.
     pub comparable: bool,
-    /// On a standby: the primary that does not have the WAL any more that is needed here next.
+    /// On a standby: the primary that has removed the WAL that this server needs next.
     pub wal_gone: Option<NodeId>,
-    /// On a standby: it may lack what it has once acknowledged, since its data are those of an earlier time or of somebody
-    /// else. What is missing can be fetched.
+    /// On a standby: it may lack WAL that it once acknowledged, because its data is stale or was cloned from a peer.
+    /// The missing WAL can be fetched.
     pub incomplete: bool,
 }
 
@@ -124,23 +124,23 @@ impl ServerStatus {
     }
 }
 
-/// How far a member's WAL reaches, told after its stream was cut.
+/// A member's WAL position, reported after it has detached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
-    /// The vacant epoch for which it was cut.
+    /// The vacant epoch in which it detached.
     pub epoch: Epoch,
     /// Its WAL's end; a witness has none.
     pub end: Option<WalEnd>,
-    /// Its last record is the shutdown checkpoint of the primary whose timeline it bears.
+    /// Its last record is the shutdown checkpoint of that timeline's primary.
     pub drained: bool,
 }
 
-/// What a member tells all others at each heartbeat, and at once when it matters.
+/// The status that a member sends to all others at each heartbeat, and at once after a relevant change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The epoch that it has applied.
     pub epoch: Epoch,
-    /// Its server.
+    /// The condition of its server.
     pub condition: Condition,
     /// Its WAL's end, where it is consistent and has all that it has ever acknowledged up to there.
     pub end: Option<WalEnd>,
@@ -148,21 +148,21 @@ pub struct Status {
     pub drained: bool,
     /// On a standby: how far it has replayed.
     pub replayed: Lsn,
-    /// Once it is cut in a vacant epoch.
+    /// Present once it has detached in a vacant epoch.
     pub report: Option<Report>,
     /// For how long a lease that it granted may still be in use.
     pub lease_left: Millis,
     /// How it sees the primary.
     pub sight: Sight,
-    /// The furthest position of the primary that it has heard of.
+    /// The furthest position of the primary that it knows.
     pub primary_end: WalEnd,
-    /// Whom it streams from.
+    /// Its upstream.
     pub upstream: Option<NodeId>,
     /// On a primary: the ends of its past timelines.
     pub timelines: Timelines,
     /// On a standby: it has copies of the primary's logical slots.
     pub copies: bool,
-    /// On a standby: WAL comes by a stream now.
+    /// On a standby: it is streaming WAL.
     pub streams: bool,
 }
 
@@ -173,7 +173,7 @@ pub enum Message {
     Renew {
         /// Its epoch.
         epoch: Epoch,
-        /// Tells this life of its controller from earlier ones.
+        /// The boot id of its controller.
         instance: u64,
         /// The request.
         sequence: u64,
@@ -193,7 +193,7 @@ pub enum Message {
         /// The request.
         sequence: u64,
     },
-    /// How a member is.
+    /// A member's status.
     Status(Box<Status>),
 }
 

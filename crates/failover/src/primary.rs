@@ -1,4 +1,4 @@
-//! What a primary does, or one that is about to be: its lease, its names, its standbys, its end.
+//! The primary's policy: lease renewal, the fence, the sync set, confirmation and switchover.
 
 use std::collections::BTreeSet;
 
@@ -27,12 +27,12 @@ impl Controller {
             (Duty::Demote, _) => return Err(FenceReason::Deposed),
             _ => return Err(FenceReason::NotPrimary),
         }
-        // While names change from one of the group's rules to another, they are unknown for a moment.
+        // While `synchronous_standby_names` changes from one rule to another, it is briefly unknown.
         if let Some((rule, _, _)) = &self.names {
             self.names_known = state.coverage.contains(rule);
         }
-        // While nobody else could become primary it does not matter what commits wait for: so a server that gets its first
-        // standby goes on under its administrator's names until those of the group are in force.
+        // While no other member could become primary, it does not matter what commits wait for. So a server that gets
+        // its first standby keeps the administrator's setting until the group's is in force.
         if !self.names_known {
             return match is_sole_voter(state, self.me) {
                 true => Ok((state.epoch, Millis(u64::MAX))),
@@ -57,7 +57,7 @@ impl Controller {
         }
     }
 
-    /// What a primary does beside committing.
+    /// Performs the periodic work of a chosen or confirmed primary.
     pub(crate) fn reign(&mut self, duty: Duty) {
         match duty {
             Duty::Settle => {
@@ -66,8 +66,8 @@ impl Controller {
             }
             Duty::Lead => {
                 self.renew();
-                // Standbys that have more than this server cannot stream from it. Before they are heard, nothing may be
-                // struck out by which their commits are known.
+                // Standbys that are ahead of this server cannot stream from it. Until they have sent their positions,
+                // the rules that cover their commits must stay.
                 if self.proof == Proof::Given {
                     self.keep_sync_set();
                 }
@@ -81,8 +81,8 @@ impl Controller {
         }
     }
 
-    /// Somebody else votes from now on whose answer will take a moment: who needed nobody's permission so far gives itself
-    /// a last lease, as the majority that it was.
+    /// Bridges the step from one voter to two. The new voter's first grant takes a moment, so the primary grants itself
+    /// one last lease as the old majority.
     pub(crate) fn lease_for_company(&mut self, new: &GroupState) {
         let Some(old) = &self.state else { return };
         let begins = is_sole_voter(old, self.me) && !is_sole_voter(new, self.me) && old.epoch == new.epoch;
@@ -131,8 +131,7 @@ impl Controller {
         }
     }
 
-    /// The standbys that stream, with a moment's patience for those that have just gone, as long as commits need not
-    /// wait for it.
+    /// The standbys that stream. One that has just disconnected still counts for a while, unless commits would block.
     fn present(&self, state: &GroupState, in_force: Option<&SyncRule>) -> BTreeSet<NodeId> {
         let heartbeat = state.settings.heartbeat_interval;
         let streams = |node: NodeId, patience: Millis| {
@@ -142,7 +141,7 @@ impl Controller {
         };
         let soon = Millis(heartbeat.0 * 2);
         let commits_go_on = in_force.is_some_and(|rule| rule.met_by(|node| streams(node, soon)));
-        // Who is not waited for yet must be there: else it would be taken in and given up again and again.
+        // A standby outside the sync set must be streaming now, or the set would flap.
         let patience = |node: NodeId| match in_force {
             Some(rule) if commits_go_on && rule.standbys.contains(&node) => state.settings.lease_duration,
             _ => soon,
@@ -203,7 +202,7 @@ impl Controller {
         }
     }
 
-    /// What was recovered must be where the rule says before anything new is acknowledged under it.
+    /// Asks for confirmation once the recovered WAL is on the standbys that the rule requires.
     fn settle(&mut self) {
         let Some(state) = &self.state else { return };
         let Reign::Chosen { timeline, rule, .. } = &state.reign else {
@@ -228,7 +227,7 @@ impl Controller {
             });
             return;
         }
-        // Those that were there when the choice was made may have gone since.
+        // Standbys that were present at the choice may have failed since.
         let patience = Millis(state.settings.lease_duration.0 / 2);
         let wanted = self.wanted(state, in_force);
         if wanted != rule && self.now.since(self.since) > patience {
@@ -236,7 +235,7 @@ impl Controller {
         }
     }
 
-    /// Whether a checkpoint is still to come before commits are refused for a planned change.
+    /// Whether a switchover still waits for its checkpoint, during which commits continue.
     pub(crate) fn prepares_handover(&mut self) -> bool {
         let Some(state) = &self.state else { return false };
         let epoch = state.epoch;
@@ -255,7 +254,7 @@ impl Controller {
         }
     }
 
-    /// Stops accepting commits, says where that was, and stops.
+    /// Closes the fence, records the end of the WAL in the log, and shuts down.
     fn hand_over(&mut self) {
         if self.last_renewal.take().is_some() {
             self.holder.release();

@@ -1,16 +1,15 @@
-//! How a server comes back to the group's history: it follows where its WAL is a part of it, else it is rewound, and
-//! where that fails, cloned. Nothing stays where it is: each failure leads one step on, and a clone is tried again.
+//! Rejoin policy: a server follows if its WAL is part of the group's history. Otherwise it is rewound, and re-cloned if
+//! that fails. A re-clone is retried until it succeeds.
 
 pub mod command_line;
 
 use pg_ha_model::Timeline;
 use pg_ha_model::group::WalEnd;
 
-/// A server's timelines: each with the end of its part of the history, oldest first, without the current one. What
-/// PostgreSQL keeps in the current timeline's history file.
+/// A timeline history, as in PostgreSQL's history file: the end of each earlier timeline, oldest first.
 pub type Timelines = Vec<WalEnd>;
 
-/// What is in a timeline's history file.
+/// Parses a timeline history file.
 pub fn parse_history(text: &str) -> Timelines {
     text.lines()
         .filter_map(|line| {
@@ -24,8 +23,8 @@ pub fn parse_history(text: &str) -> Timelines {
         .collect()
 }
 
-/// Where two histories part: on the last timeline that both have, where the first of them left it. Both with their current timeline, which
-/// has no end.
+/// The fork point of two histories: the earlier end of their last common timeline. Both must include their current
+/// timeline, with an unlimited end.
 pub fn fork(one: &[WalEnd], other: &[WalEnd]) -> Option<WalEnd> {
     let common = one
         .iter()
@@ -37,7 +36,7 @@ pub fn fork(one: &[WalEnd], other: &[WalEnd]) -> Option<WalEnd> {
 /// Whether WAL that ends at `end` is a part of the history of a server that is on timeline `current`.
 pub fn is_part(end: WalEnd, current: Timeline, timelines: &[WalEnd]) -> bool {
     if end.timeline == current {
-        // The server's own position may be older news than the standby's.
+        // The server's known position may be older than the standby's.
         return true;
     }
     timelines
@@ -45,17 +44,17 @@ pub fn is_part(end: WalEnd, current: Timeline, timelines: &[WalEnd]) -> bool {
         .any(|past| past.timeline == end.timeline && end.lsn <= past.lsn)
 }
 
-/// How a server that is no part of the history is mended.
+/// How a diverged server rejoins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mend {
-    /// pg_rewind, after what it discards was exported.
+    /// pg_rewind, after the diverged WAL is saved.
     Rewind,
     /// A new base backup.
     Clone,
 }
 
-/// What to try after this many failures. `comparable` is false where positions prove nothing: the server bears a
-/// timeline number of another reign, or its files are not whole.
+/// The method to try after this many failures. `comparable` is false if positions prove nothing: the timeline number
+/// belongs to another epoch, or files are incomplete.
 pub fn mend(failures: u32, comparable: bool) -> Mend {
     if comparable && failures == 0 {
         Mend::Rewind

@@ -1,10 +1,10 @@
-//! Logical slots that survive a change of primary, and how far their readers may be told.
+//! Slot sync and holdback: logical slots that survive a change of primary, and how much their consumers may be sent.
 //!
 //! Each standby keeps a copy of the primary's logical slots. A copy is of use only if the standby could decode from it
 //! on its own: it must have the WAL, the snapshot that decoding begins with, and all catalog rows that the slot still
 //! needs. Rows are removed on the primary, so that the primary has to keep them for every copy ([`guard`]).
 //!
-//! And no reader may be ahead of who can become primary: what would be sent waits until enough standbys have it
+//! No consumer may be ahead of a member that can become primary. Changes are held back until enough standbys have them
 //! ([`holds`]).
 
 pub mod archive;
@@ -15,24 +15,24 @@ use std::collections::BTreeSet;
 use pg_ha_model::group::{GroupState, Reign};
 use pg_ha_model::{Lsn, NodeId};
 
-/// What a slot keeps, and what its reader has.
+/// The positions of a logical slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
     /// Decoding begins here.
     pub restart: Lsn,
-    /// Its reader has everything that was committed before.
+    /// The consumer has everything that was committed before this position.
     pub confirmed: Lsn,
     /// The oldest transaction whose removed catalog rows it needs.
     pub catalog_xmin: u32,
 }
 
-/// What a standby knows when it looks at one of the primary's slots.
+/// A standby's knowledge when it syncs one of the primary's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sight {
     /// Up to where it has replayed.
     pub replayed: Lsn,
-    /// From which transaction on the primary keeps catalog rows for this standby, as of the moment in which it looked at
-    /// the slot; none: it has not said that it does.
+    /// The oldest transaction whose catalog rows the primary retained for this standby when it read the slot. None if
+    /// the primary has not confirmed any.
     pub guarded: Option<u32>,
     /// The snapshot that decoding begins with is here, or there is none to be had.
     pub has_snapshot: bool,
@@ -43,7 +43,7 @@ pub struct Sight {
 pub enum Missing {
     /// The primary does not keep catalog rows for it yet.
     Guard,
-    /// WAL that the slot's reader has is not replayed here yet.
+    /// WAL that the consumer has confirmed is not replayed here yet.
     Replay,
     /// The snapshot has to be fetched first.
     Snapshot,
@@ -52,17 +52,17 @@ pub enum Missing {
 /// What a standby does about one of the primary's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The copy is as it should be, or ahead: its reader has told another primary more than this one.
+    /// The copy is current, or ahead because the consumer confirmed more to another primary.
     Keep,
-    /// Makes the copy.
+    /// Creates the copy.
     Make,
-    /// Moves it to the slot's place.
+    /// Advances the copy to the slot's position.
     Move,
     /// Not yet.
     Wait(Missing),
 }
 
-/// What to do about a slot at `theirs`, of which there is a copy at `ours`, or none.
+/// The next step for the primary's slot at `remote`, whose copy, if any, is at `local`.
 pub fn follow(theirs: &Place, ours: Option<&Place>, sight: &Sight) -> Step {
     let behind = |ours: &Place| {
         ours.restart > theirs.restart
@@ -85,13 +85,13 @@ pub fn follow(theirs: &Place, ours: Option<&Place>, sight: &Sight) -> Step {
     }
 }
 
-/// Whether the catalog rows from `catalog_xmin` on are among those that are kept, see [`Sight::guarded`]. Where they are not,
-/// waiting does not help: the primary has to tell of the slot anew, with what it keeps by then.
+/// Whether the primary retains the catalog rows from `catalog_xmin` on, see [`SlotSyncInput::guarded`]. If not, waiting
+/// does not help: the primary must report the slot again, with what it retains by then.
 pub fn is_guarded(catalog_xmin: u32, guarded: Option<u32>) -> bool {
     guarded.is_some_and(|guarded| !precedes(catalog_xmin, guarded))
 }
 
-/// Whether transaction `a` came before `b`: numbers go round.
+/// Whether transaction `a` precedes `b`, allowing for wraparound.
 pub fn precedes(a: u32, b: u32) -> bool {
     a.wrapping_sub(b).cast_signed() < 0
 }
@@ -105,9 +105,8 @@ pub fn older(a: u32, b: u32) -> u32 {
     }
 }
 
-/// From which transaction on catalog rows have to be kept for copies on other members, 0: none. `told` is what each of
-/// them said that its copies need (0: nothing), None of one that has not been heard of since this server looks after
-/// it: what was kept before is kept for it.
+/// The `catalog_xmin` to retain for the copies on other members; 0 means none. `announced` is what each member needs
+/// (0: nothing). It is None for a member that has not reported to this server yet, for which `before` is retained.
 pub fn guard(before: u32, told: impl IntoIterator<Item = Option<u32>>) -> u32 {
     told.into_iter().map(|told| told.unwrap_or(before)).fold(0, older)
 }
@@ -121,15 +120,15 @@ pub struct Hold {
     pub required: u32,
 }
 
-/// What subscribers of this primary have to wait for, so that whoever is promoted automatically has all that they have.
+/// The holdbacks of this primary's subscribers. They ensure that no subscriber is ahead of an automatic successor.
 ///
-/// Under a sync policy that is what acknowledged commits wait for. Under `async` commits wait for nobody, but a failover
-/// still takes the most advanced of those that report, a majority of the voters: so many standbys must have it that any
-/// majority without the primary includes one of them. Where there is no such majority, as with two members, nobody is
-/// promoted automatically and nothing has to wait. `there` are the standbys that are heard of: one that is lost must not
-/// hold subscribers for ever, unless the group has lost its majority with it, since then it may be the one that decides.
+/// Under a sync policy, subscribers wait for the same standbys as commits. Under `async`, a failover still takes the
+/// most advanced member of a reporting majority. So enough standbys must have a change that any majority without the
+/// primary includes one of them. Without such a majority, as with two members, there is no automatic failover and no
+/// holdback. `reachable` are the members that respond. A lost standby must not block subscribers for ever, unless the
+/// group has lost its majority with it: then it may be the deciding member.
 pub fn holds(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) -> Vec<Hold> {
-    // Of a new reign both the old rules count and its own, until it is confirmed.
+    // Until a chosen node is confirmed, both the old rules and its own apply.
     let chosen = match &state.reign {
         Reign::Chosen { rule, .. } => Some(rule),
         _ => None,
@@ -143,7 +142,7 @@ pub fn holds(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) -> V
                 .copied()
                 .filter(|node| *node != primary)
                 .collect();
-            // It has what it sends itself.
+            // The sender has everything that it sends.
             let own = u32::from(standbys.len() < rule.standbys.len());
             let required = rule.required.saturating_sub(own);
             (required > 0).then_some(Hold { standbys, required })
@@ -186,7 +185,7 @@ fn hold_of_async(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) 
     })
 }
 
-/// Up to where subscribers may be told: what enough standbys have flushed. Lsn(u64::MAX): nothing holds them.
+/// The position up to which subscribers may be sent changes. `Lsn(u64::MAX)` means no holdback.
 pub fn released(holds: &[Hold], flushed: impl Fn(NodeId) -> Lsn) -> Lsn {
     holds
         .iter()
@@ -355,7 +354,7 @@ mod tests {
         assert!(super::holds(&state, node(1), &nodes([2, 3])).is_empty());
     }
 
-    /// By exhaustion: whoever can be chosen without the primary is at least as far as subscribers were told.
+    /// Exhaustive: any member that can be chosen without the primary has everything that subscribers were sent.
     #[test]
     fn under_async_any_majority_has_what_subscribers_have() {
         for (data, witnesses) in [(2, 0), (2, 1), (3, 0), (3, 2), (4, 0), (4, 1), (5, 0)] {

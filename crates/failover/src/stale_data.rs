@@ -1,9 +1,9 @@
-//! Servers that may lack what they have once acknowledged: their data were set back to an earlier time by a snapshot or a
-//! backup, or copied from somebody. What they report must not count.
+//! Stale data: detects servers that may lack commits that they acknowledged, because their data was restored from a
+//! snapshot or backup, or cloned from a peer. Their reports must not count.
 //!
-//! A member notes that, and forgets it when it has everything again. Where its records were set back together with its
-//! data it knows nothing of it. But a standby never has more than its primary has written to disk: a primary that starts
-//! and finds one that has was set back.
+//! A member records that state and clears it when it has caught up. If its state directory was restored too, it has no
+//! such record. But a standby never has more WAL than its primary has flushed, so a starting primary that finds a
+//! standby ahead of it has stale data.
 
 use pg_ha_model::Millis;
 use pg_ha_model::group::{GroupState, Member, MemberKind, Reign, WalEnd};
@@ -13,23 +13,23 @@ use crate::leader::NEWS;
 use crate::message::ServerRole;
 use crate::state_table::Condition;
 
-/// Whether a primary has all that it ever had, as far as its standbys can tell.
+/// The result of comparing a primary's WAL position with those of its standbys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Proof {
-    /// Too few have told how far they are.
+    /// Too few members have sent their positions.
     #[default]
     Missing,
-    /// A majority has, since then; others may be about to.
+    /// A majority has, since this time. Others may be about to.
     Begun(Millis),
-    /// Nobody who is there has more.
+    /// No reachable member is ahead.
     Given,
-    /// Somebody has.
+    /// A member is ahead.
     Refuted,
 }
 
 impl Controller {
-    /// Compares this primary with its standbys. To be called when the server was just observed: so its position is newer
-    /// than any that was heard.
+    /// Compares this primary with its standbys. Call it just after observing the server, so that the local position is
+    /// newer than any that was received.
     pub(crate) fn prove(&mut self) {
         let Some(state) = &self.state else { return };
         if self.condition() != Condition::Rightful {
@@ -37,7 +37,7 @@ impl Controller {
             return;
         }
         if matches!(state.reign, Reign::Chosen { .. }) {
-            // Of a timeline that has just begun here, others have what this server has sent.
+            // On a timeline that has just begun here, standbys have only what this server has sent.
             self.proof = Proof::Given;
             return;
         }
@@ -61,7 +61,7 @@ impl Controller {
             member.name
         );
         if self.proof == Proof::Given {
-            // It has accepted commits since, which are as good as those.
+            // It has accepted commits since, which are as valid as the standby's.
             self.proof = heard;
             self.note(format!(
                 "{found}, and acknowledged commits may be there alone. To go on with those, stop this server and all \
@@ -77,13 +77,13 @@ impl Controller {
         }
     }
 
-    /// Where a member's WAL ends, as far as it has told and can tell.
+    /// The end of a member's WAL according to its last status, if that is reliable.
     fn told_end(&self, member: &Member) -> Option<WalEnd> {
         self.heard.get(&member.id.node)?.status.end
     }
 
-    /// Who has more may be the last to speak. Who is gone is not waited for: a primary that restarts while a standby is away
-    /// must be able to go on.
+    /// Waits briefly for all positions, since the member that is ahead may respond last. Absent members are not waited
+    /// for: a primary must be able to restart while a standby is down.
     fn hear_out(&self, state: &GroupState) -> Proof {
         let is_other = |member: &&Member| member.id.node != self.me;
         let heard = |member: &&Member| self.heard.contains_key(&member.id.node);
@@ -107,13 +107,13 @@ impl Controller {
         }
     }
 
-    /// Whether this server is a primary whose data were set back. When it ends, that has to be noted: it has written WAL of
-    /// its own under the number of a timeline that others have more of.
+    /// Whether this server is a primary with stale data. The caller must record that before the server stops: it has
+    /// written its own WAL on a timeline of which others have more.
     pub fn is_set_back(&self) -> bool {
         self.proof == Proof::Refuted
     }
 
-    /// Whether nobody else is left whose data count, after a forced promotion for instance.
+    /// Whether this is the only member, for instance after a forced promotion.
     fn is_alone(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.members.len() < 2)
     }
@@ -123,7 +123,7 @@ impl Controller {
         if self.is_alone() || self.server.role == ServerRole::Primary {
             return true;
         }
-        // Another primary may still have what this one has no more.
+        // Another primary may still have the WAL that this one has removed.
         let reigning = self.state.as_ref().and_then(GroupState::confirmed);
         let is_stuck = self
             .server
@@ -142,8 +142,8 @@ impl Controller {
         counts.then_some(self.server.end)
     }
 
-    /// Whether a server that was incomplete when it started has everything again. All that it can have acknowledged was on
-    /// the primary's disk before the latter first told how far it is.
+    /// Whether a server that started incomplete has caught up. Everything that it can have acknowledged was flushed on
+    /// the primary before the primary first announced its position.
     pub fn is_complete(&self) -> bool {
         let own = self.server.end;
         match self.server.role {

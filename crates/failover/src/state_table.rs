@@ -1,6 +1,6 @@
-//! What a member does: for every condition of its server and every word of the group's log, one duty.
+//! The state table: maps the server's condition and the member's assigned role to an action.
 
-/// What the local server is, as far as it matters; exactly one at a time.
+/// The condition of the local server. Exactly one applies at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     /// A witness: there is no user data.
@@ -13,13 +13,13 @@ pub enum Condition {
     Mending,
     /// A standby that has not reached a consistent state yet.
     Recovering,
-    /// A standby that streams, or tries to, from somebody the log does not name.
+    /// A standby that streams, or tries to, from an upstream that the log does not name.
     Stray,
-    /// A standby that streams, or tries to, from whom the log names.
+    /// A standby that streams, or tries to, from the upstream that the log names.
     Attached,
-    /// A standby without a stream: its source is cut, durably, and nothing is on its way any more.
+    /// A standby that has durably stopped streaming, with no WAL in flight.
     Cut,
-    /// A standby whose WAL is no part of the reigning primary's history.
+    /// A standby whose WAL is not part of the current primary's history.
     Diverged,
     /// A primary on the timeline that the log gives to this node.
     Rightful,
@@ -44,24 +44,24 @@ impl Condition {
     ];
 }
 
-/// What the group's log says, as far as this member has applied it.
+/// This member's role according to the Raft log, as far as it is applied here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Word {
-    /// Nothing yet.
+    /// Nothing is applied yet.
     Silent,
-    /// This member was removed, or left behind by a forced promotion.
+    /// This member was removed, or belongs to a stale generation.
     Out,
     /// The epoch has no primary.
     Vacant,
     /// This member is to become primary.
     ChosenMe,
-    /// Another one is.
+    /// Another member is to become primary.
     ChosenOther,
     /// This member is primary.
     ReignMe,
-    /// This member is primary and hands over.
+    /// This member is primary and a switchover is in progress.
     HandoverMe,
-    /// Another one is primary, whether or not it hands over.
+    /// Another member is primary, with or without a switchover in progress.
     ReignOther,
 }
 
@@ -79,36 +79,36 @@ impl Word {
     ];
 }
 
-/// What is to be done. Commits are accepted in `Lead` alone.
+/// The action that the state table prescribes. Commits are accepted only in `Lead`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Duty {
-    /// Nothing: something is under way, or there is nothing to go by.
+    /// Do nothing: an operation is in progress, or the log gives no direction.
     Wait,
-    /// Vote, grant leases, and say so; there is no server to care for.
+    /// Vote, grant leases and report. A witness has no server to manage.
     Vote,
-    /// Cut the stream, durably.
-    Cut,
-    /// Tell how far the WAL reaches.
+    /// Stop streaming from the upstream.
+    Cut, // Must survive a restart.
+    /// Report the end of the local WAL.
     Report,
-    /// Fetch what is missing from the member that the log names, where something is missing; then promote.
+    /// Fetch any missing WAL from the member that the log names, then promote.
     Promote,
-    /// Publish the names, bring what was recovered to the standbys, then ask to be confirmed.
+    /// Set `synchronous_standby_names`, wait for the standbys to have the recovered WAL, then ask for confirmation.
     Settle,
-    /// Renew the lease, accept commits, keep the sync set in shape.
+    /// Renew the lease, accept commits, maintain the sync set.
     Lead,
     /// Fence, and stop so that the last record reaches the standbys; start as a standby.
     HandOver,
-    /// Fence, and restart as a standby without a stream.
+    /// Fence, and restart as a detached standby.
     Demote,
     /// Stream from the node that the log names.
     Follow,
     /// Rewind or clone.
     Mend,
-    /// Give the reign back: the server is no primary and cannot become one again on the same timeline.
+    /// End the epoch: the server is not a primary and cannot become one again on the same timeline.
     Resign,
 }
 
-/// The table. Every condition has an answer to every word.
+/// The table. It has an action for every condition and role.
 pub const fn duty(condition: Condition, word: Word) -> Duty {
     use Condition as C;
     use Word as W;
@@ -116,7 +116,7 @@ pub const fn duty(condition: Condition, word: Word) -> Duty {
         (C::NoData, W::Silent | W::Out) => Duty::Wait,
         (C::NoData, _) => Duty::Vote,
 
-        // What is under way is journaled and comes to its end; then the condition is another one.
+        // A running operation is journaled and will finish, which changes the condition.
         (C::Down | C::Stopping | C::Mending, _) => Duty::Wait,
 
         // It cannot report before it is consistent, but the old primary must not reach it any more.
@@ -128,10 +128,10 @@ pub const fn duty(condition: Condition, word: Word) -> Duty {
         (C::Stray, W::Vacant | W::ChosenMe) => Duty::Cut,
         (C::Stray, W::ChosenOther | W::ReignOther) => Duty::Follow,
         (C::Stray, W::ReignMe | W::HandoverMe) => Duty::Resign,
-        // Without a word from the group a stream is better than none: nothing relies on this member.
+        // Without a role, any stream is better than none: nothing relies on this member.
         (C::Stray, W::Silent | W::Out) => Duty::Wait,
 
-        // Vacant names nobody, so that there is nobody to be attached to.
+        // A vacant epoch names no upstream.
         (C::Attached, W::Vacant) => Duty::Cut,
         (C::Attached, W::ChosenMe) => Duty::Promote,
         (C::Attached, W::ChosenOther | W::ReignOther) => Duty::Wait,
@@ -144,11 +144,11 @@ pub const fn duty(condition: Condition, word: Word) -> Duty {
         (C::Cut, W::ReignMe | W::HandoverMe) => Duty::Resign,
         (C::Cut, W::Silent | W::Out) => Duty::Wait,
 
-        // Only a primary's history can tell; without one it is a standby like others.
+        // Divergence is relative to a primary's history. Without a primary this is an ordinary standby.
         (C::Diverged, W::Vacant) => Duty::Cut,
         (C::Diverged, W::ChosenMe) => Duty::Cut,
-        // Mending throws WAL away while the chosen one's history may still be given up: it is put off unless the chosen
-        // one cannot do without this member.
+        // A rejoin discards WAL, and the chosen node may still be abandoned. The controller therefore defers it unless
+        // the chosen node needs this member.
         (C::Diverged, W::ChosenOther | W::ReignOther) => Duty::Mend,
         (C::Diverged, W::ReignMe | W::HandoverMe) => Duty::Resign,
         (C::Diverged, W::Silent | W::Out) => Duty::Wait,
@@ -156,7 +156,7 @@ pub const fn duty(condition: Condition, word: Word) -> Duty {
         (C::Rightful, W::ChosenMe) => Duty::Settle,
         (C::Rightful, W::ReignMe) => Duty::Lead,
         (C::Rightful, W::HandoverMe) => Duty::HandOver,
-        // The log gives this node no timeline then, so that there is nothing to be rightful by.
+        // In these roles the log assigns no timeline to this node.
         (C::Rightful, W::Vacant | W::ChosenOther | W::ReignOther | W::Out) => Duty::Demote,
         (C::Rightful, W::Silent) => Duty::Wait,
 
@@ -179,8 +179,7 @@ mod tests {
     #[test]
     fn every_condition_has_an_answer_to_every_word() {
         assert_eq!(cells().count(), 88);
-        // A condition in which every word means waiting would be one that nothing leads out of, but for those that
-        // end by themselves.
+        // A condition that waits in every role would be a dead end, unless it ends by itself.
         for condition in Condition::ALL {
             let ends_by_itself = matches!(
                 condition,

@@ -1,4 +1,4 @@
-//! When a planned change of primary may begin.
+//! Switchover: the preconditions of a planned change of primary.
 
 use pg_ha_model::{Epoch, Millis, NodeId};
 
@@ -7,43 +7,42 @@ use crate::controller::Controller;
 use crate::message::ServerRole;
 use crate::state_table::Condition;
 
-/// How long a planned change of primary waits for copies of logical slots: some can be made only after their readers have
-/// moved on.
+/// How long a switchover waits for copies of logical slots. Some can be created only after their consumers advance.
 pub(crate) const COPIES_PATIENCE: Millis = Millis(30_000);
-/// The same where a session on a standby waits: what it sees may hold up the very replay that copies wait for.
+/// The same for a session on a standby, whose snapshot may block the replay that the copies wait for.
 pub(crate) const PATIENCE_ON_STANDBY: Millis = Millis(3_000);
 
-/// How long it waits for a member that could take over and is not heard of: it may be starting.
+/// How long a switchover waits for a silent target, which may be starting.
 const ABSENCE_PATIENCE: Millis = Millis(3_000);
 
-/// How long a primary that is to hand over writes a checkpoint first, while clients go on. Without it they would wait for
-/// that of the shutdown.
+/// How long the primary's checkpoint before a switchover may take. Clients continue meanwhile; without it they would
+/// wait for the shutdown checkpoint.
 pub(crate) const PREPARATION: Millis = Millis(60_000);
 
-/// How far a handover is.
+/// The stage of a running switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stage {
     pub(crate) epoch: Epoch,
-    /// Commits are refused from there on.
+    /// Whether the primary has closed its fence.
     pub(crate) fenced: bool,
     pub(crate) since: Millis,
 }
 
-/// Whether a planned change of primary may begin.
+/// Whether a switchover may begin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
     /// It may.
     Now,
-    /// Not yet: copies of logical slots are being made, or somebody is awaited.
+    /// Not yet: logical slots are being copied, or the target is awaited.
     Later,
-    /// They are not made; why not to go on.
+    /// The logical slots were not copied in time. Holds the message.
     Never(String),
-    /// Nobody could take over; why not. The primary would stop for nothing.
+    /// No member could take over, so the primary would stop for nothing. Holds the message.
     Nobody(String),
 }
 
 impl Controller {
-    /// Whether a planned change of primary may begin for which a session here has waited for so long.
+    /// Whether a switchover may begin, after a local session has waited for `waited`.
     pub fn start_of_handover(&self, target: Option<NodeId>, waited: Millis) -> Start {
         let patience = match self.server.role {
             ServerRole::Standby => PATIENCE_ON_STANDBY,
@@ -55,8 +54,8 @@ impl Controller {
 }
 
 impl Field<'_> {
-    /// Whether a planned change of primary, to this member or to whoever is best, may begin after so much waiting. It is
-    /// not so urgent that the readers of logical slots may be left behind.
+    /// Whether a switchover to `target`, or to the best candidate, may begin after `waited`. It is not urgent enough to
+    /// break the consumers of logical slots.
     pub(crate) fn start(&self, target: Option<NodeId>, waited: Millis, patience: Millis) -> Start {
         let primary = self.state.primary();
         if let Some(target) = target.filter(|target| Some(*target) == primary) {

@@ -1,9 +1,9 @@
-//! Which standbys commits should wait for, and the order in which that changes.
+//! The sync set: which standbys commits wait for, and the steps that change it.
 //!
-//! The log always holds every rule under which commits may have been acknowledged. A change therefore has one order,
-//! whether it weakens or strengthens: the new rule is planned through the log; then the names are changed and seen in
-//! force; then, when standbys that satisfy the new rule have everything that was acknowledged before, the old one is
-//! struck out. For a rule that promises less the last step needs no waiting, so that weakening is: log, then names.
+//! The log always holds every rule under which commits may have been acknowledged. A change therefore has the same
+//! order whether it weakens or strengthens the guarantee. First the new rule is planned in the log. Then
+//! `synchronous_standby_names` is set and seen in force. The old rule is removed when standbys that satisfy the new one
+//! have all earlier commits. For a rule without standbys, that last step does not wait.
 
 use std::collections::BTreeSet;
 
@@ -17,11 +17,11 @@ pub enum SyncStep {
     Done,
     /// Plan this rule through the log.
     Plan(SyncRule),
-    /// Publish the names of this rule, which the log has.
+    /// Set `synchronous_standby_names` to this rule, which is in the log.
     Publish(SyncRule),
     /// Standbys must flush up to here first.
     Await(Lsn),
-    /// Strike out all but this rule.
+    /// Remove all other rules.
     Settle(SyncRule),
 }
 
@@ -59,7 +59,7 @@ pub fn misses(state: &GroupState, standby: NodeId) -> bool {
             .standbys
             .contains(&standby);
         let others = rule.standbys.iter().filter(|node| **node != standby).count();
-        // Under `sync_strict` the others may be named without being there.
+        // Under `sync_strict` the rule may name absent standbys.
         let is_named = state.settings.sync_strict && others < rule.standbys.len();
         is_able && (others < state.settings.sync_count as usize || is_named)
     })
@@ -70,11 +70,11 @@ pub fn strict_enough(state: &GroupState, rule: &SyncRule) -> bool {
     rule.is_async() || !state.settings.sync_strict || rule.required >= state.settings.sync_count
 }
 
-/// The next step from what the log has and what is in force towards `wanted`. `since` is where the primary's WAL ended
-/// when `in_force` came into force; `flushed` tells how far a standby has flushed.
+/// The next step towards `wanted`. `since` is the end of the primary's WAL when `in_force` came into force. `flushed`
+/// returns a standby's flush position.
 ///
-/// Only the last rule of the log is ever published or settled. To go back to an earlier one it is planned again: else a
-/// request to settle the last one, still under way, could strike out what is published meanwhile.
+/// Only the last rule in the log is ever published or finished. An earlier rule must be planned again first, or a
+/// `FinishSync` that is still in flight could remove the rule that is in force.
 pub fn step(
     coverage: &[SyncRule],
     in_force: Option<&SyncRule>,

@@ -1,4 +1,4 @@
-//! How long to wait before trying again.
+//! Exponential backoff between retries.
 
 use crate::time::Millis;
 

@@ -1,7 +1,7 @@
-//! The words that every part of pg_ha shares: nodes, positions in the WAL, epochs, time, connection strings,
-//! checksummed records, retry delays, and what a group agrees on.
+//! Types that all parts of pg_ha share: nodes, WAL positions, epochs, time, connection strings, checksummed records,
+//! retry delays, and the group's replicated state.
 //!
-//! Everything here is pure: no PostgreSQL, no operating system, no clock. Whoever needs the time passes it in.
+//! Everything here is pure: no PostgreSQL, no operating system, no clock. The caller passes in the time.
 #![forbid(unsafe_code)]
 
 pub mod auto_conf;

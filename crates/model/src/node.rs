@@ -1,4 +1,4 @@
-//! Who a node is: its number and its name.
+//! Node ids and node names.
 
 use std::fmt;
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// A text that is no WAL position.
+/// A text is not a valid WAL position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a WAL position is written as two hexadecimal numbers of 1 to 8 digits, like 16/B374D848")]
 pub struct ParseLsnError;
@@ -62,7 +62,7 @@ impl fmt::Display for Timeline {
     }
 }
 
-/// A group's reign: which primary, the how-manieth. Ordered by generation, then number. Shown as `generation.number`.
+/// An epoch: the tenure of one primary. Ordered by generation, then number. Shown as `generation.number`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch {
     /// Grows by one with every forced promotion without quorum; members of another generation are refused.

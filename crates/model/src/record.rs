@@ -34,14 +34,14 @@ pub struct PayloadTooLarge {
 pub enum ReadEnd {
     /// The file ends where its last record ends.
     Clean,
-    /// From `offset` on there is the rest of an append that a crash interrupted: no whole record follows. Cut the file
-    /// there before appending again. (Damage to the very last record looks the same: nothing can tell them apart.)
+    /// A crash interrupted the append at `offset`, and no whole record follows. Truncate the file there before
+    /// appending again. Damage to the very last record is indistinguishable from this.
     TornTail {
         /// Where the interrupted record begins.
         offset: usize,
     },
-    /// What stands at `offset` is no record and not the trace of an interrupted append either: the file was damaged or
-    /// is something else. Records behind it may have been acknowledged, so that cutting would lose them.
+    /// The bytes at `offset` are neither a record nor an interrupted append: the file is damaged or of another kind.
+    /// Later records may have been acknowledged, so truncating would lose them.
     Corrupt {
         /// Where the damage begins.
         offset: usize,

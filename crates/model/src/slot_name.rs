@@ -5,7 +5,7 @@ use crate::NodeId;
 /// PostgreSQL's limit on names, in bytes.
 const MAX_BYTES: usize = 63;
 
-/// What the names of all slots of one subscriber begin with; no other subscriber's begin so.
+/// The prefix of all slots of one subscriber. No other subscriber's slots begin with it.
 pub fn prefix(subscriber: NodeId) -> String {
     format!("pg_ha_{}_", subscriber.get())
 }

@@ -1,5 +1,5 @@
-//! Reading and writing bytes that another server or an older disk may have made: little-endian numbers, lengths before
-//! texts, and an error, never a panic, for whatever does not fit.
+//! The binary wire format of messages and stored records: little-endian numbers and length-prefixed strings. Invalid
+//! input gives an error, never a panic.
 
 use thiserror::Error;
 
@@ -22,9 +22,9 @@ pub enum WireError {
     /// A version, tag or value that this version does not know.
     #[error("{what} has the unknown value {found}")]
     Unknown {
-        /// What was read.
+        /// The field that was read.
         what: &'static str,
-        /// What stood there.
+        /// Its value.
         found: u64,
     },
     /// A length above the limit.
@@ -33,7 +33,7 @@ pub enum WireError {
     /// A text that is not UTF-8.
     #[error("a text is not UTF-8")]
     NotUtf8,
-    /// Values that cannot stand together.
+    /// Values that contradict each other.
     #[error("{0}")]
     Inconsistent(&'static str),
 }
@@ -52,7 +52,7 @@ impl Writer {
         }
     }
 
-    /// What was written.
+    /// The encoded bytes.
     pub fn finish(self) -> Vec<u8> {
         self.bytes
     }
@@ -133,7 +133,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// From the beginning; a version other than `version` is an error. Answers the tag as well.
+    /// Starts reading and returns the tag too. A version other than `version` is an error.
     pub fn new(bytes: &'a [u8], version: u8) -> Result<(Reader<'a>, u8), WireError> {
         let mut reader = Reader { rest: bytes };
         let found = reader.u8()?;
@@ -256,7 +256,7 @@ impl<'a> Reader<'a> {
         self.u64().map(|bits| PgTimestamp(bits as i64))
     }
 
-    /// What may be missing.
+    /// An optional value.
     pub fn option<T>(
         &mut self,
         read: impl FnOnce(&mut Reader<'a>) -> Result<T, WireError>,

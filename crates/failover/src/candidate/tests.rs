@@ -1,4 +1,4 @@
-//! What is seen of small groups, and who is chosen.
+//! Tests of candidate selection, and fixtures for small groups.
 
 use super::*;
 use crate::health::Sight;
@@ -34,7 +34,7 @@ const VACANT: Reign = Reign::Vacant {
     wanted: None,
 };
 
-/// n1 reigned in the region "eu" and is gone; the others have reported that they have everything.
+/// The choice after n1, the primary in region "eu", is lost and the others have reported all its WAL.
 fn chosen(members: &[(NodeId, Member)], without_copies: &[NodeId]) -> NodeId {
     match look(members, VACANT, without_copies, |field| field.choose().unwrap()) {
         Command::Choose { node, .. } => node,
@@ -52,7 +52,7 @@ fn a_whole_reign_is_more_than_may_be_missing() {
             let mut reign = state.history[0].clone();
             (reign.node, reign.timeline, reign.start) = (node(2), Timeline(2), Lsn(500));
             state.history.push(reign);
-            // The last primary was heard on its own timeline, of which nobody who is left has anything.
+            // The last primary announced a position on its own timeline, which no remaining member has.
             heard.remove(&node(2));
             for heard in heard.values_mut() {
                 heard.status.primary_end = WalEnd {
@@ -73,7 +73,7 @@ fn a_whole_reign_is_more_than_may_be_missing() {
     assert!(!allowed(2 << 20));
 }
 
-/// What is seen of a group whose first member reigns or reigned.
+/// Runs `test` on the view of a group whose first member is or was primary.
 pub(crate) fn look<T>(
     members: &[(NodeId, Member)],
     reign: Reign,

@@ -1,4 +1,4 @@
-//! Primaries and standbys whose data are those of an earlier time.
+//! Tests of primaries and standbys with stale data.
 
 use pg_ha_model::group::{Command, SyncPolicy, SyncRule};
 use pg_ha_model::{Lsn, NodeId, Timeline};
@@ -33,7 +33,7 @@ fn group(size: u32) -> Vec<(NodeId, Member)> {
     (1..=size).map(|number| member(number, "", 100)).collect()
 }
 
-/// What becomes of a primary that has started with WAL up to 500.
+/// When a primary that started with WAL up to 500 opened its fence, was demoted, and planned a sync rule.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Restarted {
     opened: Option<u64>,
@@ -41,7 +41,7 @@ struct Restarted {
     planned: Option<u64>,
 }
 
-/// A standby that grants the lease from the beginning, tells where its WAL ends, and from when on.
+/// A standby that grants the lease from the start: its number, its WAL position, and when it first sends that.
 type Told = (u32, u64, u64);
 
 fn restart(size: u32, standbys: &[Told]) -> Restarted {
@@ -152,11 +152,11 @@ fn a_primary_that_restarts_goes_on_once_its_standbys_were_heard() {
     goes_on(3, &[(2, 400, 0), (3, 500, 300)], 300..400);
     // One of them is gone.
     goes_on(3, &[(2, 500, 300)], 300 + 800..300 + 1000);
-    // What comes too late is told; by then both have commits of their own.
+    // A late position is only logged: by then both servers have commits of their own.
     goes_on(3, &[(2, 500, 0), (3, 900, 3000)], 800..1000);
 }
 
-/// A standby as it is after a while with this server, and what it tells the others then.
+/// A standby's controller after it has observed this server, and the status that it sends.
 fn told(reign: Reign, server: &ServerStatus, size: u32) -> (Controller, Status) {
     look(&group(size), reign, &[], |field| {
         let mut standby = Controller::new(node(1), 7, Millis(0));

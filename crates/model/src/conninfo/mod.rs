@@ -19,20 +19,20 @@ use thiserror::Error;
 
 pub use statement::mask_statement;
 
-/// What stands in place of a secret.
+/// The replacement for a secret.
 pub const MASK: &str = "********";
 /// What [`mask`] returns for a string whose secrets it cannot find for sure.
 pub const HIDDEN: &str = "(connection string that cannot be shown safely)";
 
-/// Why a text is no connection string. Never has any part of the text, which may be a secret.
+/// Why a connection string is invalid. It never includes any part of the text, which may be a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ConninfoError {
-    /// Something else should stand at `position`.
+    /// A syntax error at `position`.
     #[error("invalid connection string: expected {expected} at byte {position}")]
     Expected {
         /// Byte offset in the text, from 0.
         position: usize,
-        /// What should be there.
+        /// The expected token.
         expected: &'static str,
     },
     /// A keyword that was passed to [`Conninfo::set`] has characters that keywords cannot have.
@@ -47,11 +47,11 @@ fn expected(position: usize, expected: &'static str) -> ConninfoError {
     ConninfoError::Expected { position, expected }
 }
 
-/// One setting as it stands in the text.
+/// One setting in the text.
 struct Entry<'t> {
     keyword: Cow<'t, str>,
     value: Cow<'t, str>,
-    /// Where the value stands in the text, quotes included.
+    /// The value's byte range in the text, quotes included.
     span: Range<usize>,
 }
 
@@ -164,7 +164,7 @@ impl Conninfo {
     /// These settings, with the address of another server.
     pub fn led_to(&self, other: &Conninfo) -> Conninfo {
         let mut led = self.clone();
-        // What chose among several hosts says nothing of the one.
+        // Options that choose among several hosts do not apply to the new one.
         for keyword in [
             "host",
             "hostaddr",
@@ -189,8 +189,8 @@ impl Conninfo {
             .unwrap_or_default()
     }
 
-    /// Tells the addresses of each of [`Conninfo::hosts`], so that libpq need not look them up. It tries all, in order: a host
-    /// with several is named several times, one with none not any more. An empty address: the host is one itself.
+    /// Sets the addresses of each of [`Conninfo::hosts`], so that libpq need not resolve them. A host is repeated for
+    /// each of its addresses and omitted if it has none. An empty address means that the host needs no lookup.
     pub fn set_addresses(&mut self, addresses: &[Vec<String>]) {
         let ports: Vec<&str> = self
             .get("port")

@@ -1,4 +1,4 @@
-//! Connection strings that stand in SQL, as the server's log shows it.
+//! Masking of connection strings in SQL statements, for the server log.
 
 use std::borrow::Cow;
 
@@ -41,7 +41,7 @@ fn mask_literal(literal: &str) -> Option<String> {
         return None;
     }
     let masked = mask(literal);
-    // A text that only speaks of passwords is no connection string, and holds none.
+    // Text that only mentions passwords is not a connection string.
     let speaks = masked == HIDDEN && !literal.contains('=') && !literal.contains("://");
     (masked != literal && !speaks).then_some(masked)
 }
@@ -49,7 +49,7 @@ fn mask_literal(literal: &str) -> Option<String> {
 struct Token<'t> {
     start: usize,
     end: usize,
-    /// What a literal stands for; None: a comment or a quoted name.
+    /// The value of a literal. None for a comment or a quoted name.
     literal: Option<Cow<'t, str>>,
 }
 

@@ -1,4 +1,4 @@
-//! What can be changed, one at a time, through the group's log.
+//! Commands: the changes to a group's state that go through the Raft log.
 
 use super::{Member, MemberId, SyncRule, WalEnd};
 use crate::{Epoch, Lsn, NodeId, PgTimestamp, Timeline};
@@ -20,32 +20,32 @@ pub enum MemberChange {
     NoSync(bool),
 }
 
-/// A change. Each names what it was decided upon (an epoch, a rule), and is refused where that is no longer so: a
-/// command that arrives late or twice changes nothing.
+/// A command. Each names the epoch or rule that it was based on, and is rejected if that has changed. Late and
+/// duplicate commands thus have no effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// A new member, without a vote. Its standing must be `Learner`.
+    /// Adds a member without a vote. Its Raft role must be `Learner`.
     AddLearner(Member),
     /// A member gets its vote.
     PromoteLearner(MemberId),
-    /// A member goes. The primary cannot.
+    /// Removes a member other than the primary.
     RemoveMember(MemberId),
     /// A member whose server has lost its state goes on as another incarnation, without a vote.
     RenewMember(MemberId),
     /// A member changes.
     SetMember {
-        /// Which.
+        /// The member.
         node: NodeId,
-        /// How.
+        /// The change.
         change: MemberChange,
     },
     /// The current epoch ends; the next one has no primary yet.
     Depose {
         /// The epoch that ends.
         epoch: Epoch,
-        /// Who is wanted, where somebody asked.
+        /// The requested successor, if any.
         wanted: Option<NodeId>,
-        /// For people.
+        /// The reason, for the history.
         reason: String,
     },
     /// A node is to become primary. A timeline is reserved for it with this command.
@@ -54,22 +54,22 @@ pub enum Command {
         epoch: Epoch,
         /// The node.
         node: NodeId,
-        /// It must have this before it promotes itself.
+        /// The WAL position that it must reach before it is promoted.
         at_least: WalEnd,
-        /// Where it gets what it lacks.
+        /// The member from which it fetches missing WAL.
         source: Option<NodeId>,
         /// Which standbys its commits will wait for.
         rule: SyncRule,
     },
-    /// The chosen node will wait for other standbys than was thought. It has acknowledged nothing yet.
+    /// Replaces the chosen node's sync rule. That is safe because it has acknowledged nothing yet.
     AmendChoice {
         /// The epoch.
         epoch: Epoch,
         /// Which standbys its commits will wait for.
         rule: SyncRule,
     },
-    /// The chosen node is primary on its timeline, its names are in force, and what it recovered is on the standbys
-    /// that they name.
+    /// The chosen node is primary on its timeline, its sync rule is in force, and its recovered WAL is on standbys that
+    /// satisfy the rule.
     Confirm {
         /// The epoch.
         epoch: Epoch,
@@ -90,25 +90,25 @@ pub enum Command {
         epoch: Epoch,
         /// The number of the last plan.
         plan: u64,
-        /// For these.
+        /// The new rule.
         rule: SyncRule,
     },
-    /// The primary waits for them, and they have everything that was acknowledged before.
+    /// Removes the older rules: the new one is in force, and its standbys have all earlier commits.
     SettleSync {
         /// The epoch.
         epoch: Epoch,
-        /// The number of the plan, which is the last one: one that comes late would settle what is no longer so.
+        /// The number of the plan. It must be the last, or a late command would finish an outdated change.
         plan: u64,
         /// Where the primary's WAL ended when the rule came into force.
         since: WalEnd,
         /// The rule that is in force.
         rule: SyncRule,
     },
-    /// A planned change of primary begins.
+    /// Begins a switchover.
     BeginHandover {
         /// The epoch.
         epoch: Epoch,
-        /// Who is to be primary.
+        /// The member that is to become primary.
         target: Option<NodeId>,
     },
     /// The primary has stopped accepting commits and will stop altogether.
@@ -118,12 +118,12 @@ pub enum Command {
         /// Where its WAL ended then.
         end: WalEnd,
     },
-    /// It is given up.
+    /// Abandons a switchover.
     CancelHandover {
         /// The epoch.
         epoch: Epoch,
     },
-    /// A planned change is to begin at a time; none: not any more.
+    /// Schedules a switchover, or cancels the schedule.
     SetSchedule(Option<(Option<NodeId>, PgTimestamp)>),
     /// A setting.
     SetSetting {

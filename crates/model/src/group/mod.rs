@@ -1,5 +1,5 @@
-//! What a group's members agree on: who they are, who is primary in which epoch, which standbys a commit waits for, and
-//! the group's settings. `pg_ha_consensus` keeps it and changes it, `pg_ha_failover` decides by it.
+//! The group's replicated state: members, the epoch and its primary, sync rules and settings. `pg_ha_consensus` stores
+//! and changes it; `pg_ha_failover` decides by it.
 
 mod command;
 mod settings;
@@ -14,8 +14,8 @@ pub use command::{Command, MemberChange};
 pub use settings::{GroupSettings, SETTINGS, SettingError, SettingInfo, SyncPolicy};
 pub use sync::SyncRule;
 
-/// A member's vote: a node, and which of its lives. A node that lost its state comes back as another incarnation and
-/// never under its old vote.
+/// A member's Raft identity: a node and its incarnation. A node that lost its state returns as a new incarnation, so
+/// it never reuses its old vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId {
     /// The node.
@@ -44,7 +44,7 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// What a member is for.
+/// The kind of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberKind {
     /// It has the data: the primary or a standby.
@@ -56,7 +56,7 @@ pub enum MemberKind {
 /// Whether a member's vote counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// It is told everything and has no vote yet.
+    /// It receives the log and has no vote yet.
     Learner,
     /// It votes.
     Voter,
@@ -69,13 +69,13 @@ pub struct Member {
     pub id: MemberId,
     /// Its name.
     pub name: String,
-    /// What it is for.
+    /// Its kind.
     pub kind: MemberKind,
     /// Whether it votes.
     pub standing: Standing,
     /// How to reach it. May hold a password: never show it as it is.
     pub dsn: String,
-    /// Where it stands; empty: not told.
+    /// Its region; empty if not set.
     pub region: String,
     /// The higher is preferred as primary; 0 is never promoted.
     pub priority: u32,
@@ -93,15 +93,15 @@ impl Member {
         self.kind == MemberKind::Data && self.standing == Standing::Voter
     }
 
-    /// Whether it may be chosen without an operator's word.
+    /// Whether an automatic failover may choose it.
     pub fn electable(&self) -> bool {
         self.data_voter() && self.priority > 0 && !self.nofailover
     }
 }
 
-/// Where a server's WAL ends: what is durable there and would be replayed. The timeline is that of the last record,
-/// not the one that a standby has asked for. Ordered by timeline, then position: numbers of timelines are reserved
-/// through the log, so that a higher one belongs to a later reign.
+/// The end of a server's durable WAL. The timeline is that of the last record, not the one that a standby has asked
+/// for. Ordered by timeline, then position: timelines are reserved through the log, so a higher one belongs to a later
+/// epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WalEnd {
     /// The timeline of the last record.
@@ -116,31 +116,31 @@ impl fmt::Display for WalEnd {
     }
 }
 
-/// Who reigns.
+/// The state of an epoch's primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reign {
-    /// The epoch has no primary yet: members cut their streams and report.
+    /// The epoch has no primary yet. Members detach and report their positions.
     Vacant {
-        /// The epoch before ended in a planned stop: its primary had stopped accepting commits here, so that a shutdown
-        /// checkpoint from here on, on this timeline, ends all that it ever wrote.
+        /// After a switchover: where the old primary stopped accepting commits. A shutdown checkpoint at or after this
+        /// position, on this timeline, is its last record.
         clean: Option<WalEnd>,
-        /// The node that is wanted, where somebody asked for one.
+        /// The requested successor, if any.
         wanted: Option<NodeId>,
     },
     /// This node is to become primary. It has not acknowledged anything yet.
     Chosen {
         /// The node.
         node: NodeId,
-        /// The timeline that is its alone.
+        /// The timeline reserved for it.
         timeline: Timeline,
-        /// It must have this before it promotes itself.
+        /// The WAL position that it must reach before it is promoted.
         at_least: WalEnd,
-        /// Where it gets what it lacks; none where it lacks nothing.
+        /// The member from which it fetches missing WAL, if it lacks any.
         source: Option<NodeId>,
         /// Which standbys its commits will wait for.
         rule: SyncRule,
     },
-    /// This node is primary: what it recovered is where `coverage` says.
+    /// This node is primary, and its recovered WAL satisfies `coverage`.
     Confirmed {
         /// The node.
         node: NodeId,
@@ -149,25 +149,25 @@ pub enum Reign {
     },
 }
 
-/// A planned change of primary that is under way: the primary stops so that its last record reaches the target.
+/// A switchover in progress. The primary shuts down cleanly, so that its last record reaches the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Handover {
-    /// Who is to be primary; none: whoever is best.
+    /// The member that is to become primary. None: the best candidate.
     pub target: Option<NodeId>,
     /// Where the primary's WAL ended when it had stopped accepting commits; none: it has not yet.
     pub fenced: Option<WalEnd>,
 }
 
-/// A planned change of primary at a time.
+/// A scheduled switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Schedule {
-    /// Who is to be primary.
+    /// The member that is to become primary.
     pub target: Option<NodeId>,
     /// When.
     pub at: PgTimestamp,
 }
 
-/// A reign, for people.
+/// One confirmed primary in the group's history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryRow {
     /// The epoch.
@@ -189,19 +189,19 @@ pub struct HistoryRow {
 /// The longest history that is kept; the oldest rows go first. The state travels whole to members that join, in one
 /// message.
 pub const HISTORY_MAX: usize = 150;
-/// The longest history that is read: so many rows were kept once.
+/// The longest history that is accepted when reading. Earlier versions kept this many rows.
 pub const HISTORY_READABLE: usize = 1000;
 /// The most members of a group, learners and witnesses included.
 pub const MEMBERS_MAX: usize = 32;
 /// The longest text of a member or a reason in bytes.
 pub const TEXT_MAX_BYTES: usize = 8192;
 
-/// What the group agrees on.
+/// The replicated state of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupState {
-    /// Tells this group from all others; drawn by the caller who founds it.
+    /// The group's id, chosen at bootstrap.
     pub group: u64,
-    /// Who founded this generation.
+    /// The member that bootstrapped this generation.
     pub founder: MemberId,
     /// The members.
     pub members: BTreeMap<NodeId, Member>,
@@ -211,31 +211,31 @@ pub struct GroupState {
     pub detached: Vec<Member>,
     /// The current epoch.
     pub epoch: Epoch,
-    /// Who reigns in it.
+    /// The state of its primary.
     pub reign: Reign,
     /// Why the current epoch began.
     pub reason: String,
     /// The highest timeline that was ever used or reserved.
     pub last_timeline: Timeline,
-    /// Every commit that was acknowledged is where *each* of these says. Usually one; more while the primary changes
-    /// what it waits for. The last one is what its names are to say.
+    /// The sync rules. Every acknowledged commit satisfies *each* of them. There is more than one only while the sync
+    /// set changes, and the last is the one to publish.
     pub coverage: Vec<SyncRule>,
-    /// Who becomes primary must have at least this: commits up to here were acknowledged under a sync policy, before
-    /// one that promises less came into force.
+    /// The least WAL that a new primary must have. Commits up to here were acknowledged under a sync policy, before the
+    /// group changed to `async`.
     pub floor: WalEnd,
-    /// How many changes of what the primary waits for have been planned.
+    /// The number of sync set changes planned so far.
     pub sync_plan: u64,
     /// The group's settings.
     pub settings: GroupSettings,
-    /// The longest lease that may have been granted in the current reign.
+    /// The longest lease that may have been granted to the current primary.
     pub lease_ceiling: Millis,
     /// No automatic failover.
     pub paused: bool,
-    /// A planned change that is under way.
+    /// The switchover in progress.
     pub handover: Option<Handover>,
-    /// A planned change to come.
+    /// The scheduled switchover.
     pub schedule: Option<Schedule>,
-    /// Reigns, oldest first.
+    /// The confirmed primaries, oldest first.
     pub history: Vec<HistoryRow>,
 }
 
@@ -268,14 +268,14 @@ impl GroupState {
         self.voters().count() / 2 + 1
     }
 
-    /// The timeline that the next reign gets.
+    /// The timeline for the next chosen node.
     pub fn next_timeline(&self) -> Timeline {
         Timeline(self.last_timeline.0.saturating_add(1))
     }
 
-    /// The first timeline of a generation that this member founds by force. The members that it leaves behind may go on
-    /// counting, and another one may found a generation of its own: each gets numbers that the others do not come to soon.
-    /// Not further apart, since a server needs a file for each number that it passes over.
+    /// The first timeline after a forced promotion of `founder`. The stale generation may keep counting, and another
+    /// member may be forced too, so each gets numbers that the others will not reach soon. The step is no larger
+    /// because a server needs a history file for each skipped number.
     pub fn forced_timeline(&self, founder: NodeId) -> Timeline {
         const APART: u32 = 16;
         let place = self.members.keys().take_while(|node| **node != founder).count() as u32;

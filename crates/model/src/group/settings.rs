@@ -58,7 +58,7 @@ impl Default for GroupSettings {
     }
 }
 
-/// What people are told about a setting.
+/// A setting's entry in `ha.config`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SettingInfo {
     /// Its name in SQL.
@@ -114,9 +114,9 @@ pub enum SettingError {
     Unreadable {
         /// The setting.
         name: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
-        /// What may be given.
+        /// The accepted values.
         wanted: &'static str,
     },
     /// The value is outside its limits.
@@ -124,7 +124,7 @@ pub enum SettingError {
     OutOfRange {
         /// The setting.
         name: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
         /// The limits.
         wanted: &'static str,

@@ -1,18 +1,18 @@
-//! Where acknowledged commits are.
+//! Sync rules: guarantees about which members have an acknowledged commit.
 
 use super::SyncPolicy;
 use crate::NodeId;
 
-/// A promise about every commit that was acknowledged under it: it is durable on `primary` and on at least `required`
-/// of `standbys`. Under `async` there is no promise about standbys; under a sync policy without standbys the primary
-/// alone has the commits, and nobody else can take over without losing some.
+/// A guarantee for every commit that was acknowledged under it: the commit is durable on `primary` and on at least
+/// `required` of `standbys`. Under `async` there is no guarantee about standbys. Under a sync policy without standbys
+/// only the primary has the commits, and no other member can take over without losing some.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncRule {
-    /// What the group asks for.
+    /// The group's sync policy.
     pub policy: SyncPolicy,
-    /// Who acknowledges.
+    /// The primary that acknowledges.
     pub primary: NodeId,
-    /// Whom it waits for, in ascending order; voters with data, never the primary itself.
+    /// The standbys that it waits for, in ascending order: voters with data, never the primary itself.
     pub standbys: Vec<NodeId>,
     /// How many of them; 0 exactly where there are none.
     pub required: u32,
@@ -59,9 +59,9 @@ impl SyncRule {
         self.policy == SyncPolicy::Async
     }
 
-    /// Whether the most advanced of the `reported` has every commit that was acknowledged under this rule, and no
-    /// further one can be acknowledged: any `required` standbys share a member with them. `ended` tells that the
-    /// primary itself has stopped for good and is among them, or that one of them has the last record that it wrote.
+    /// Whether the most advanced of the `reported` has every commit that was acknowledged under this rule, and no more
+    /// can be acknowledged: any `required` standbys include one of them. `ended` means that the primary has stopped for
+    /// good and is among them, or that one of them has its last record.
     ///
     /// This is R + W > N, with only the standbys that may have been waited for counted, and for any set of them.
     pub fn covered_by(&self, reported: impl Fn(NodeId) -> bool, ended: bool) -> bool {
@@ -77,7 +77,7 @@ impl SyncRule {
         self.standbys.iter().filter(|node| has(**node)).count() >= self.required as usize
     }
 
-    /// What `synchronous_standby_names` says, without quoting of names.
+    /// The value of `synchronous_standby_names`, without quoting of names.
     pub fn names(&self, name_of: impl Fn(NodeId) -> String) -> String {
         if self.required == 0 {
             return String::new();

@@ -45,7 +45,7 @@ enum Phase {
     Queued(u64),
     /// The archiver has failed on it; a probe decides.
     Failed,
-    /// Out of the archiver's way, since this time and this count of archived files.
+    /// Removed from the archiver's queue, at this time and this count of archived files.
     Deferred(Millis, u64),
     /// Rejected too often; a last probe decides.
     Rejected,
