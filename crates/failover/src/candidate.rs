@@ -237,13 +237,13 @@ impl Field<'_> {
                 self.failures.get(&member.id.node).copied().unwrap_or(0),
                 wanted != Some(member.id.node),
                 self.impairments.contains_key(&member.id.node),
-                // It would have to switch timelines on its way.
+                // It would have to switch timelines while it fetches the rest.
                 end.timeline != best.timeline,
-                // Subscribers would have to be made again.
+                // Subscriptions would have to be re-created.
                 !self.has_copies(member.id.node),
                 std::cmp::Reverse(member.priority),
                 self.is_away(member),
-                // Nobody can write before it has replayed all.
+                // Clients cannot write until it has replayed everything.
                 best.lsn.bytes_since(self.replayed(member.id.node)) / LONG_REPLAY,
                 std::cmp::Reverse(end),
                 member.id.node,

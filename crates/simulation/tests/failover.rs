@@ -44,9 +44,9 @@ fn on_all_processors<T: Send>(seeds: Range<u64>, act: impl Fn(u64) -> T + Sync) 
 /// No history may lose an acknowledged commit, and every group must recover. Random histories exercise these
 /// rules, each of which is easy to get wrong:
 ///
-/// - A sync rule is settled only when its standbys have the commits that were acknowledged before. It is not
+/// - A sync set change is finished only when its standbys have the commits that were acknowledged before. It is not
 ///   enough that `synchronous_standby_names` is in force.
-/// - `SettleSync` names its plan. A late one would otherwise remove a rule that was published meanwhile.
+/// - `FinishSync` names its plan. A late one would otherwise remove a rule that was published meanwhile.
 /// - The WAL that a promoted server recovered must be on its sync set before `Confirm`, and the old rules hold
 ///   until then. A second failover would otherwise lose commits of the first epoch.
 /// - A diverged standby rejoins before `Confirm` if the chosen node needs it. Under `sync_strict` each would
@@ -120,7 +120,7 @@ fn everything_happens() {
     ignore = "minutes in a build without optimisation; cargo verify's part simulation has it"
 )]
 fn broken_rules_are_found_out() {
-    // What a broken rule does to raft is a panic; the history's end tells of it.
+    // A broken rule may make raft panic. The history's result reports that.
     std::panic::set_hook(Box::new(|_| {}));
     let searched = number("PG_HA_BREAKAGES").unwrap_or(3000);
     let only = std::env::var("PG_HA_BREAKAGE").ok();

@@ -1,28 +1,28 @@
-//! Rules broken on purpose, to prove that histories find it out. Each is a promise that the server's side of pg_ha makes
-//! to the pure crates, or a rule of theirs that is kept from them.
+//! Breakages: rules that are broken on purpose, to prove that the simulation detects it. Each is a guarantee that the
+//! extension gives to the pure crates, or one of their own rules.
 
-/// What is broken.
+/// A rule to break.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Breakage {
     /// Nothing.
     None,
-    /// A stream counts as cut while it still runs for a while.
+    /// A standby counts as detached while it still streams for a while.
     ReportBeforeCut,
     /// The disk says that records are durable when they are not.
     LyingDisk,
     /// A promoted server takes the next timeline that it knows of, not the reserved one.
     OwnTimeline,
-    /// Names are changed as soon as a change is wished for, before the log has it.
+    /// `synchronous_standby_names` changes as soon as a rule is proposed, before the log has it.
     NamesBeforeLog,
-    /// Names count as in force when they are only written.
+    /// `synchronous_standby_names` counts as in force when it is only written.
     WrittenIsInForce,
-    /// A standby's flush position is taken for granted, so that nothing waits for what was acknowledged before.
+    /// Standbys count as caught up, so that nothing waits for earlier commits to reach them.
     NoCatchingUp,
     /// Voters say that no lease that they granted can be in use any more.
     NoLeaseWait,
     /// A lease counts from the answer, not from the request.
     LeaseFromAnswer,
-    /// The fence is looked at before the commit record is written, and not again.
+    /// The fence is checked only before the commit record is written.
     NoSecondCheck,
     /// Any member's report is enough, whatever commits waited for.
     AnyReport,
@@ -32,9 +32,9 @@ pub enum Breakage {
     StartsOpen,
     /// A standby takes any record for the primary's last one, wherever the primary stopped accepting commits.
     AlwaysDrained,
-    /// A primary that was deposed goes on until somebody stops it, with or without a lease.
+    /// A deposed primary accepts commits until it is stopped, with or without a lease.
     NoFence,
-    /// A member that has lost its records goes on as who it was.
+    /// A member that has lost its state keeps its incarnation.
     OldVote,
     /// A backend trusts PostgreSQL's wait for standbys.
     NoCommitVerification,

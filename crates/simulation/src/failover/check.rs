@@ -1,4 +1,4 @@
-//! What must hold at every step, seen from above.
+//! Invariants that must hold at every step, checked with global knowledge.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use pg_ha_model::{Epoch, NodeId};
 
 use super::server::Server;
 
-/// A commit that a client was told of.
+/// An acknowledged commit.
 #[derive(Debug, Clone)]
 pub(super) struct Ack {
     pub(super) id: u64,
@@ -16,7 +16,7 @@ pub(super) struct Ack {
     pub(super) epoch: Epoch,
     pub(super) node: NodeId,
     pub(super) at: u64,
-    /// What its backend had waited for.
+    /// The rule that its backend waited for.
     pub(super) rule: SyncRule,
 }
 
@@ -24,11 +24,11 @@ pub(super) struct Ack {
 pub(super) struct Checks {
     pub(super) acks: Vec<Ack>,
     newest: Option<Epoch>,
-    /// Who took a timeline, in which epoch.
+    /// The epoch and node of each timeline.
     timelines: BTreeMap<u32, (Epoch, NodeId)>,
     /// The newest term, and the vote in it, that a member relies on being durable.
     promised: BTreeMap<MemberId, (u64, Option<MemberId>)>,
-    /// What the group has decided, as far as anybody has applied it.
+    /// The newest state that any member has applied, with its index.
     pub(super) global: Option<(u64, GroupState)>,
     /// Planned changes whose last record was on a standby.
     pub(super) clean: usize,
@@ -40,7 +40,7 @@ impl Checks {
         self.violation.get_or_insert(what);
     }
 
-    /// A client is told that its commit is durable.
+    /// Records that a commit was acknowledged to its client.
     pub(super) fn acknowledged(&mut self, ack: Ack) {
         if self.newest.is_some_and(|newest| ack.epoch < newest) {
             self.violated(format!(
@@ -143,7 +143,7 @@ impl Checks {
         }
     }
 
-    /// The epoch in which a timeline is reserved or reigns.
+    /// The chosen or confirmed primary, and its epoch.
     pub(super) fn epoch_of(state: &GroupState) -> Option<(NodeId, Epoch)> {
         match &state.reign {
             Reign::Chosen { node, .. } | Reign::Confirmed { node, .. } => Some((*node, state.epoch)),

@@ -1,4 +1,4 @@
-//! A member's file: what was written may be lost or torn by a power failure until it was flushed.
+//! A member's simulated Raft log file. A power failure may lose or tear unflushed writes.
 
 use pg_ha_consensus::{Persist, Record};
 use pg_ha_model::record::{self, ReadEnd};
@@ -48,8 +48,8 @@ impl Disk {
         self.durable = self.file.len();
     }
 
-    /// What is left after a crash; where the machine went down with it, perhaps only a part of what was not flushed.
-    /// Answers whether a record was torn.
+    /// Simulates a crash. A power failure keeps only a random part of the unflushed bytes. Returns whether a record
+    /// was torn.
     pub(super) fn crash(&mut self, power: bool, random: &mut Random) -> bool {
         self.next = None;
         if power {

@@ -1,4 +1,4 @@
-//! What goes wrong, and what an operator does meanwhile.
+//! Fault injection, and an operator's actions during the faults.
 
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, MemberChange};
@@ -8,14 +8,14 @@ use super::breakage::Breakage;
 use super::node::{Around, Node};
 use super::server::Role;
 
-/// What is wrong now.
+/// The active and scheduled faults.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
-    /// Cuts, with the time at which they end.
+    /// Partitions, with the time at which they end.
     cuts: Vec<(u64, NodeId, NodeId)>,
     next: u64,
     next_order: u64,
-    /// Who is to crash, when, and for how long.
+    /// Scheduled crashes: when, which member, and when it is back.
     crashes: Vec<(u64, NodeId, u64)>,
     /// Controllers that are to start again.
     restarts: Vec<(u64, NodeId)>,
@@ -24,7 +24,7 @@ pub(super) struct Faults {
 impl World {
     fn any(&mut self) -> NodeId {
         let ids = self.ids();
-        // The primary is where it hurts.
+        // Faults on the primary matter most.
         let primary = self
             .checks
             .global
@@ -41,7 +41,7 @@ impl World {
         self.faults.cuts.push((until, from, to));
     }
 
-    /// Perhaps something goes wrong now.
+    /// Injects the next fault and operator action if they are due.
     pub(super) fn disturb(&mut self) {
         if self.settings.operator && self.now >= self.faults.next_order {
             self.faults.next_order = self.now + 500 + self.random.below(4_000) as u64;
@@ -123,7 +123,7 @@ impl World {
         }
     }
 
-    /// Commits reach one standby and hardly the others; then that one goes, and the primary.
+    /// Slows all standbys but one, then crashes that one and the primary.
     fn spite(&mut self) {
         let (now, ids) = (self.now, self.ids());
         let Some((_, state)) = &self.checks.global else {
@@ -170,8 +170,8 @@ impl World {
         }
     }
 
-    /// Whether the group has a majority without this member's vote, everybody else's records, and no commits that are on
-    /// this member alone: then only an operator could go on, by force.
+    /// Whether this member may lose its state without a forced promotion: the others have their state and a majority,
+    /// and no commit is only on this member.
     fn can_spare(&self, id: NodeId) -> bool {
         let others = |node: &&Node| node.id != id;
         self.checks.global.as_ref().is_some_and(|(_, state)| {
@@ -219,7 +219,7 @@ impl World {
         self.net.forget(id);
     }
 
-    /// What was wrong for long enough.
+    /// Ends the faults that have expired, and performs scheduled crashes and restarts.
     pub(super) fn mend_world(&mut self) {
         let now = self.now;
         let (over, cuts) = std::mem::take(&mut self.faults.cuts)
@@ -309,7 +309,7 @@ impl World {
         }
     }
 
-    /// The operator puts everything right, as often as it takes.
+    /// Reverts the operator's changes that would prevent recovery, as often as it takes.
     pub(super) fn put_right(&mut self) {
         let Some((_, state)) = self
             .checks

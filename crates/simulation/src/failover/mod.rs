@@ -1,18 +1,18 @@
 //! A group under faults: members with clocks that drift, disks that lose or tear what was not flushed, a network that
 //! loses, repeats, reorders and is cut one way, processes that are paused or die, servers with WAL, timelines, streaming
 //! and synchronous commit, settings that are edited, and foreign standbys with a member's name.
-//! What is decided is decided by `pg_ha_consensus` and `pg_ha_failover`, as in the extension.
+//! `pg_ha_consensus` and `pg_ha_failover` make all decisions, as in the extension.
 //!
 //! [`run`] makes a history from a seed. At every step it is checked that
 //!
-//! - nobody acknowledges a commit in an epoch after somebody has in a later one;
-//! - who becomes primary has every commit that was acknowledged under a sync policy;
-//! - nobody reports how far its WAL reaches while it can still receive some;
-//! - no vote that was relied on is forgotten, and members agree on what was decided;
-//! - no two reigns share a timeline;
-//! - what commits wait for is what the log says they may wait for;
-//! - no member without data counts as a copy of it;
-//! - as long as a primary may commit, a majority knows that others must wait for it.
+//! - no commit is acknowledged in an epoch after one was in a later epoch;
+//! - a new primary has every commit that was acknowledged under a sync policy;
+//! - no member reports its WAL position while it can still receive WAL;
+//! - no durable vote is lost, and members agree on the committed log;
+//! - no two epochs share a timeline;
+//! - commits wait only under sync rules that are in the log;
+//! - no witness counts as a copy of the data;
+//! - while a primary may commit, a majority knows that its lease is running.
 //!
 //! When the faults end, the group must have a primary that accepts commits, with all standbys streaming, in a bounded
 //! time.
@@ -47,17 +47,17 @@ use server::{Commit, Rec, Role, Server};
 
 /// Milliseconds of true time in one step.
 const STEP: u64 = 10;
-/// Within this time after the last fault everything must be as it should.
+/// The group must have recovered within this time after the last fault.
 const BOUND: u64 = 150_000;
 
-/// What happened in a history.
+/// The counters of a history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Commits that were acknowledged.
     pub acknowledged: usize,
     /// Changes of epoch.
     pub epochs: usize,
-    /// Nodes that reigned.
+    /// Confirmed primaries.
     pub reigns: usize,
     /// Planned changes that ended with the last record on a standby.
     pub clean: usize,
@@ -69,7 +69,7 @@ pub struct Summary {
     pub lost: usize,
     /// Servers that were rewound or cloned.
     pub mended: usize,
-    /// Commits that were closed without an answer by the second look at the fence.
+    /// Commits that the second fence check left unacknowledged.
     pub second_look: usize,
     /// Foreign standbys that took a member's slot.
     pub foreign_standbys: usize,
@@ -112,7 +112,7 @@ pub struct World {
     streams: BTreeSet<(NodeId, NodeId)>,
 }
 
-/// A history from a seed. An error tells what was violated, and when.
+/// Runs the history of a seed. An error describes the violation and its time.
 pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     let mut random = Random::new(seed);
     let settings = Settings::draw(&mut random);
@@ -238,7 +238,7 @@ impl World {
         }
     }
 
-    /// Lets a member do something, with the rest of the world in its hands.
+    /// Runs `act` on a member, with access to the rest of the world.
     fn with<T>(&mut self, id: NodeId, act: impl FnOnce(&mut Node, &mut Around<'_>) -> T) -> Option<T> {
         let probe = self.probe(id);
         let mut node = self.nodes.remove(&id)?;
@@ -257,7 +257,7 @@ impl World {
         Some(result)
     }
 
-    /// What a member learns from knocking at the primary's port.
+    /// The result of a member's probe of the primary.
     fn probe(&self, from: NodeId) -> Option<(NodeId, Probe)> {
         let (primary, _, _) = self.nodes.get(&from)?.primary()?;
         let target = self.nodes.get(&primary)?;
@@ -387,7 +387,7 @@ impl World {
         }
     }
 
-    /// What a server does by itself: starts, stops, is mended, flushes.
+    /// Advances a server's own activities: starting, stopping, rejoining and flushing.
     fn pass_time(&mut self, id: NodeId) {
         let now = self.now;
         let source = match self.nodes.get(&id).and_then(|node| node.server.as_ref()) {
@@ -582,7 +582,7 @@ impl World {
         }
     }
 
-    /// Whether the group is as it should be.
+    /// Whether the group has fully recovered.
     fn is_well(&self, since: u64) -> bool {
         let Some((_, state)) = &self.checks.global else {
             return false;

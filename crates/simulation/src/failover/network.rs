@@ -1,4 +1,4 @@
-//! A network that loses, repeats, delays and reorders, and cuts that may be one-way.
+//! A network that loses, repeats, delays and reorders packets, with partitions that may be one-way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use pg_ha_model::group::MemberId;
 
 use crate::random::Random;
 
-/// What travels.
+/// The content of a packet.
 #[derive(Debug, Clone)]
 pub(super) enum Payload {
     /// For this member.
@@ -55,7 +55,7 @@ impl Network {
         for _ in 0..copies {
             let mut due = now + 1 + random.below(self.delay as usize + 1) as u64;
             if self.loss > 0 && random.percent(1) {
-                // Something on the way kept it for long.
+                // An occasional long delay.
                 due += random.below(4_000) as u64;
             }
             self.sequence += 1;
@@ -72,13 +72,13 @@ impl Network {
         }
     }
 
-    /// It waits in the socket of somebody who does not read now.
+    /// Delays a packet whose recipient is not reading its socket.
     pub(super) fn keep(&mut self, until: u64, packet: Packet) {
         self.sequence += 1;
         self.queue.insert((until, self.sequence), packet);
     }
 
-    /// A packet that has arrived at somebody who listens.
+    /// The next packet that has arrived at a listening member.
     pub(super) fn arrived(&mut self, now: u64, listens: impl Fn(NodeId) -> bool) -> Option<Packet> {
         let key = self
             .queue
@@ -88,7 +88,7 @@ impl Network {
         self.queue.remove(&key)
     }
 
-    /// What is under way to a host that died, or dies with it.
+    /// Drops the packets in flight to a crashed host.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.queue.retain(|_, packet| packet.to != node);
     }

@@ -1,4 +1,4 @@
-//! A member: its clock, disk, server, part in Raft, and policy. What performs here is what the extension's workers do.
+//! A simulated member: its clock, disk, server, Raft state and policy. It performs actions as the controller does.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,19 +18,19 @@ use crate::random::Random;
 
 /// Milliseconds of a member's clock between two of its ticks in Raft.
 const RAFT_TICK: u64 = 100;
-/// Milliseconds between two looks at its server.
+/// Milliseconds between two observations of its server.
 const LOOK: u64 = 40;
 
-/// What a member needs of the world.
+/// A member's access to the rest of the world.
 pub(super) struct Around<'a> {
     pub(super) now: u64,
     pub(super) random: &'a mut Random,
     pub(super) net: &'a mut Network,
     pub(super) checks: &'a mut Checks,
     pub(super) broken: Breakage,
-    /// Standbys that are connected, and to whom.
+    /// The connected standbys and their upstreams.
     pub(super) streams: &'a BTreeSet<(NodeId, NodeId)>,
-    /// What a probe of the primary's port would say.
+    /// The result that a probe of the primary would have.
     pub(super) probe: Option<(NodeId, Probe)>,
     pub(super) next_id: &'a mut u64,
 }
@@ -44,7 +44,7 @@ pub(super) struct Node {
     pub(super) paused_until: u64,
     pub(super) controller_paused_until: u64,
     pub(super) disk: Disk,
-    /// Its records are gone: it waits for the group to take it in anew.
+    /// It has lost its state and waits for a new incarnation.
     pub(super) stateless: bool,
     pub(super) consensus: Option<Consensus>,
     pub(super) controller: Option<Controller>,
@@ -54,7 +54,7 @@ pub(super) struct Node {
     pub(super) pending: Option<(u64, Persist)>,
     mailbox: VecDeque<Vec<u8>>,
     proposals: VecDeque<Command>,
-    /// Who is to lead in its place.
+    /// The target of a pending leadership transfer.
     lets_lead: Option<NodeId>,
     next_tick: u64,
     next_look: u64,
@@ -70,7 +70,7 @@ pub(super) struct Node {
     /// The last checkpoint, and when the next one is there.
     checkpoint: (Lsn, Option<u64>),
     options: Options,
-    /// For histories with a broken rule: what the member claims, not what is.
+    /// The last epoch in which its fence opened, so that each epoch is checked once.
     claimed_epoch: Option<Epoch>,
 }
 
@@ -130,8 +130,8 @@ impl Node {
         self.consensus.as_ref()?.state()
     }
 
-    /// For how much true time a lease that it granted may still be in use, as it will say when asked; none where it will
-    /// assume the longest before it says anything: when its controller starts, or when it learns that it votes.
+    /// The true time for which a lease that it granted may still be in use, as it would report. None if it will assume
+    /// the longest lease before it reports: when its controller starts, or when it learns that it votes.
     pub(super) fn vouches_for(&self, now: u64) -> Option<u64> {
         let controller = self.controller.as_ref()?;
         let mut voters = self.state()?.voters();
@@ -184,7 +184,7 @@ impl Node {
         let instance = self.lives << 16 | u64::from(self.id.get());
         self.controller = Some(Controller::new(self.id, instance, Millis(clock)));
         if let Some(server) = &mut self.server {
-            // Tickets are a controller's own, and so is what it was doing; only a promotion is the postmaster's.
+            // Tickets and orders end with their controller. Only a promotion continues, in the postmaster.
             server.orders.clear();
             server.done = 0;
             server.current = server
@@ -197,7 +197,7 @@ impl Node {
         self.look_at_group(around);
     }
 
-    /// Its records are gone for good. A server that finds none starts as a standby. `unnoticed`: it goes on as who it was.
+    /// Loses the state directory, so the server starts as a standby. `unnoticed`: it keeps its incarnation.
     pub(super) fn lose_state(&mut self, unnoticed: bool) {
         self.disk = Disk::default();
         self.stateless = !unnoticed;
@@ -232,7 +232,7 @@ impl Node {
                 }
             }
             Payload::Stateless(id) => self.step(Input::Stateless(id), around),
-            // Whoever speaks to it is told.
+            // It answers every message with its lost state.
             Payload::Policy(_) if self.stateless => {
                 let packet = Packet {
                     from: self.id,
@@ -269,7 +269,7 @@ impl Node {
         }
     }
 
-    /// One turn of the controller.
+    /// One iteration of the controller.
     pub(super) fn turn(&mut self, around: &mut Around<'_>) {
         if self.consensus.is_none() || self.controller_paused_until > around.now {
             return;
@@ -281,7 +281,7 @@ impl Node {
             self.finish_persisting(around);
         }
         let clock = self.clock(around.now);
-        // Where much has come it takes a while.
+        // A backlog takes several iterations.
         for _ in 0..6 {
             if self.pending.is_some() {
                 break;
@@ -379,7 +379,7 @@ impl Node {
         }
     }
 
-    /// Tells the policy what the group has decided.
+    /// Passes the group's state to the policy if it has changed.
     fn look_at_group(&mut self, around: &mut Around<'_>) {
         let Some(consensus) = &self.consensus else { return };
         let now_seen = (consensus.applied(), consensus.is_leader());
@@ -530,7 +530,7 @@ impl Node {
         }
     }
 
-    /// Nobody reports whose stream is not cut.
+    /// Checks that only a detached member reports.
     fn check_report(&self, epoch: Option<Epoch>, around: &mut Around<'_>) {
         if let (Some(epoch), Some(server)) = (epoch, &self.server)
             && (server.connected.is_some() || server.lingering.is_some())
@@ -641,7 +641,7 @@ impl Node {
                 server.names = None;
                 server.flush_of.clear();
                 around.checks.promoted(self.id, epoch, timeline);
-                // Given up meanwhile, it accepts nothing.
+                // If the choice was abandoned meanwhile, it accepts no commits.
                 let still = state
                     .as_ref()
                     .is_some_and(|state| Checks::epoch_of(state) == Some((self.id, epoch)));
@@ -687,7 +687,7 @@ impl Node {
         }
     }
 
-    /// Whom this node's log names as primary.
+    /// The primary according to this node's log, its epoch, and whether it is confirmed.
     pub(super) fn primary(&self) -> Option<(NodeId, Epoch, bool)> {
         let state = self.state()?;
         let confirmed = matches!(state.reign, Reign::Confirmed { .. });

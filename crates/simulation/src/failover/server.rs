@@ -18,10 +18,10 @@ pub(super) struct Rec {
     pub(super) shutdown: bool,
 }
 
-/// What a server is.
+/// The role of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Its process is not there, or it recovers; it will be what `primary` says.
+    /// Stopped or in recovery. `primary` is its role afterwards.
     Down { until: u64, primary: bool },
     /// On its way from primary to standby; `drain` lets standbys have the last record.
     Stopping { until: u64, drain: bool },
@@ -33,15 +33,15 @@ pub(super) enum Role {
     Primary,
 }
 
-/// A transaction between its first and its second look at the fence.
+/// A transaction between its first and second fence check.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Commit {
     pub(super) id: u64,
     /// The end of its record.
     pub(super) position: usize,
-    /// The reign in which the first look was taken.
+    /// The epoch of the first check.
     pub(super) epoch: Epoch,
-    /// Its backend does nothing before.
+    /// Its backend is suspended until then.
     pub(super) stalled_until: u64,
 }
 
@@ -52,23 +52,23 @@ pub(super) struct Server {
     /// So many records are durable.
     pub(super) flushed: usize,
     pub(super) upstream: Upstream,
-    /// Whom a walreceiver is connected to.
+    /// The upstream that a walreceiver is connected to.
     pub(super) connected: Option<NodeId>,
     /// A walreceiver that was not ended when it should have been.
     pub(super) lingering: Option<(NodeId, u64)>,
-    /// What waiting backends look at; kept in the configuration.
+    /// The rule that waiting backends use. It is stored in the configuration.
     pub(super) effective: SyncRule,
-    /// What is known to be in force; none while it changes, and after a start.
+    /// The rule that is known to be in force. None while it changes, and after a start.
     pub(super) names: Option<SyncRule>,
     /// When written names come into force.
     pub(super) written: Option<(SyncRule, u64)>,
-    /// What standbys said that they have flushed.
+    /// The flush positions that standbys have reported.
     pub(super) flush_of: BTreeMap<NodeId, usize>,
     pub(super) commits: Vec<Commit>,
     pub(super) tampering: Tampering,
     pub(super) mend_failures: u32,
     pub(super) comparable: bool,
-    /// With their tickets; a closed fence is one that has nothing to do.
+    /// Orders with their tickets. None stands for closing the fence, which needs no work.
     pub(super) orders: VecDeque<(u64, Option<Order>)>,
     pub(super) current: Option<(u64, u64, Order)>,
     pub(super) done: u64,
@@ -114,7 +114,7 @@ impl Server {
         self.wal.last().map_or(1, |rec| rec.timeline)
     }
 
-    /// Where what is durable ends.
+    /// The end of the durable WAL.
     pub(super) fn end(&self) -> WalEnd {
         let last = self.flushed.checked_sub(1).and_then(|place| self.wal.get(place));
         WalEnd {
@@ -143,7 +143,7 @@ impl Server {
         ends
     }
 
-    /// Whether everything here is the beginning of what is there.
+    /// Whether this server's WAL is a prefix of the other's durable WAL.
     pub(super) fn is_beginning_of(&self, other: &Server) -> bool {
         match self.wal.len().checked_sub(1) {
             None => true,

@@ -1,10 +1,10 @@
-//! What a history is like.
+//! The parameters of a history.
 
 use pg_ha_model::group::SyncPolicy;
 
 use crate::random::Random;
 
-/// What a history is like; drawn from the seed.
+/// The parameters of a history, drawn from its seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// Members with data, 2..=5.

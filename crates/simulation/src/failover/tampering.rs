@@ -8,7 +8,7 @@ use super::World;
 use super::breakage::Breakage;
 use super::server::{Role, Server};
 
-/// What is wrong on a primary.
+/// The faults that are active on a primary.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Tampering {
     /// PostgreSQL waits for no standby until then.
@@ -34,8 +34,8 @@ impl Tampering {
 }
 
 impl Server {
-    /// Whether a commit passes both PostgreSQL's wait and the backend's verification. `has` tells whether a member's own
-    /// stream has confirmed it.
+    /// Whether a commit passes both PostgreSQL's wait and the backend's verification. `has` returns whether a member's
+    /// own stream has confirmed it.
     pub(super) fn confirms(&self, has: impl Fn(NodeId) -> bool, now: u64, broken: Breakage) -> bool {
         let (rule, tampering) = (&self.effective, &self.tampering);
         let released =
