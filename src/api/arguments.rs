@@ -1,4 +1,4 @@
-//! Checking arguments: null where a value is needed, names, and what is not supported yet.
+//! Validation of the arguments of SQL functions: nulls, names, ranges and Booleans.
 
 use pg_ha_model::NodeId;
 use pg_ha_model::node::validate_node_name;
@@ -33,7 +33,7 @@ pub(crate) fn required_name(argument: &str, value: Option<String>) -> Answer<Str
     Ok(name)
 }
 
-/// A name that a node can have.
+/// A valid node name.
 pub(crate) fn node_name(argument: &str, value: Option<String>) -> Answer<String> {
     let name = required_name(argument, value)?;
     validate_node_name(&name).map_err(|error| {
@@ -58,7 +58,7 @@ pub(crate) fn region(value: Option<String>) -> Answer<Option<String>> {
     }
 }
 
-/// A node id that was given.
+/// Validates a node id.
 pub(crate) fn node_id(value: i32) -> Answer<i32> {
     let id = u32::try_from(value).ok().and_then(|id| NodeId::new(id).ok());
     match id {
@@ -76,7 +76,7 @@ pub(crate) fn node_id(value: i32) -> Answer<i32> {
     }
 }
 
-/// A list of names without nulls, empty names and repetitions.
+/// A list of names without nulls, empty names or duplicates.
 pub(crate) fn names(argument: &str, value: Option<Vec<Option<String>>>) -> Answer<Vec<String>> {
     let mut names: Vec<String> = Vec::new();
     for element in required(argument, value)? {
@@ -116,7 +116,7 @@ pub(crate) fn priority(value: i32) -> Answer<u32> {
         })
 }
 
-/// A value that is on or off.
+/// Parses the Boolean value of a node option.
 pub(crate) fn switch(option: &str, value: Option<String>) -> Answer<bool> {
     let text = required("value", value)?;
     match text.trim() {

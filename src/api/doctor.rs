@@ -1,5 +1,5 @@
-//! `ha.doctor`: everything that stands in the way, on this server and towards each peer. It refuses nothing: what it
-//! finds is its answer.
+//! `ha.doctor`: health checks of this server and of its connection to each peer. A problem is returned as a failed
+//! check, not raised as an error.
 
 mod archive;
 pub(crate) mod connection;
@@ -96,7 +96,7 @@ fn checks(scope: Scope) -> Answer<Vec<Check>> {
         .iter()
         .filter(|node| node.node_uid != local.node_uid && node.kind != "former")
     {
-        // Members of the own group are watched all the time, and answer no questions as nodes while they are standbys.
+        // The controller monitors the local group's members, and a standby cannot respond to a node's handshake.
         if peer.group_name == local.group_name {
             let there = member(peer);
             let can_be_asked = there.ok && peer.has_data() && scope == Scope::Group;
@@ -129,7 +129,7 @@ fn checks(scope: Scope) -> Answer<Vec<Check>> {
     Ok(checks)
 }
 
-/// There is no node; perhaps there was one.
+/// The check for a database that is not a node. It may have lost its identity.
 fn no_node() -> Answer<Check> {
     let (found, hint) = match recover_identity::former(None)? {
         Some(node) => (
@@ -150,7 +150,7 @@ fn no_node() -> Answer<Check> {
     Ok(Check::new("local node", false, found, "a node", hint))
 }
 
-/// How many replication origins subscriptions take at least, with those of the nodes whose changes are forwarded to them.
+/// The minimum number of replication origins that the subscriptions need, including forwarded origins.
 fn forwarded(subscriptions: &[Subscription]) -> Answer<usize> {
     let others = catalog::all()?.len().saturating_sub(2);
     let of_one = |subscription: &Subscription| match subscription.forward_origins.as_slice() {
@@ -160,7 +160,7 @@ fn forwarded(subscriptions: &[Subscription]) -> Answer<usize> {
     Ok(subscriptions.iter().map(of_one).sum())
 }
 
-/// What the controller knows of another member.
+/// Checks another member's state, as the controller knows it.
 fn member(node: &Node) -> Check {
     let row = status::nodes()
         .into_iter()
@@ -180,7 +180,7 @@ fn member(node: &Node) -> Check {
     )
 }
 
-/// Whether what has to be remembered of deletes is, and is forgotten in time.
+/// Checks that tombstones can be pruned in time, and that none was pruned too early.
 fn memory() -> Answer<Vec<Check>> {
     let acknowledged = watermarks::acknowledged();
     let behind = match acknowledged {
@@ -308,7 +308,7 @@ fn towards(node: &Node) -> Vec<Check> {
     checks
 }
 
-/// The other clock, assuming that it was read half way through the round trip.
+/// Checks a peer's clock skew, assuming that its clock was read halfway through the round trip.
 fn clock(peer: &mut Peer, name: String) -> Option<Check> {
     let sent = Instant::now();
     let rows = peer
@@ -332,7 +332,7 @@ fn clock(peer: &mut Peer, name: String) -> Option<Check> {
     ))
 }
 
-/// What the provider of a subscription has for it.
+/// Checks that a subscription's slot exists on the provider.
 fn provided(subscription: &Subscription) -> Check {
     let slot = format!("subscription {}: slot", subscription.name);
     let wanted = format!("slot \"{}\" on the provider", subscription.slot_name);

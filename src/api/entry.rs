@@ -1,6 +1,6 @@
-//! The functions PostgreSQL calls by name: each one a thunk into safe code. Their SQL declarations are written
-//! by hand in `sql/`, where argument names, comments and grants stand beside them. Text has the types of
-//! [`crate::pg::text`] in their signatures.
+//! Entry points of the SQL functions. Each converts its arguments, calls safe code and raises any error. The SQL
+//! declarations, with argument names, comments and grants, are written by hand in `sql/`. Text arguments and results
+//! use the types of [`crate::pg::text`].
 #![allow(unsafe_code)]
 #![allow(
     clippy::type_complexity,
@@ -30,7 +30,7 @@ use crate::pg::error::answer;
 use crate::pg::server;
 use crate::pg::text::{Json, Name, Text, TextArray};
 
-/// An interval's length; a negative one is none.
+/// An interval's length. A negative interval counts as zero.
 pub(super) fn duration(interval: Interval) -> Duration {
     let micros = i128::from(interval.months()) * 30 * 86_400_000_000
         + i128::from(interval.days()) * 86_400_000_000
@@ -402,7 +402,7 @@ fn exception_discard(exception_id: Option<i64>) -> bool {
     answer(quarantine::exception_discard(exception_id))
 }
 
-// Seeing
+// Monitoring
 
 #[pg_extern(sql = false)]
 fn doctor() -> TableIterator<

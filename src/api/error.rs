@@ -1,4 +1,4 @@
-//! What the layers below report, in the words and SQLSTATEs that users see.
+//! Conversion of lower layers' errors into the messages and SQLSTATEs that users see.
 
 use std::io::ErrorKind;
 
@@ -108,7 +108,8 @@ impl From<PeerError> for Report {
     }
 }
 
-/// Where the server has refused, its SQLSTATE tells why, whatever language it speaks; else libpq's own words do.
+/// Classifies a connection failure by the server's SQLSTATE, which is independent of its language, or else by libpq's
+/// message.
 fn connect(peer: &str, sqlstate: Option<&str>, message: &str) -> Report {
     let has = |text: &str| message.contains(text);
     let (code, hint) = match sqlstate {

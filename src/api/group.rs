@@ -1,5 +1,5 @@
-//! The local group: members, settings, changes of primary. The controller carries them out; a session asks it and
-//! waits for the answer.
+//! SQL functions for the local group: members, settings and changes of primary. The backend sends a request to the
+//! controller and waits for the response.
 
 pub(crate) mod witness;
 
@@ -26,12 +26,12 @@ use crate::shmem::{self, fence};
 
 pub(crate) use super::doctor::group::explain_failover;
 
-/// How long a session waits for a change of primary: copies of slots may have to be made first, and a checkpoint.
+/// Timeout for a change of primary, which may first need slot sync and a checkpoint.
 const CHANGE_OF_PRIMARY: Duration = Duration::from_secs(180);
-/// How long for a decision of the group's quorum.
+/// Timeout for a decision of the group's quorum.
 const DECISION: Duration = Duration::from_secs(10);
 
-/// A message from another member's controller, and our controller's answer to it.
+/// Passes a message from another member's controller to the local controller and returns the response.
 pub(crate) fn control(message: Option<&[u8]>) -> Answer<Vec<u8>> {
     let message = arguments::required("message", message)?;
     let mut content = Vec::with_capacity(message.len() + 1);
@@ -52,7 +52,7 @@ pub(crate) struct NewStandby {
     pub(crate) region: Option<String>,
 }
 
-/// Registers a physical standby of the local group. It need not be there yet.
+/// Registers a physical standby of the local group. The standby need not exist yet.
 pub(crate) fn standby_create(new: NewStandby) -> Answer<i32> {
     let name = arguments::node_name("node_name", new.node_name)?;
     let dsn = arguments::required("dsn", new.dsn)?;
@@ -78,7 +78,7 @@ pub(crate) fn standby_create(new: NewStandby) -> Answer<i32> {
     register(&local, &node)
 }
 
-/// Registers a witness of the local group: a server of its own, which has to be there.
+/// Registers a witness of the local group. Its server must be running.
 pub(crate) fn witness_create(
     node_name: Option<String>,
     dsn: Option<String>,
@@ -110,15 +110,15 @@ pub(crate) fn witness_create(
     register(&local, &node)
 }
 
-/// Makes a node known here and a member of the local group.
+/// Adds a node to the catalog and to the local group.
 fn register(local: &Node, node: &Node) -> Answer<i32> {
     catalog::insert(node)?;
     let id = node.node_id.unsigned_abs();
-    // A group of one was founded without: nobody had to reach it.
+    // A group of one is bootstrapped without these, because no other member had to reach it.
     set(local.node_id, "dsn", local.dsn.clone())?;
     set(local.node_id, "region", local.region.clone().unwrap_or_default())?;
-    // A member that the group knows and the catalog does not: its registration was decided late, or never committed.
-    // It may be waited for already, which would keep it.
+    // The group may have this member although the catalog does not: an earlier registration was decided late, or never
+    // committed. If it is in the sync set already it cannot be removed, so set nosync first.
     set(node.node_id, "nosync", "true".to_owned())?;
     request::ask(&Request::RemoveMember { node_id: id }, DECISION)?;
     request::ask(
@@ -133,7 +133,7 @@ fn register(local: &Node, node: &Node) -> Answer<i32> {
         }),
         DECISION,
     )?;
-    // The group knows the member before this commits; a rollback takes it back.
+    // The group has the member before this transaction commits, so a rollback must remove it.
     xact::on_abort(move || {
         if let Err(report) = request::ask(&Request::RemoveMember { node_id: id }, DECISION) {
             report.log();
@@ -152,7 +152,7 @@ fn register(local: &Node, node: &Node) -> Answer<i32> {
     Ok(node.node_id)
 }
 
-/// Takes a member out of the local group, for `ha.node_drop`.
+/// Removes a member from the local group, for `ha.node_drop`.
 pub(crate) fn remove_member(node: &Node) -> Answer<()> {
     if node.kind == "former" {
         return Ok(());
@@ -166,10 +166,10 @@ pub(crate) fn remove_member(node: &Node) -> Answer<()> {
     .map(drop)
 }
 
-/// Tells the group of a changed option, for `ha.node_set`; nothing for a node of another group.
+/// Sends a changed option to the group, for `ha.node_set`. Does nothing for a node of another group.
 pub(crate) fn set_member(node: &Node, option: &str) -> Answer<()> {
     if !is_member(node) {
-        // A group of one needs its DSN once members rejoin after a forced promotion. It may not be founded yet.
+        // A group of one needs its DSN once members rejoin after a forced promotion. It may not be bootstrapped yet.
         if option == "dsn"
             && !shmem::is_group_of_several()
             && super::local_node()?.is_some_and(|local| local.node_id == node.node_id)
@@ -235,7 +235,7 @@ fn set(node_id: i32, option: &str, value: String) -> Answer<()> {
     .map(drop)
 }
 
-/// Whether the node is of a local group of several.
+/// Whether the node is a member of the local group and that group has several members.
 fn is_member(node: &Node) -> bool {
     shmem::area().is_some_and(|area| {
         area.group.read(|group| {
@@ -254,7 +254,7 @@ pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> Answer<
     let force = arguments::required("force", force)?;
     let node_name = match node_name {
         Some(name) => Some(name),
-        // Forced on this server or nowhere.
+        // A forced promotion always applies to this server.
         None if force => None,
         None => Some(guc::node_name().ok_or_else(|| {
             Report::new(
@@ -271,7 +271,7 @@ pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> Answer<
     )?)
 }
 
-/// A planned change of primary, now or at a time.
+/// Performs or schedules a switchover.
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> Answer<String> {
     text(request::ask(
         &Request::Switchover {
@@ -282,12 +282,12 @@ pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZon
     )?)
 }
 
-/// No automatic failover from now on, or again.
+/// Pauses or resumes automatic failover.
 pub(crate) fn set_paused(paused: bool) -> Answer<bool> {
     request::ask(&Request::SetPaused(paused), DECISION).map(|changed| changed.as_bool().unwrap_or(true))
 }
 
-/// Makes a detached member follow again.
+/// Rejoins a detached member, or recovers the identity of a node that lost its state directory.
 pub(crate) fn rejoin(node_name: Option<String>) -> Answer<String> {
     if let Some(node) = recover_identity::former(node_name.as_deref())? {
         return recover_identity::regain(&node);
@@ -323,7 +323,7 @@ pub(crate) struct HistoryRow {
     pub(crate) generation: i32,
 }
 
-/// The reigns of the group, the oldest first.
+/// The epochs of the group, oldest first.
 pub(crate) fn history_read() -> Answer<Vec<HistoryRow>> {
     let rows = request::ask(&Request::History, LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
@@ -341,7 +341,7 @@ pub(crate) struct CandidateRow {
     pub(crate) priority: i32,
 }
 
-/// Who would be chosen now, and why the others would not, given further faults of members.
+/// Each member's eligibility for promotion, with the reason, given additional faults of members.
 pub(crate) fn candidates(faults: Vec<(u32, MemberFault)>) -> Answer<Vec<CandidateRow>> {
     let rows = request::ask(&Request::Explain(faults), LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)

@@ -1,5 +1,5 @@
-//! The functions of the SQL contract, one file per family: validate, call, return. Refusals are values
-//! ([`Report`](crate::postgres::error::Report)) that the thunks in `postgres::entry` raise.
+//! The SQL functions, one module per subject: validate, act, return. Errors are values ([`Report`]) until the entry
+//! points in [`entry`] raise them.
 
 mod arguments;
 pub(crate) mod conflict;
@@ -21,12 +21,12 @@ use crate::node::identity;
 use crate::pg::error::{Answer, Report};
 use crate::pg::server;
 
-/// The node that this server and database are.
+/// The local node, if this database is one.
 pub(crate) fn local_node() -> Answer<Option<Node>> {
     Ok(node_catalog::local(identity::current()?.as_ref())?)
 }
 
-/// The node that founded the local group: what others know this node's changes and slots by, whichever member is primary.
+/// The node that created the local group. Its id identifies the group's changes and slots, whichever member is primary.
 pub(crate) fn require_origin() -> Answer<Node> {
     let local = require_local_node()?;
     match identity::current()? {
@@ -46,7 +46,7 @@ pub(crate) fn require_origin() -> Answer<Node> {
     }
 }
 
-/// As [`local_node`], where there must be one.
+/// Like [`local_node`], but fails if this database is not a node.
 pub(crate) fn require_local_node() -> Answer<Node> {
     local_node()?.ok_or_else(|| {
         Report::new(
@@ -64,7 +64,7 @@ pub(crate) fn require_local_node() -> Answer<Node> {
     })
 }
 
-/// Refuses to go on where nothing can be written.
+/// Fails on a standby.
 pub(crate) fn refuse_in_recovery(what: &str) -> Answer<()> {
     if server::in_recovery() {
         return Err(Report::new(

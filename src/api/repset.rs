@@ -37,7 +37,7 @@ pub(super) fn require(name: Option<String>) -> Answer<ReplicationSet> {
     })
 }
 
-/// Makes a set. The four values say what it sends: insert, update, delete, truncate.
+/// Creates a set. `actions` are the operations that it replicates: insert, update, delete, truncate.
 pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) -> Answer<i32> {
     let name = arguments::required_name("set_name", name)?;
     let [insert, update, delete, truncate] = actions;
@@ -59,7 +59,7 @@ pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) ->
     Ok(repsets::insert(&name, actions)?)
 }
 
-/// Changes what a set sends; null leaves a kind of change as it is.
+/// Changes the operations that a set replicates. Null leaves an operation unchanged.
 pub(crate) fn repset_alter(name: Option<String>, actions: [Option<bool>; 4]) -> Answer<i32> {
     let set = require(name)?;
     refuse_in_recovery("change a replication set")?;

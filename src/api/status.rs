@@ -1,4 +1,4 @@
-//! What the `ha.status*` views are made of: readings of shared memory, which never block and work on every server.
+//! Rows of the `ha.status*` views. They are read from shared memory, so they never block and work on every server.
 
 pub(crate) mod events;
 
@@ -31,7 +31,7 @@ pub(crate) struct NodeRow {
     pub(crate) sync_state: Option<String>,
     /// Microseconds.
     pub(crate) lease_remaining: Option<i64>,
-    /// Why a member of the own group cannot be asked.
+    /// Why a member of the local group cannot be reached.
     pub(crate) trouble: Option<String>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn nodes() -> Vec<NodeRow> {
             .any(|member| member.node_name == view.node_name.as_str())
     };
     let known = shmem::nodes();
-    // Before the controller has told who the members are, nobody is missing among them.
+    // No node counts as detached until the controller has published the membership.
     let own_group = known
         .iter()
         .find(|view| Some(view.node_id) == local && epoch().is_some())
@@ -66,7 +66,7 @@ pub(crate) fn nodes() -> Vec<NodeRow> {
     members.into_iter().chain(others).collect()
 }
 
-/// The members of a group of several, as the controller last saw them.
+/// The members of the local group, as the controller last saw them. Empty for a group of one.
 fn members() -> Vec<NodeRow> {
     let Some(area) = shmem::area() else {
         return Vec::new();
@@ -91,7 +91,7 @@ fn members() -> Vec<NodeRow> {
             group_name: group_name.clone(),
             region: view.region.to_option(),
             role: view.role.as_str().to_owned(),
-            // The fence falls by the clock, not when the controller writes.
+            // The fence closes when the lease expires, possibly before the controller publishes that.
             state: match word(view.state.as_str()) {
                 "running" if view.is_local && fenced => "fenced",
                 state => state,
@@ -117,7 +117,7 @@ fn members() -> Vec<NodeRow> {
         .collect()
 }
 
-/// States are words of the program.
+/// Maps a state from shared memory to its static name.
 fn word(state: &str) -> &'static str {
     const WORDS: [&str; 10] = [
         "running",
@@ -138,7 +138,7 @@ fn word(state: &str) -> &'static str {
         .unwrap_or("unknown")
 }
 
-/// The number of the reign, once the controller has told.
+/// The current epoch, once the controller has published it.
 fn epoch() -> Option<i64> {
     let epoch = shmem::area()?.group.read(|group| group.epoch);
     i64::try_from(epoch).ok().filter(|epoch| *epoch != 0)
@@ -146,7 +146,7 @@ fn epoch() -> Option<i64> {
 
 fn local_row(view: &layout::NodeView) -> NodeRow {
     NodeRow {
-        // It may have been founded as a standby.
+        // The node may have been registered as a standby and promoted since.
         role: match view.kind.as_str() {
             "witness" => "witness",
             _ if server::in_recovery() => "standby",
@@ -155,7 +155,7 @@ fn local_row(view: &layout::NodeView) -> NodeRow {
         .to_owned(),
         state: "running",
         is_local: true,
-        // Before its controller has told: a group of one begins with its first reign.
+        // Until the controller publishes the epoch: a group of one starts in epoch 1.
         epoch: epoch().or(Some(1)),
         timeline: pg::timeline(),
         lsn: Some(pg::current_wal()),
@@ -168,7 +168,7 @@ fn local_row(view: &layout::NodeView) -> NodeRow {
     }
 }
 
-/// A node of the own group that is no member of it: the group has gone on without it.
+/// The row of a node that the catalog lists in the local group but that is no longer a member.
 fn left_behind(view: &layout::NodeView) -> NodeRow {
     NodeRow {
         role: match view.kind.as_str() {
@@ -181,7 +181,7 @@ fn left_behind(view: &layout::NodeView) -> NodeRow {
     }
 }
 
-/// The subscription whose changes come from this very node now.
+/// The subscription that currently streams from this node.
 fn subscription_from(view: &layout::NodeView) -> Option<&'static layout::Subscription> {
     shmem::area()?
         .subscriptions
@@ -191,7 +191,7 @@ fn subscription_from(view: &layout::NodeView) -> Option<&'static layout::Subscri
 
 fn remote_row(view: &layout::NodeView, known: &[layout::NodeView]) -> NodeRow {
     let Some(place) = subscription_from(view) else {
-        // Another member of its group that changes come from is the primary there.
+        // If changes come from another member of its group, that member is the primary.
         let is_standby = view.kind.as_str() != "witness"
             && known.iter().any(|other| {
                 other.group_name.as_str() == view.group_name.as_str() && subscription_from(other).is_some()
@@ -219,7 +219,7 @@ fn remote_row(view: &layout::NodeView, known: &[layout::NodeView]) -> NodeRow {
     }
 }
 
-/// What the catalog and handshakes told of a node, with nothing measured.
+/// A row with only the facts from the catalog and from handshakes, and no measurements.
 fn described(view: &layout::NodeView) -> NodeRow {
     NodeRow {
         node_name: view.node_name.as_str().to_owned(),
@@ -263,7 +263,7 @@ pub(crate) struct SubscriptionRow {
     pub(crate) received_lsn: Option<u64>,
     pub(crate) applied_lsn: Option<u64>,
     pub(crate) lag_bytes: i64,
-    /// Age of the last applied commit while something waits, in microseconds; 0 when nothing does.
+    /// Age of the last applied commit while changes are pending, in microseconds; otherwise 0.
     pub(crate) lag: Option<i64>,
     pub(crate) counts: [i64; 7],
     pub(crate) workers: i32,
@@ -343,7 +343,7 @@ pub(crate) struct SlotRow {
     pub(crate) waits_for: Vec<String>,
 }
 
-/// One row per logical slot that outlives its session.
+/// One row per persistent logical slot.
 pub(crate) fn slots() -> Vec<SlotRow> {
     let Some(area) = shmem::area() else {
         return Vec::new();
@@ -408,7 +408,7 @@ pub(crate) struct CopyRow {
     pub(crate) pid: Option<i32>,
 }
 
-/// One row per running copy.
+/// One row per running table copy.
 pub(crate) fn copies() -> Vec<CopyRow> {
     tablesync::all()
         .map(|copy| CopyRow {

@@ -1,10 +1,13 @@
 //! `ha.sub_create`: the local node subscribes to another one.
 //!
-//! The order matters. Everything is looked at first, here and on the provider, without changing anything. Then come
-//! the steps that change the provider, each of which can be undone: it gets to know us, and makes the slot. Only then
-//! is anything written here, since a transaction id held while the provider waits for its running transactions would
-//! make two nodes that subscribe to each other wait for ever. If the transaction rolls back after all, the abort
-//! callback undoes what was done on the provider.
+//! The order of the steps matters:
+//!
+//! 1. Validate this node and the provider, without changing anything.
+//! 2. Register this node on the provider and create the slot there. Both can be undone.
+//! 3. Write the local catalogs. This comes last because slot creation waits for the provider's running transactions:
+//!    two nodes that subscribe to each other would deadlock if each held a transaction id.
+//!
+//! If the transaction rolls back, the abort callback undoes step 2.
 
 pub(crate) mod alter;
 pub(crate) mod fetch_row;
@@ -53,7 +56,7 @@ pub(crate) struct NewSubscription {
     pub(crate) enabled: Option<bool>,
 }
 
-/// Makes a subscription; returns its id.
+/// Creates a subscription and returns its id.
 pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
     let name = arguments::required_name("subscription_name", new.subscription_name)?;
     let dsn = arguments::required("provider_dsn", new.provider_dsn)?;
@@ -95,9 +98,9 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
     introduce(&mut peer, &dsn, &slot, &local, (&provider, &answer.nodes))?;
     tombstone_hints::subscription_begins();
     xact::on_abort(tombstone_hints::subscription_has_begun);
-    // By itself: whatever else fails after the commit, this must not be left out.
+    // A separate callback, so that it runs even if another one fails after the commit.
     xact::after_commit(|| {
-        // First: from here on everything is remembered until the supervisor knows what this subscription needs.
+        // This comes first: it makes backends record all tombstones until the supervisor knows the subscription.
         shmem::catalog_changed();
         tombstone_hints::subscription_has_begun();
     });
@@ -105,17 +108,17 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
         first_subscription::tell(&provider)?;
     }
     let slot_lsn = slots::create(&dsn, &slot)?;
-    // After the slot was made: a table that joins a set later sends from then on what it gets.
+    // After slot creation: for a table that joins a set later, the slot has every change since it joined.
     let to_copy = if synchronize_data {
         tablesync::published(&mut peer, &sets, None)?
     } else {
         Vec::new()
     };
-    // Those in the sets whatever is copied: what was told of them before the slot was made is not told again.
+    // Sequences in the sets are fetched even without a copy: values sent before the slot existed are not sent again.
     let sequences = sequences::ask(&mut peer, &sets, synchronize_data && synchronize_structure)?;
     let their_rules = rules::ask(&mut peer)?;
     drop(peer);
-    // As late as the definitions can be: no change of them is replicated. Before anything is written here.
+    // DDL is not replicated, so dump the schema as late as possible, but before the first local write.
     let structure = if synchronize_structure {
         Some(tablesync::structure(&dsn)?)
     } else {
@@ -172,7 +175,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
     Ok(id)
 }
 
-/// Microseconds, a month taken as 30 days and a year as 365.25, as PostgreSQL does; None if it has no end.
+/// The length in microseconds; `None` if infinite. As in PostgreSQL, a month is 30 days and a year 365.25.
 fn interval_length(interval: &Interval) -> Option<i64> {
     const DAY: i64 = 86_400_000_000;
     if interval.months() == i32::MAX || interval.months() == i32::MIN {
@@ -186,8 +189,8 @@ fn interval_length(interval: &Interval) -> Option<i64> {
         .checked_add(interval.micros())
 }
 
-/// Tables that were copied from another node before this slot was made may lack changes of this provider: those that the
-/// other node had not got when it was copied, and that the slot does not hold any more.
+/// Warns about tables that were copied from another node before this slot existed. They lack any change of this
+/// provider that the other node had not yet applied and that precedes the slot.
 fn warn_of_gap(provider: &Node, slot_lsn: u64) -> Answer<()> {
     let (count, example) = copied_progress::behind(&provider.node_uid, slot_lsn)?;
     if let (true, Some(example)) = (count > 0, example) {
@@ -235,7 +238,7 @@ fn require_room(name: &str, existing: &[Subscription]) -> Answer<()> {
     doctor_server::require(doctor_server::server_checks(load), None)
 }
 
-/// Looks at the provider, and changes nothing.
+/// Validates the provider without changing anything.
 fn examine(
     peer: &mut Peer,
     local: &Node,
@@ -294,7 +297,7 @@ fn examine(
     Ok((provider, answer))
 }
 
-/// Refuses a provider that could not serve a slot, for the same reasons as it would be refused as a node itself.
+/// Checks that the provider's settings allow another slot. These are the checks of `ha.node_create`.
 fn require_settings(peer: &mut Peer) -> Answer<()> {
     let rows = peer.query(
         "SELECT name, setting FROM pg_catalog.pg_settings \
@@ -328,7 +331,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
         ))
         .hint("Run there, in that database: SELECT ha.node_create('<name>', '<dsn>');"));
     };
-    // Changes are known by who founded the group, whoever answers for it now.
+    // The origin is the node that created the group, whichever member responds.
     let provider = answer.founder().cloned().unwrap_or(provider);
     if provider.node_uid == require_origin()?.node_uid {
         return Err(Report::new(
@@ -372,7 +375,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
     Ok(provider)
 }
 
-/// Refuses sets that the provider does not have.
+/// Fails if the provider lacks one of the sets.
 pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> Answer<()> {
     let rows = peer.query(
         "SELECT set_name::text FROM ha.replication_sets ORDER BY set_id",
@@ -394,8 +397,8 @@ pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> Answer<()> {
     }
 }
 
-/// Makes the local node and those it knows known to the provider, and sees to it that this, and the slot that
-/// follows, are undone if the transaction rolls back or this server dies before it commits.
+/// Registers the local node and the nodes that it knows on the provider. Also arranges for this, and the slot created
+/// next, to be undone if the transaction rolls back or this server crashes before the commit.
 fn introduce(
     peer: &mut Peer,
     dsn: &str,

@@ -1,4 +1,4 @@
-//! `ha.exception_retry`, `ha.exception_discard`: what becomes of changes that were set aside.
+//! `ha.exception_retry` and `ha.exception_discard`: retrying and discarding quarantined transactions.
 
 use std::sync::atomic::Ordering::AcqRel;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::{bgworker, latch, xact};
 use crate::shmem::subscription;
 
-/// Longest pause between two looks at the retrier; its end wakes this process.
+/// How often the retry worker is polled. Its exit also wakes this backend.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What became of one transaction.
+/// The result of retrying one transaction.
 pub(crate) struct Retried {
     pub(crate) exception_id: i64,
     pub(crate) ok: bool,
     pub(crate) message: String,
 }
 
-/// Retries the transaction that an exception belongs to, or all.
+/// Retries the transaction that an exception belongs to, or all pending transactions.
 pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>> {
     refuse_in_recovery("retry exceptions")?;
     require_local_node()?;
@@ -58,7 +58,7 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
     }
     let mut answers = Vec::with_capacity(wanted.len());
     for (place, id) in wanted.into_iter().enumerate() {
-        // What others have committed meanwhile, whatever this transaction began with.
+        // The worker's commits must be visible, whatever this transaction's snapshot is.
         let Some(outcome) = bgworker::with_latest_snapshot(|| catalog::outcome(id))? else {
             continue;
         };
@@ -82,13 +82,13 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
     Ok(answers)
 }
 
-/// Gives up the transaction that an exception belongs to.
+/// Discards the transaction that an exception belongs to.
 pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
     let exception_id = required("exception_id", exception_id)?;
     refuse_in_recovery("discard exceptions")?;
     let id = transaction_of(exception_id)?;
     if let Some(pending) = catalog::find(id)? {
-        // Until this commits, no later change may find that nothing waits, or that something does.
+        // Until this commits, the applier must not decide whether a later change is blocked by the quarantine.
         exec::lock_quarantine(pending.subscription_id);
     }
     let Some((subscription_id, spooled)) = bgworker::with_latest_snapshot(|| catalog::discard(id))? else {
@@ -99,7 +99,7 @@ pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
             place.exceptions_generation.fetch_add(1, AcqRel);
         }
         if spooled {
-            // What cannot be removed now is when the applier starts again.
+            // If this fails, the applier removes the file at its next start.
             let _ = files::forget(subscription_id, id);
         }
         events::record(

@@ -1,4 +1,5 @@
-//! `ha.column_set_merge`, `ha.table_set_conflict`, the same by DDL, and whether two nodes have the same rules.
+//! Merge rules and conflict resolvers: `ha.column_set_merge`, `ha.table_set_conflict`, the `LOG_OLD_VALUE` column
+//! option, and the comparison of two nodes' rules.
 
 use pg_ha_replication::conflict::types::ConflictType;
 use pg_ha_replication::conflict::{MergeRule, Resolver};
@@ -38,11 +39,11 @@ pub(crate) fn column_set_merge(
     set(&relation, &column, rule)
 }
 
-/// What `ALTER TABLE … ALTER COLUMN … SET (LOG_OLD_VALUE = …)` does, once the rest of the statement is done.
+/// Applies `ALTER TABLE … ALTER COLUMN … SET (LOG_OLD_VALUE = …)`, after the rest of the statement has run.
 pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> Answer<()> {
     let relation = require_relation(Some(relation))?;
     if !on {
-        // Only what this option sets: max and min are not its own.
+        // The option controls only `delta`; a `max` or `min` rule stays.
         let known = rules::merge_rules(relation.oid)?;
         if !known
             .iter()
@@ -145,7 +146,7 @@ fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
         })
 }
 
-/// Types whose differences can be added up.
+/// Types that support the `delta` rule.
 const SUMMED: [Oid; 8] = [
     pg_sys::INT2OID,
     pg_sys::INT4OID,
@@ -166,7 +167,7 @@ const ORDERED: [Oid; 5] = [
     pg_sys::TIMESTAMPTZOID,
 ];
 
-/// Whether a rule means something for a column.
+/// Checks that a rule can be used on a column.
 fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> Answer<()> {
     let table = relation.quoted();
     if !rules::has_key_index(relation.oid)? {
@@ -224,7 +225,7 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
     .hint(hint))
 }
 
-/// Refuses a change of a table's definition after which one of its rules would mean nothing.
+/// Rejects a change of a table's definition that would invalidate one of its merge rules.
 pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
     let Some(oid) = relation else { return Ok(()) };
     // A dump turns this off. It restores keys after the rules, and with --clean drops them before the table.
@@ -269,7 +270,7 @@ pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
     Ok(())
 }
 
-/// The conflicts that a resolver is asked about: those of a change with a row of its key.
+/// The conflict types that can have a resolver: those between a change and a local row with the same key.
 const DECIDED: [ConflictType; 4] = [
     ConflictType::InsertExists,
     ConflictType::UpdateOriginDiffers,
@@ -277,7 +278,7 @@ const DECIDED: [ConflictType; 4] = [
     ConflictType::DeleteOriginDiffers,
 ];
 
-/// Sets who decides conflicts of a type.
+/// Sets the resolver for one conflict type of a table.
 pub(crate) fn table_set_conflict(
     relation: Option<Oid>,
     conflict_type: Option<String>,
@@ -380,7 +381,7 @@ fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
     Ok(function)
 }
 
-/// Names what does not make all nodes end alike.
+/// Warns if the resolver does not guarantee that all nodes converge.
 fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, function: Option<&Function>) {
     let table = relation.quoted();
     let name = function.map_or(resolver.as_str(), |function| &function.signature);
@@ -431,7 +432,7 @@ pub(crate) struct Theirs {
     resolvers: Vec<[String; 4]>,
 }
 
-/// Asks a peer for its rules: of all its tables that have any, and of those that have any here.
+/// Fetches a peer's rules for every table that has rules on either node.
 pub(crate) fn ask(peer: &mut Peer) -> Answer<Theirs> {
     let names: Vec<String> = names(&rules::describe(&[])?);
     let quoted = names
@@ -472,7 +473,7 @@ fn names(tables: &[Described]) -> Vec<String> {
         .collect()
 }
 
-/// Takes over a provider's rules, for tables that have none here: those whose structure came from it.
+/// Copies a provider's rules to the tables that have none here. Called after its schema was copied.
 pub(crate) fn adopt(theirs: &Theirs) -> Answer<()> {
     let known = rules::describe(&[])?;
     let oid_of = |schema: &str, name: &str| -> Answer<Option<Oid>> {
@@ -497,7 +498,7 @@ pub(crate) fn adopt(theirs: &Theirs) -> Answer<()> {
     Ok(())
 }
 
-/// What differs between the rules here and another node's: one sentence for each table, and for the setting.
+/// The differences from another node's rules: one entry per table and kind of rule, and one for the setting.
 fn differences(theirs: &Theirs, theirs_name: &str) -> Answer<Vec<String>> {
     let here = rules::describe(&names(&theirs.described))?;
     let mut found = compare(&here, &theirs.described, theirs_name);
@@ -511,7 +512,7 @@ fn differences(theirs: &Theirs, theirs_name: &str) -> Answer<Vec<String>> {
     Ok(found)
 }
 
-/// Pure. Tables that only one side has do not count.
+/// Compares the rules of the tables that both nodes have.
 fn compare(here: &[Described], there: &[Described], theirs_name: &str) -> Vec<String> {
     let shown = |rules: &str| {
         if rules.is_empty() {
@@ -545,7 +546,7 @@ fn compare(here: &[Described], there: &[Described], theirs_name: &str) -> Vec<St
     found
 }
 
-/// For `ha.sub_create`: goes on, but says so.
+/// Warns if the provider's rules differ. `ha.sub_create` continues regardless.
 pub(crate) fn warn_of_differences(theirs: &Theirs, theirs_name: &str) -> Answer<()> {
     let found = differences(theirs, theirs_name)?;
     if !found.is_empty() {
@@ -564,7 +565,7 @@ pub(crate) fn warn_of_differences(theirs: &Theirs, theirs_name: &str) -> Answer<
 
 const SAME: &str = "Give all nodes the same rules, with ha.column_set_merge, ha.table_set_conflict and ha.conflict_resolution.";
 
-/// For `ha.doctor`.
+/// The `ha.doctor` check that a peer has the same rules.
 pub(crate) fn check_against(peer: &mut Peer, theirs_name: &str, name: String) -> Check {
     const WANTED: &str = "the same rules on both nodes";
     match ask(peer).and_then(|theirs| differences(&theirs, theirs_name)) {
@@ -574,7 +575,7 @@ pub(crate) fn check_against(peer: &mut Peer, theirs_name: &str, name: String) ->
     }
 }
 
-/// For `ha.doctor`: rules that are not carried out on this server.
+/// The `ha.doctor` check that every table with merge rules has a working trigger.
 pub(crate) fn check_triggers() -> Answer<Check> {
     let without = rules::without_trigger()?;
     Ok(Check::new(

@@ -17,7 +17,7 @@ use crate::pg::{server, spi};
 /// An archiver that has finished nothing for this long, while a file waits, counts as stalled.
 const STALLED: Duration = Duration::from_secs(30);
 
-/// All of them. A server without an archive and without such slots has none.
+/// All archive and slot checks. A server without an archive and without such slots has none.
 pub(super) fn all() -> Answer<Vec<Check>> {
     let mut checks = Vec::new();
     if archiver::is_enabled() {
@@ -33,7 +33,7 @@ pub(super) fn all() -> Answer<Vec<Check>> {
     Ok(checks)
 }
 
-/// Whether the archiver works off its queue.
+/// Whether the archiver is making progress.
 fn progress() -> Answer<Check> {
     let check = |ok, found: String| {
         Check::new(

@@ -1,4 +1,4 @@
-//! Whether a DSN leads where it should, and whether its role may do what links need.
+//! DSN checks: that a DSN reaches this server, and that its role has the privileges of a peer.
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
@@ -7,10 +7,10 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::libpq::Patience;
 use crate::pg::{server, spi};
 
-/// Connects and refuses unless the DSN leads back to this very server and database.
+/// Connects, and fails unless the DSN reaches this server and database.
 ///
 /// A system identifier proves nothing, since standbys and clones share it. So this transaction takes an advisory lock
-/// on a number that nobody can guess, and the session at the other end looks for it: locks exist in one running
+/// on a random key, and the session at the other end looks for it: locks exist in one running
 /// server and one database only.
 pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
     let key = spi::random_key()?;
@@ -79,7 +79,7 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
     Err(report.hint(hint))
 }
 
-/// Refuses unless the role at the other end may replicate and call what nodes call.
+/// Fails unless the connection's role has `REPLICATION` and is a member of `ha_replication`.
 pub(crate) fn require_role(peer: &mut Peer) -> Answer<()> {
     let rows = peer.query(
         "SELECT r.rolname::text, (r.rolsuper OR r.rolreplication)::text, \

@@ -1,4 +1,4 @@
-//! Checks for causes of lasting differences between nodes: missing triggers, and changes that were not sent.
+//! Checks for causes of permanent differences between nodes: missing triggers, and changes that were not sent.
 
 use super::server::Check;
 use crate::logical::catalog::membership::{self, extension_relation};

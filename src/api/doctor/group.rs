@@ -78,7 +78,7 @@ fn group_checks(own: &[Check]) -> Answer<Vec<Check>> {
     let timeout = guc::connect_timeout() * (1 + 2 * connections().count() as u32);
     let mut checks: Vec<Check> = members.iter().filter_map(dsn_check).collect();
     let mut faults = Vec::new();
-    // One that does not respond has failed the check of its state.
+    // An unresponsive member has already failed the check of its state.
     for member in members.iter().filter(|member| member.responds) {
         let name = |check: &str| format!("member \"{}\": {check}", member.name);
         let findings = match fetch(member, FindingsRequest { other_groups }, timeout) {
@@ -168,11 +168,11 @@ fn failover_check(candidates: &[CandidateRow], members: &[MemberInfo]) -> Check 
     )
 }
 
-/// Who would be chosen now, and why the others would not. On the primary a candidate's reason includes its findings.
+/// Each member's eligibility for promotion, with the reason. On the primary the reason includes the member's findings.
 pub(crate) fn explain_failover() -> Answer<Vec<CandidateRow>> {
     let members = members_of_primary()?;
     let request = FindingsRequest { other_groups: false };
-    // A member that does not answer in time is judged by what its controller reports.
+    // For a member that does not respond in time, only its controller's report is used.
     let findings: Vec<(&MemberInfo, Vec<Check>)> = members
         .iter()
         .filter(|member| member.responds)

@@ -1,4 +1,4 @@
-//! What `ha.doctor` looks at on a member of a group of several, besides what every node needs.
+//! Additional `ha.doctor` checks for a group with several members.
 
 mod settings;
 
@@ -15,7 +15,7 @@ use crate::pg::error::Answer;
 use crate::pg::libpq::Patience;
 use crate::pg::server;
 
-/// All of them.
+/// All member checks.
 pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
     let mut checks = super::server::member_checks();
     checks.push(survives());
@@ -34,15 +34,15 @@ pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
     Ok(checks)
 }
 
-/// A member whose state directory is lost while its data are kept has to be taken in anew. That is what happens where
-/// only the data directory is on a volume.
+/// Checks that the state directory is as durable as the data. A member that loses it has to be admitted again. This
+/// happens when only the data directory is on a volume.
 fn survives() -> Check {
     let (data, state) = (server::data_directory(), state_dir::directory());
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let kind = file_system(&state).unwrap_or_default();
     let passing = ["overlay", "aufs", "tmpfs", "ramfs"].contains(&kind.as_str());
     let together = device(&data).is_some() && device(&data) == device(&state);
-    // Another disk that lasts may be what somebody wanted.
+    // An explicitly configured directory on another persistent disk is taken as intended.
     let chosen = guc::state_directory().is_some() && !passing;
     Check::new(
         "state directory: survives",
@@ -77,7 +77,7 @@ fn file_system(path: &Path) -> Option<String> {
         .map(|(_, kind)| kind)
 }
 
-/// What carries replication, on whichever member is primary.
+/// Settings that limit replication on whichever member is primary.
 const ALIKE: [&str; 4] = [
     "max_replication_slots",
     "max_wal_senders",
@@ -85,7 +85,7 @@ const ALIKE: [&str; 4] = [
     "max_active_replication_origins",
 ];
 
-/// Whether another member can carry what this one can.
+/// Checks that another member has the same replication limits as this one.
 pub(super) fn alike(node: &Node) -> Check {
     const WANTED: &str = "the same room for replication as here";
     let name = format!("member \"{}\": settings", node.node_name);
@@ -121,9 +121,9 @@ pub(super) fn alike(node: &Node) -> Check {
     )
 }
 
-/// Whether the other members always get a session here: a primary that they cannot ask loses its lease.
+/// Checks that the other members can always connect. A primary that they cannot reach loses its lease.
 fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
-    // One for the link and two for streams and rewinds of each other member.
+    // Per other member: one control connection, and two for streaming and rewinds.
     let wanted = 3 * members.saturating_sub(1).max(1);
     let conninfo = parse_dsn(&local.dsn)?;
     let role = conninfo.get("user").unwrap_or_default().to_owned();
@@ -131,7 +131,7 @@ fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
         return Ok(Vec::new());
     };
     let enough = |limit: i32| usize::try_from(limit).map_or(true, |limit| limit >= wanted);
-    // They do not hold for superusers.
+    // Connection limits do not apply to superusers.
     let limits = found.is_superuser || enough(found.of_role) && enough(found.of_database);
     let room = found.is_superuser || usize::try_from(found.free).is_ok_and(|free| free >= wanted);
     let shown = |limit: i32| match limit {
@@ -171,7 +171,7 @@ fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
     ])
 }
 
-/// Whether a time, as a setting has it, is below five seconds.
+/// Whether a time setting is nonzero and below five seconds.
 fn is_short(time: &str) -> bool {
     let digits = time.trim_end_matches(|letter: char| !letter.is_ascii_digit());
     let unit = time.get(digits.len()..).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The checks of `ha.doctor` for what would stop a rewind or a re-clone.
+//! `ha.doctor` checks for obstacles to a rewind or a re-clone.
 
 use std::path::Path;
 

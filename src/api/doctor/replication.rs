@@ -1,4 +1,4 @@
-//! Checks that logical replication is whole: subscriptions, the quarantine and replication origins.
+//! Checks of logical replication: subscriptions, the quarantine and replication origins.
 
 use pgrx::spi::quote_literal;
 

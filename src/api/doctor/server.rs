@@ -1,5 +1,5 @@
-//! What a server must have to be a node: shared by `ha.doctor`, which lists all of it, and by `ha.node_create` and
-//! `ha.sub_create`, which refuse at the first thing that is missing.
+//! Server prerequisites of a node. `ha.doctor` lists all checks; `ha.node_create` and `ha.sub_create` fail at the first
+//! one that does not pass.
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
@@ -10,14 +10,14 @@ use crate::pg::server;
 /// The name of the check on the state directory.
 pub(super) const STATE_DIRECTORY: &str = "ha.state_directory";
 
-/// One thing that was looked at. Members send their failed checks to the primary in this form.
+/// The result of one check. Members send their failed checks to the primary in this form.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Check {
     pub(crate) name: String,
     pub(crate) ok: bool,
     pub(crate) found: String,
     pub(crate) wanted: String,
-    /// Empty where all is well.
+    /// Empty if the check passed.
     pub(crate) hint: String,
 }
 
@@ -38,7 +38,7 @@ impl Check {
         }
     }
 
-    /// A check that failed with a refusal.
+    /// A failed check, built from an error.
     pub(crate) fn failed(name: impl Into<String>, wanted: impl Into<String>, report: &Report) -> Check {
         let found = match report.detail_text() {
             Some(detail) => format!("{}: {detail}", report.message()),
@@ -48,14 +48,14 @@ impl Check {
     }
 }
 
-/// How much the server shall carry.
+/// The replication load that the server's settings must allow for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Load {
-    /// Flows from other nodes to this one.
+    /// Streams from other nodes to this one.
     pub(crate) subscriptions: usize,
-    /// Flows from this node to others.
+    /// Streams from this node to others.
     pub(crate) subscribers: usize,
-    /// Replication origins: one for each way on which changes come here, and for copies of each provider.
+    /// Replication origins: one per replication path, and one per provider for table sync.
     pub(crate) origins: usize,
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn server_checks(load: Load) -> Vec<Check> {
     let here = Settings(&server::setting);
     let origins = load.origins.max(load.subscriptions);
     let has_setting = server::version_number() >= 180_000;
-    // Before, one setting bounds both, each by itself.
+    // Before PostgreSQL 18, max_replication_slots limits slots and origins, each separately.
     let slots = load.subscribers.max(if has_setting { 0 } else { origins });
     let mut checks = provider_checks(&here, slots, load.subscribers);
     if has_setting {
@@ -77,7 +77,7 @@ pub(crate) fn server_checks(load: Load) -> Vec<Check> {
     checks
 }
 
-/// What a member of a group of several needs besides.
+/// The additional prerequisites in a group with several members.
 pub(crate) fn member_checks() -> Vec<Check> {
     let here = Settings(&server::setting);
     let rewinds = ["wal_log_hints", "data_checksums"]
@@ -106,12 +106,12 @@ pub(crate) fn member_checks() -> Vec<Check> {
     checks
 }
 
-/// What a subscription with the option two_phase needs.
+/// The prerequisite of the subscription option `two_phase`.
 pub(crate) fn can_prepare() -> Check {
     Settings(&server::setting).at_least("max_prepared_transactions", 1)
 }
 
-/// The checks on what a server needs to be subscribed to: this one, or a provider at the other end of a connection.
+/// The prerequisites of a provider. The settings are this server's or a peer's.
 pub(crate) fn provider_checks(settings: &Settings<'_>, slots: usize, senders: usize) -> Vec<Check> {
     let mut checks = vec![
         settings.exactly("wal_level", "logical"),
@@ -123,7 +123,7 @@ pub(crate) fn provider_checks(settings: &Settings<'_>, slots: usize, senders: us
     checks
 }
 
-/// Refuses at the first failed check. `place` says of which server it speaks where that is not this one.
+/// Returns the first failed check as an error. `provider` names the checked server if it is not this one.
 pub(crate) fn require(checks: Vec<Check>, place: Option<&str>) -> Answer<()> {
     match checks.into_iter().find(|check| !check.ok) {
         None => Ok(()),
@@ -143,7 +143,7 @@ pub(crate) fn require(checks: Vec<Check>, place: Option<&str>) -> Answer<()> {
 }
 
 fn line_to_set(name: &str, value: &str) -> String {
-    // A standby with less than its primary stops replaying.
+    // A standby stops replaying if its value is lower than the primary's.
     let order = if matches!(name, "max_worker_processes" | "max_wal_senders") {
         " (in a group: each member, standbys first)"
     } else {
@@ -152,7 +152,7 @@ fn line_to_set(name: &str, value: &str) -> String {
     format!("Add this line to postgresql.conf and restart the server{order}: {name} = {value}")
 }
 
-/// A server's settings: by name, where it knows them.
+/// A lookup of a server's settings by name. It returns `None` for an unknown setting.
 pub(crate) struct Settings<'s>(pub(crate) &'s dyn Fn(&str) -> Option<String>);
 
 impl Settings<'_> {

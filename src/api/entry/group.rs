@@ -1,4 +1,4 @@
-//! The functions PostgreSQL calls by name that are about the local group; see [`group`].
+//! Entry points of the SQL functions for the local group; see [`group`].
 #![allow(unsafe_code)]
 #![allow(
     clippy::type_complexity,

@@ -1,4 +1,4 @@
-//! What a server must be to become a witness, and to be the one that it was.
+//! Validation of a witness's server, when the witness is registered and when its DSN changes.
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
@@ -10,9 +10,9 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::libpq::Patience;
 use crate::pg::server;
 
-/// What the server at the end of a DSN tells of itself.
+/// The server that a DSN reaches.
 struct Found {
-    /// How messages call it.
+    /// Its name in messages.
     name: String,
     system_identifier: String,
 }
@@ -23,7 +23,7 @@ fn refused(message: &str, found: String, hint: impl Into<String>) -> Report {
         .hint(hint)
 }
 
-/// Looks at a server that is to be the witness of this name; its system identifier, or why it cannot be.
+/// Checks that a server can become the witness of this name, and returns its system identifier.
 pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
     const MESSAGE: &str = "the DSN leads to a server that cannot be a witness";
     let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
@@ -74,7 +74,7 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
     Ok(found.system_identifier)
 }
 
-/// Refuses unless the DSN leads to this witness.
+/// Fails unless the DSN reaches this witness.
 pub(crate) fn is_at(witness: &Node, dsn: &str) -> Answer<()> {
     let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
     let found = look(&mut peer)?;
@@ -92,7 +92,7 @@ pub(crate) fn is_at(witness: &Node, dsn: &str) -> Answer<()> {
     .hint("Pass the connection string by which this server reaches the witness."))
 }
 
-/// A server with the library and, in the DSN's database, the extension.
+/// Identifies a server. Fails unless it has loaded the library and has the extension in the DSN's database.
 fn look(peer: &mut Peer) -> Answer<Found> {
     const MESSAGE: &str = "the DSN leads to a server without pg_ha";
     let name = peer.name().to_owned();

@@ -1,4 +1,4 @@
-//! Whether a database may be dropped, renamed, moved or copied, and whether the extension may be dropped.
+//! Checks that run before a database is dropped, renamed, moved or copied, and before the extension is dropped.
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
@@ -10,7 +10,7 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::server;
 use crate::shmem;
 
-/// DROP DATABASE, run in another one: refused while it is a node's.
+/// Rejects DROP DATABASE for the node's database. Runs in another database.
 pub(crate) fn database(oid: u32) -> Answer<()> {
     let Some(identity) = identity::current()? else {
         return Ok(());
@@ -47,7 +47,7 @@ pub(crate) fn database(oid: u32) -> Answer<()> {
     )))
 }
 
-/// A command that PostgreSQL runs only while nobody is connected to the database.
+/// A command that PostgreSQL runs only while no other session is connected to the database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exclusive {
     Rename,
@@ -55,8 +55,8 @@ pub(crate) enum Exclusive {
     UseAsTemplate,
 }
 
-/// Refused for the node's database, to which pg_ha's workers are always connected. PostgreSQL would wait for five seconds
-/// and then blame "other users".
+/// Rejects such a command for the node's database, to which pg_ha's workers are always connected. PostgreSQL would wait
+/// for five seconds and then blame "other users".
 pub(crate) fn exclusive_use(oid: u32, command: Exclusive) -> Answer<()> {
     let Some(identity) = identity::current()?.filter(|identity| identity.database_oid == oid) else {
         return Ok(());
@@ -97,7 +97,7 @@ pub(crate) fn exclusive_use(oid: u32, command: Exclusive) -> Answer<()> {
     }))
 }
 
-/// DROP EXTENSION pg_ha in this database: refused while it is a node, or something would be left behind.
+/// Rejects DROP EXTENSION pg_ha while this database is a node or has subscriptions or pg_ha slots.
 pub(crate) fn extension() -> Answer<()> {
     let refuse = |detail: String, hint: String| {
         Err(Report::new(

@@ -1,4 +1,5 @@
-//! `ha.node_exchange`: what a node answers to others that want to know which nodes it knows, see [`exchange`].
+//! `ha.node_exchange`: the server side of the handshake in which two nodes exchange their node catalogs. The client
+//! side is [`crate::node::peer::handshake`].
 
 use std::collections::HashSet;
 
@@ -62,7 +63,7 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
         .map_err(|error| invalid("answer", &error))
 }
 
-/// Undoes what an earlier call added, as far as nothing relies on it by now.
+/// Removes nodes that an earlier call added, unless a subscription or slot now depends on them.
 fn forget(uids: &[String], local: &Node) -> Answer<()> {
     if uids.is_empty() {
         return Ok(());

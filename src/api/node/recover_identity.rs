@@ -1,5 +1,5 @@
-//! A stand-alone node whose server has lost its state directory: its database is whole, and knows who it was. Whether this
-//! server is still that node only its administrator can say, since a copy of the data looks the same.
+//! Identity recovery for a stand-alone node that lost its state directory. The catalog still describes the node. Only
+//! the administrator can confirm that this server is that node, because a copy of the data looks the same.
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
@@ -12,7 +12,7 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::{server, xact};
 use crate::{guc, shmem};
 
-/// The node that this server was, where it is none now and the catalog leaves no doubt.
+/// The node that this server was, if it has no identity and exactly one catalog row matches.
 pub(crate) fn former(name: Option<&str>) -> Answer<Option<Node>> {
     if server::in_recovery() || identity::current()?.is_some() {
         return Ok(None);
@@ -27,7 +27,7 @@ pub(crate) fn former(name: Option<&str>) -> Answer<Option<Node>> {
     Ok(found.next().filter(|_| found.next().is_none()))
 }
 
-/// Makes this server that node again. The controller founds its group anew, as another generation.
+/// Restores the node's identity. The controller then bootstraps the group again, in a new generation.
 pub(crate) fn regain(node: &Node) -> Answer<String> {
     let name = node.node_name.clone();
     if let Some(configured) = guc::node_name().filter(|configured| *configured != name) {

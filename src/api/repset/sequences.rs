@@ -57,7 +57,7 @@ fn require_sequence(relation: Option<Oid>) -> Answer<Relation> {
     }
 }
 
-/// Adds a sequence to a set; its value is told at once if `synchronize_data` is set, else with the next look at it.
+/// Adds a sequence to a set. Its value is sent at once with `synchronize_data`, otherwise at the next periodic check.
 pub(crate) fn repset_add_seq(
     set_name: Option<String>,
     relation: Option<Oid>,
@@ -87,7 +87,7 @@ pub(crate) fn repset_add_seq(
     Ok(true)
 }
 
-/// Takes a sequence out of a set.
+/// Removes a sequence from a set.
 pub(crate) fn repset_remove_seq(set_name: Option<String>, relation: Option<Oid>) -> Answer<bool> {
     let set = require(set_name)?;
     let relation = require_sequence(relation)?;
@@ -112,7 +112,7 @@ fn not_in_a_set(relation: &Relation, set: Option<&str>) -> Report {
     .hint("SELECT * FROM ha.replication_set_sequences shows which sequences are in which sets.")
 }
 
-/// Tells subscribers how far a sequence is, with the current transaction; false if it has not been used yet.
+/// Sends a sequence's value to subscribers with the current transaction. False if the sequence has not been used yet.
 pub(crate) fn sync_seq(relation: Option<Oid>) -> Answer<bool> {
     let relation = require_sequence(relation)?;
     refuse_in_recovery("send the value of a sequence")?;
@@ -129,8 +129,8 @@ pub(crate) struct Wanted {
     published: bool,
 }
 
-/// How far the sequences in these sets are on the provider. `of_columns`: also those that columns of the sets' tables
-/// draw from.
+/// Fetches the provider's values of the sequences in these sets. With `of_columns`, also of the sequences owned by
+/// columns of the sets' tables.
 pub(crate) fn ask(peer: &mut Peer, sets: &[String], of_columns: bool) -> Answer<Vec<Wanted>> {
     let sets: Vec<String> = sets.iter().map(pgrx::spi::quote_literal).collect();
     let rows = peer.query(
@@ -166,7 +166,8 @@ pub(crate) fn ask(peer: &mut Peer, sets: &[String], of_columns: bool) -> Answer<
         .collect())
 }
 
-/// Sets the sequences here to at least these values. One that only a column draws from may be missing, or be another one.
+/// Advances the local sequences to at least these values. A sequence that is in no set is skipped if it is missing here
+/// or runs in the other direction.
 pub(crate) fn set_all(wanted: &[Wanted]) -> Answer<()> {
     for sequence in wanted {
         match sequences::set(&sequence.value) {

@@ -36,7 +36,7 @@ pub(crate) fn require_relation(relation: Option<Oid>) -> Answer<Relation> {
     })
 }
 
-/// Why a relation can never be in a set, whatever set it is.
+/// The error for a relation that cannot be in any set.
 pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
     let name = relation.quoted();
     let refuse = |code, what: String, detail: &str, hint: &str| {
@@ -206,7 +206,7 @@ pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
     Ok(true)
 }
 
-/// Changes of tables that are not in the WAL are sent by nobody, whatever a set wants of them.
+/// The error for the first unlogged table. Its changes are not in the WAL, so they cannot be replicated.
 fn unlogged(tables: &[Relation]) -> Option<Report> {
     let name = tables.iter().find(|table| table.persistence != 'p')?.quoted();
     Some(
@@ -219,9 +219,8 @@ fn unlogged(tables: &[Relation]) -> Option<Report> {
     )
 }
 
-/// Refuses what would make a table's changes unusable: that they are not in the WAL, no key to find rows by, a column
-/// list without the key, a filter that cannot be evaluated on the old row. For a partitioned table, in each of its
-/// partitions too.
+/// Checks that the set can replicate the table and each of its partitions. It must be logged. For updates and deletes
+/// it needs a replica identity, which the column list must include and to which the row filter is limited.
 pub(super) fn require_shape(
     relation: &Relation,
     member: &Member,
@@ -329,7 +328,7 @@ fn require_columns(relation: &Relation, columns: Vec<Option<String>>) -> Answer<
         .hint("Name columns that exist and are not generated."))
 }
 
-/// What became of one table.
+/// The result for one table.
 pub(crate) struct Outcome {
     pub(crate) relation: Oid,
     /// The set it is in now, if any.
@@ -395,7 +394,7 @@ fn visible(tables: Vec<Relation>, path: &[u32]) -> Vec<Relation> {
         .collect()
 }
 
-/// Adds what can be added. A partition whose root is among the tables comes with its root.
+/// Adds the eligible tables. A partition is skipped if its root is among the tables, because the root covers it.
 fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> Answer<Vec<Outcome>> {
     let oids: HashSet<Oid> = tables.iter().map(|table| table.oid).collect();
     let fallback = repsets::by_name(INSERT_ONLY)?;
@@ -500,7 +499,7 @@ pub(crate) fn repset_add_all_tables(
     Ok(true)
 }
 
-/// Takes a table out of a set.
+/// Removes a table from a set.
 pub(crate) fn repset_remove_table(set_name: Option<String>, relation: Option<Oid>) -> Answer<bool> {
     let set = require(set_name)?;
     let relation = require_relation(relation)?;
@@ -520,8 +519,8 @@ pub(crate) fn repset_remove_table(set_name: Option<String>, relation: Option<Oid
     .hint("SELECT * FROM ha.replication_set_tables shows which tables are in which sets."))
 }
 
-/// Refuses a change of a table's definition after which a set could not send it as it is told to. Decoding reads old
-/// definitions as they were: what is broken once stays broken for the changes made meanwhile.
+/// Rejects a change of a table's definition after which the set could not replicate it. Decoding uses historic
+/// definitions, so a later fix would not help the changes made in between.
 pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> Answer<()> {
     let (Some(set), Some(oid)) = (repsets::by_id(arguments::required("set_id", set_id)?)?, relation) else {
         return Ok(());
@@ -545,7 +544,8 @@ pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> 
         return Ok(());
     };
     let (code, hint) = match refusal.code() {
-        // A partition can be made so that it has this, unlike a key: it is refused without.
+        // Unlike a replica identity, this can be set when a partition is created. So it gets a SQLSTATE that the event
+        // trigger does not downgrade to a warning.
         Code::ERRCODE_WRONG_OBJECT_TYPE => (
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             "Let it be logged, or take the table out of the set first with ha.repset_remove_table.",

@@ -16,7 +16,7 @@ pub(crate) struct EventRow {
     pub(crate) details: Value,
 }
 
-/// Microseconds from 1970 to 2000, where PostgreSQL begins to count.
+/// Microseconds from the Unix epoch (1970) to PostgreSQL's (2000).
 const POSTGRES_EPOCH: i64 = 946_684_800_000_000;
 
 /// All events that are kept, oldest first.

@@ -37,7 +37,7 @@ pub(crate) fn require(name: Option<String>) -> Answer<Subscription> {
     })
 }
 
-/// Ends a subscription.
+/// Drops a subscription.
 pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<bool> {
     let if_exists = arguments::required("if_exists", if_exists)?;
     let name = arguments::required("subscription_name", name)?;
@@ -60,7 +60,7 @@ pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<
     Ok(true)
 }
 
-/// What is kept here of the provider's prepared transactions goes with the subscription.
+/// Warns that the provider's prepared transactions that were deferred here are discarded with the subscription.
 fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
     let lost = prepared::kept_gids(subscription.id)?;
     if lost.is_empty() {
@@ -87,8 +87,8 @@ fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
     Ok(())
 }
 
-/// What is pending in quarantine can be applied by nobody any more, nor does it come again. That is refused where another
-/// subscription may have left it out for this one's sake, and would go on without it.
+/// Warns that pending quarantined transactions can no longer be applied and will not be sent again. Fails instead if an
+/// overlapping subscription may have skipped them as duplicates, because it would continue without them.
 fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
     let pending = exceptions::count_pending(subscription.id)?;
     if pending > 0
@@ -129,8 +129,8 @@ fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
     Ok(())
 }
 
-/// What is prepared here for the provider's transactions stays, with its locks: whether it shall count is for somebody
-/// to say who knows what became of them there.
+/// Warns that transactions prepared here for the provider remain, with their locks. The administrator must finish them
+/// according to their outcome on the provider.
 fn warn_of_prepared(subscription: &Subscription) -> Answer<()> {
     let left = prepared::local_gids(&commit::gid_prefix(subscription.id))?;
     if left.is_empty() {
@@ -153,7 +153,8 @@ fn warn_of_prepared(subscription: &Subscription) -> Answer<()> {
     Ok(())
 }
 
-/// In a copy of a node's database, or where the identity was lost: the slot may be another database's by now.
+/// Warns that the slot is not dropped. This database is a copy of a node or has lost its identity, so the slot may
+/// belong to another database.
 fn leave_slot_alone(subscription: &Subscription) {
     Report::new(
         Code::ERRCODE_WARNING,
@@ -214,12 +215,12 @@ fn stop(subscription: &Subscription) -> bool {
     stopped
 }
 
-/// Lets a subscription run.
+/// Enables a subscription.
 pub(crate) fn sub_enable(name: Option<String>) -> Answer<bool> {
     set_enabled(require(name)?, true)
 }
 
-/// Stops a subscription.
+/// Disables a subscription.
 pub(crate) fn sub_disable(name: Option<String>) -> Answer<bool> {
     set_enabled(require(name)?, false)
 }
@@ -249,8 +250,8 @@ fn set_enabled(subscription: Subscription, enabled: bool) -> Answer<bool> {
     Ok(true)
 }
 
-/// Adds one of the provider's sets. The provider is asked whether it has it, and which tables come with it if these are
-/// to be copied (None: if those that came with the subscription were).
+/// Adds one of the provider's sets to a subscription, and requests copies of the new tables if `synchronize_data` is
+/// set. `None` means the value that the subscription was created with.
 pub(crate) fn sub_add_repset(
     name: Option<String>,
     set: Option<String>,
@@ -272,7 +273,7 @@ pub(crate) fn sub_add_repset(
     let to_copy = if copy {
         let known = tablesync::published(&mut peer, &subscription.replication_sets, None)?;
         let mut found = tablesync::published(&mut peer, &sets, None)?;
-        // What the subscription receives already stays as it is.
+        // Tables that the subscription already receives are not copied.
         found.retain(|table| {
             !known
                 .iter()
@@ -290,7 +291,7 @@ pub(crate) fn sub_add_repset(
     Ok(true)
 }
 
-/// Takes a set out.
+/// Removes a set from a subscription.
 pub(crate) fn sub_remove_repset(name: Option<String>, set: Option<String>) -> Answer<bool> {
     let set = arguments::required_name("replication_set", set)?;
     let subscription = require(name)?;
@@ -332,7 +333,7 @@ fn set_sets(subscription: &Subscription, sets: Vec<String>) -> Answer<()> {
     Ok(())
 }
 
-/// Has the transaction that ends at a position of the provider passed over; without a position, none.
+/// Requests that the transaction ending at this provider LSN be skipped. `None` cancels the request.
 pub(crate) fn sub_skip_lsn(name: Option<String>, lsn: Option<u64>) -> Answer<bool> {
     let subscription = require(name)?;
     if let Some(lsn) = lsn.map(Lsn) {

@@ -1,4 +1,4 @@
-//! `ha.asked_row`: a row of a replicated table, for a subscriber that lacks a large value of it.
+//! `ha.asked_row`: fetches a row of a replicated table for a subscriber that lacks one of its unchanged TOAST values.
 
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -6,7 +6,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use crate::logical::output::fetch_row::{self, AskedError, AskedRow};
 use crate::pg::error::{Answer, Report};
 
-/// The SQL function: the row, and the table under which its versions stand.
+/// Returns the row, and the table under which its row versions are recorded.
 pub(crate) fn asked_row(
     relation: &str,
     columns: &[String],

@@ -1,5 +1,7 @@
-//! Before anybody's changes come to a node that nobody's came to: what it deletes is remembered from then on, so that an older
-//! change that arrives later does not bring a row back. What it deleted before has to be known to who sends them.
+//! Preparation for a node's first subscription.
+//!
+//! A node records tombstones only while it has subscriptions. Its earlier deletes must therefore reach the provider
+//! before the slot is created. Otherwise an older change from the provider could bring a deleted row back.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +15,11 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::slot::view;
 use crate::pg::{latch, origin, server, spi};
 
-/// Between two looks at the transactions that run.
+/// How often running transactions are polled.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Where the provider of the first subscription gets this node's changes: waits until it has all deletes that were not remembered.
-/// What it has written before is not sent.
+/// If the provider subscribes to this node, waits until it has all deletes that left no tombstone. The provider's
+/// changes from before that point are not sent, because the slot is created afterwards.
 pub(crate) fn tell(provider: &Node) -> Answer<()> {
     let readers = view::confirmed_by(&slots::prefix(provider.node_id))?;
     if readers.is_empty() {
@@ -47,7 +49,7 @@ pub(crate) fn tell(provider: &Node) -> Answer<()> {
             Some(end),
             Some(guc::connect_timeout()),
         )? {
-            // It may be disabled, or delay what it gets.
+            // Its subscription may be disabled or have an apply delay.
             Report::new(
                 Code::ERRCODE_WARNING,
                 format!("node \"{}\" has not applied all of this node's changes yet", provider.node_name),

@@ -1,4 +1,4 @@
-//! The argument and option `forward_origins`: whose changes a subscription receives besides the provider's own.
+//! Validation of `forward_origins`, the nodes whose changes a subscription receives in addition to the provider's own.
 
 use pg_ha_replication::origin::forwarding::ALL;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -8,7 +8,7 @@ use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Answer, Report};
 use crate::pg::libpq::Patience;
 
-/// Refuses names that the provider knows no node by, and those whose changes come, or stay away, in any case.
+/// Rejects nodes that the provider does not know, the provider itself (always sent) and the local node (never sent).
 pub(crate) fn require(wanted: &[String], known_there: &[String], provider: &str, local: &str) -> Answer<()> {
     let refuse = |message: String, detail: String| {
         Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
@@ -47,7 +47,7 @@ pub(crate) fn require(wanted: &[String], known_there: &[String], provider: &str,
     Ok(())
 }
 
-/// As [`require`], for a subscription that exists: asks its provider.
+/// Like [`require`], for an existing subscription: fetches the node names from its provider.
 pub(super) fn require_at(dsn: &str, wanted: &[String], provider: &str, local: &str) -> Answer<()> {
     if wanted.iter().all(|name| name == ALL) {
         return Ok(());

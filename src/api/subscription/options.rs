@@ -1,6 +1,6 @@
 //! `ha.sub_alter_options`.
 //!
-//! The workers of the subscription start over with the new options once the transaction commits.
+//! The subscription's workers restart with the new options once the transaction commits.
 
 use pg_ha_replication::subscription_options::{KEYS, SubscriptionOptionError};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -15,12 +15,12 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::{server, xact};
 use crate::shmem;
 
-/// Keys whose feature does not exist yet: they can only be set back to their default.
+/// Options that are not implemented yet. They accept only their default.
 const NOT_YET: [&str; 1] = ["workers"];
 
 const MAX_PREPARED: &str = "max_prepared_transactions";
 
-/// Changes options of a subscription; false if they were so already.
+/// Changes options of a subscription. Returns false if nothing changed.
 pub(crate) fn sub_alter_options(name: Option<String>, options: Option<Value>) -> Answer<bool> {
     let change = arguments::required("options", options)?;
     let subscription = alter::require(name)?;
@@ -67,12 +67,12 @@ pub(crate) fn sub_alter_options(name: Option<String>, options: Option<Value>) ->
     Ok(true)
 }
 
-/// Microseconds of a delay that can be waited for.
+/// Parses an apply delay into microseconds.
 fn apply_delay(text: &str) -> Answer<i64> {
     checked_delay(subscriptions::interval_length(text)?, text)
 }
 
-/// A length in microseconds, if there is one and it can be waited for.
+/// Rejects a negative or infinite (`None`) delay.
 pub(super) fn checked_delay(length: Option<i64>, given: &str) -> Answer<i64> {
     match length {
         Some(length) if length >= 0 => Ok(length),
@@ -85,7 +85,7 @@ pub(super) fn checked_delay(length: Option<i64>, given: &str) -> Answer<i64> {
     }
 }
 
-/// Prepared transactions can be taken as such where some can be prepared, and for good.
+/// `two_phase` needs `max_prepared_transactions`, and cannot be turned off again.
 fn require_two_phase(before: bool, after: bool) -> Answer<()> {
     if before && !after {
         return Err(Report::new(
@@ -132,7 +132,7 @@ fn require_supported(change: &Value) -> Answer<()> {
     }
 }
 
-/// Whether an option, which has been checked, has the value that it has by itself.
+/// Whether a validated option has its default value.
 fn is_default(key: &str, value: &Value) -> bool {
     match key {
         "workers" => value == &json!(1) || value.is_null(),

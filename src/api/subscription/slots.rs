@@ -9,8 +9,8 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::libpq::Patience;
 use crate::{guc, pg};
 
-/// What the names of all slots that a subscriber has on its providers begin with; nothing begins with what an id out
-/// of range, which the catalog cannot hold, gives.
+/// The name prefix of all slots of a subscriber. An id out of range, which the catalog cannot hold, gives a prefix that
+/// matches no slot.
 pub(crate) fn prefix(subscriber_node_id: i32) -> String {
     node_id(subscriber_node_id).map_or_else(|_| "(none)".to_owned(), slot_name::prefix)
 }
@@ -25,14 +25,13 @@ fn node_id(number: i32) -> Answer<NodeId> {
         .map_err(|error| Report::new(Code::ERRCODE_DATA_CORRUPTED, error.to_string()))
 }
 
-/// Makes the slot; returns the position that it begins at. One of that name that nobody reads from is a leftover and
-/// made anew.
+/// Creates the slot and returns its start LSN. An inactive slot of that name is an orphan and is dropped first.
 ///
 /// The provider waits for the transactions that run on it, so that this may take long; the caller must not have an
 /// xid by then, or two nodes that subscribe to each other would wait for one another.
 ///
-/// From the moment in which the slot may exist and be this call's, the note in `durable::leftovers` says so. (When
-/// the wait is cut short the provider goes on making the slot, so it may be there or come.)
+/// The pending cleanup entry is marked as soon as this call may have created the slot. If the wait is interrupted the
+/// provider continues, so the slot may exist already or appear later.
 pub(crate) fn create(dsn: &str, slot: &str) -> Answer<u64> {
     let mut peer = Peer::connect(dsn, Purpose::Replication, Patience::Interruptible)?;
     let existing = peer.simple(&format!(
@@ -60,7 +59,7 @@ pub(crate) fn create(dsn: &str, slot: &str) -> Answer<u64> {
         Ok(made) => begins_at(made, slot)?,
         Err(error) => {
             if matches!(error, PeerError::Server { .. }) {
-                // The provider has made nothing; a slot of that name would be somebody else's.
+                // The provider created nothing, so a slot of that name would not be ours.
                 pending_cleanup::set_slot_made(dsn, slot, false)?;
             }
             return Err(not_made(error));
@@ -86,25 +85,26 @@ fn not_made(error: PeerError) -> Report {
     .hint("Look for long transactions there in pg_stat_activity, or allow more time with ha.slot_timeout.")
 }
 
-/// A temporary slot that is there before the one that is wanted, so that the latter can always be read.
+/// A temporary slot that is created before the real one, to ensure that the real one can be decoded.
 ///
-/// Whoever reads a new slot begins where its making began, and finds out anew which transactions changed the catalog.
-/// PostgreSQL (seen on 15.20, with all output plugins) then misses some of those that ended before the slot was ready.
-/// A transaction that began in the meantime and writes to a table that one of them had emptied or rewritten cannot be
-/// decoded, ever: "could not map filenode … to relation OID". With transactions that do nothing else, that met two of
-/// three slots. But where another slot has left its snapshot on disk, a reader takes that one, and it is whole. So this
-/// slot reads over the place where the wanted one begins.
+/// Decoding of a new slot starts where its creation began, and rebuilds the list of transactions that changed the
+/// catalog. PostgreSQL (15.20, with any output plugin) then misses some that ended before the slot was ready. If one of
+/// them truncated or rewrote a table, a transaction that began meanwhile and writes to that table can never be decoded:
+/// "could not map filenode … to relation OID". A workload of only such transactions breaks two slots in three.
+///
+/// A snapshot that another slot has serialized to disk is complete, and decoding prefers it. So the helper slot is
+/// advanced past the start of the real one.
 struct Forerunner {
     peer: Peer,
     slot: String,
 }
 
 impl Forerunner {
-    /// None where the provider has no room for another slot: most slots are sound without it.
+    /// Returns `None` if the provider has no free slot. Most slots work without a helper.
     fn make(dsn: &str) -> Answer<Option<Self>> {
         // SQL, since that takes none of the provider's walsenders.
         let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
-        // That of an earlier try which was interrupted may still be there, for as long as transactions run.
+        // A unique name: the helper of an interrupted attempt may exist for as long as transactions run.
         let slot = format!("ha_forerunner_{:x}", pg::now());
         let command = format!(
             "SET lock_timeout = 0; SET statement_timeout = 0; \
@@ -117,7 +117,7 @@ impl Forerunner {
         }
     }
 
-    /// Up to the position at which the wanted slot is ready. The slot goes with the connection.
+    /// Advances to the start LSN of the real slot. The helper is dropped when the connection closes.
     fn read_to(mut self, position: u64) -> Answer<()> {
         let command = format!(
             "SELECT pg_catalog.pg_replication_slot_advance({}, '{}')",
@@ -132,7 +132,7 @@ impl Forerunner {
 /// configuration_limit_exceeded: "all replication slots are in use".
 const NO_ROOM: &str = "53400";
 
-/// The position in the answer to CREATE_REPLICATION_SLOT: name, position, and what does not matter here.
+/// The LSN in the result of CREATE_REPLICATION_SLOT, which is its second column.
 fn begins_at(made: Vec<Vec<Option<String>>>, slot: &str) -> Answer<u64> {
     let position = made.into_iter().flatten().flatten().nth(1);
     position
@@ -149,7 +149,7 @@ fn begins_at(made: Vec<Vec<Option<String>>>, slot: &str) -> Answer<u64> {
         })
 }
 
-/// Says which slot is left where, and how to drop it.
+/// Warns that a slot remains on the provider, and explains how to drop it.
 pub(crate) fn warn_left(slot: &str, provider: &str, error: PeerError) {
     let reason = Report::from(error);
     let detail = match reason.detail_text() {

@@ -1,4 +1,5 @@
-//! `ha.sub_resync_table`, `ha.sub_wait_for_sync`, and which tables a new subscription copies.
+//! Table sync functions: `ha.sub_resync_table`, `ha.sub_cancel_copy`, `ha.sub_wait_for_sync`, and the initial copy of a
+//! new subscription.
 
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
@@ -20,8 +21,8 @@ use crate::pg::libpq::Patience;
 use crate::pg::{bgworker, latch, relation, xact};
 use crate::shmem::{self, Status, subscription, tablesync};
 
-/// The tables that the provider publishes in these sets, under the names under which it sends them, with what it
-/// expects them to hold. `only`: this one alone.
+/// The tables that the provider publishes in these sets, under their published names, with size estimates. `only`
+/// limits the result to one table.
 pub(crate) fn published(
     peer: &mut Peer,
     sets: &[String],
@@ -64,7 +65,7 @@ pub(crate) fn published(
         .collect())
 }
 
-/// Notes that a new subscription copies these tables.
+/// Requests the initial copy of these tables.
 pub(super) fn ask_for_all(subscription_id: i32, found: &[NewTable]) -> Answer<()> {
     for table in found {
         tables::ask(subscription_id, table, ExistingRows::Refuse, None)?;
@@ -72,7 +73,7 @@ pub(super) fn ask_for_all(subscription_id: i32, found: &[NewTable]) -> Answer<()
     Ok(())
 }
 
-/// The definitions of the provider's database.
+/// Dumps the schema of the provider's database.
 pub(super) fn structure(dsn: &str) -> Answer<String> {
     let roles = crate::pg::spi::roles()?;
     schema_dump::dump(dsn, &roles).map_err(|error| {
@@ -88,7 +89,7 @@ pub(super) fn structure(dsn: &str) -> Answer<String> {
     })
 }
 
-/// Makes here what the provider's database consists of; all or nothing, since it is part of the transaction.
+/// Restores the provider's schema. This is atomic, because it runs in the caller's transaction.
 pub(super) fn create_structure(script: &str) -> Answer<()> {
     explaining(
         |code, words| {
@@ -107,7 +108,7 @@ pub(super) fn create_structure(script: &str) -> Answer<()> {
     Ok(())
 }
 
-/// Copies a table anew.
+/// Requests a new copy of a table.
 pub(crate) fn sub_resync_table(
     name: Option<String>,
     relation: Option<Oid>,
@@ -174,7 +175,7 @@ pub(crate) fn sub_resync_table(
     Ok(true)
 }
 
-/// Refuses while a copy of the table runs: that one would end as this one's.
+/// Fails while the table is being copied, because the end of that copy would also complete the new request.
 fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &str) -> Answer<()> {
     let running = tables::id_of(subscription.id, schema, name)?
         .is_some_and(|table_id| tablesync::find(subscription.id, table_id).is_some());
@@ -192,7 +193,7 @@ fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &s
     .hint("Wait for it with ha.sub_wait_for_sync, or end it with ha.sub_disable."))
 }
 
-/// Gives up the copy of a table, which need not exist here or there.
+/// Cancels the copy of a table. The table need not exist on either node.
 pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> Answer<bool> {
     let table = arguments::required("table_name", table)?;
     let subscription = alter::require(name)?;
@@ -232,7 +233,7 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
         .warn();
     }
     xact::after_commit(move || {
-        // It may be at work for hours on what nobody wants.
+        // The worker could otherwise continue the cancelled copy for hours.
         if let Some(copy) = tablesync::find(subscription.id, table_id) {
             latch::terminate(copy.pid.load(Acquire));
         }
@@ -250,7 +251,7 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
     Ok(true)
 }
 
-/// Where the provider's WAL ends, or where it ended when it was heard of last.
+/// The end of the provider's WAL, or its last reported position if the provider is unreachable.
 fn written_there(subscription: &Subscription) -> u64 {
     let heard = subscription::find(subscription.id).map_or(0, |place| place.provider_lsn.load(Acquire));
     let now = Peer::connect(&subscription.provider_dsn, Purpose::Sql, Patience::Interruptible)
@@ -312,7 +313,7 @@ pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>)
         if left.is_some_and(|left| left.is_zero()) {
             return Ok(false);
         }
-        // Each look reads all tables that are due, and thousands of them are not done in a moment.
+        // Each poll reads all pending tables, and thousands of them take a while anyway.
         pause = pause.max(Duration::from_micros(100 * unready.unsigned_abs()).min(Duration::from_secs(1)));
         latch::pause(left.map_or(pause, |left| pause.min(left)));
         pause = (pause * 2).min(Duration::from_millis(100));

@@ -1,4 +1,4 @@
-//! `ha.wait_slot_confirm_lsn`: waits on the provider until subscribers have a position.
+//! `ha.wait_slot_confirm_lsn`: waits on the provider until subscribers have confirmed an LSN.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use crate::pg::error::{Answer, Report};
 use crate::pg::slot::view;
 use crate::pg::{self, latch, origin, server, spi};
 
-/// Longest pause between two looks at the slots.
+/// The longest interval between two polls of the slots.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Waits until the consumers of the slot, or of all slots of pg_ha, have confirmed `target` (by default the end of the
-/// durable WAL as of now); false when the time is over first.
+/// durable WAL as of now). Returns false on timeout.
 pub(crate) fn wait_slot_confirm_lsn(
     slot_name: Option<String>,
     target: Option<u64>,
@@ -33,8 +33,8 @@ pub(crate) fn wait_slot_confirm_lsn(
         if slots.iter().all(|slot| slot.position >= Some(target)) {
             return Ok(true);
         }
-        // Subscribers that nothing was sent to for a while confirm in steps; a message in the stream makes them do it
-        // at once. It has to come after the position.
+        // An idle subscriber confirms only periodically. A message in the stream makes it confirm at once, provided
+        // that the message follows the target.
         if !asked && end_of_wal() >= target {
             asked = true;
             ask_for_confirmation()?;

@@ -1,8 +1,8 @@
-//! `ha.sync_event`: a marker in the local node's stream; `ha.wait_for_sync_event`: until everything before one is here.
+//! Sync events. `ha.sync_event` writes a marker into the local stream, and `ha.wait_for_sync_event` waits on a
+//! subscriber until everything before the marker is applied.
 //!
-//! What a third node forwards does not bring its origin's markers along. So where an origin's changes come that way, the
-//! node that forwards them is asked to wait for the marker, and then for one of its own, which follows in its stream what
-//! it has applied.
+//! Markers are not forwarded. For a forwarded origin, the subscriber asks the forwarding node to wait for the marker
+//! and then write its own, which follows the forwarded changes in its stream.
 
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
@@ -21,10 +21,10 @@ use crate::pg::libpq::Patience;
 use crate::pg::{latch, origin, server, spi};
 use crate::shmem::subscription;
 
-/// Longest time that another node is asked to wait before it answers.
+/// The longest time that another node is asked to wait in one call.
 const QUESTION: Duration = Duration::from_secs(1);
 
-/// Writes the marker, waits until it is on disk (nothing sends what is not), and returns where it ends.
+/// Writes the marker, flushes it (only flushed WAL is sent) and returns its end LSN.
 pub(crate) fn sync_event() -> Answer<i64> {
     refuse_in_recovery("write a sync event")?;
     let node = require_local_node()?;
@@ -43,8 +43,8 @@ pub(crate) fn wait_for_sync_event(origin: &str, lsn: u64, timeout: Option<Durati
     }
 }
 
-/// The same for a node to which this one forwards the origin's changes; answers with a marker of this node that follows
-/// them, with 0 if they do not come here, and with nothing when the time is over. `asked`: the nodes that have been asked.
+/// Waits on behalf of a node to which this one forwards the origin's changes, then returns a local marker that follows
+/// them. Returns 0 if this node does not receive them, and `None` on timeout. `asked` lists the nodes already visited.
 pub(crate) fn pass_sync_event(
     origin: &str,
     lsn: u64,
@@ -58,18 +58,18 @@ pub(crate) fn pass_sync_event(
     }
 }
 
-/// How much of an origin's changes is here.
+/// The result of waiting for an origin's changes.
 enum Came {
     All,
     NotYet,
-    /// No subscription brings them.
+    /// No subscription delivers them.
     Never,
 }
 
 fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Answer<Came> {
     let subscriptions = worker_config::subscriptions(None)?;
     let nodes = worker_config::nodes()?;
-    // Any member stands for its group: who asks for the marker asks whoever is primary.
+    // Any member's name identifies its group, because the marker was written by the member that was primary then.
     let group_of = |name: &str| {
         let node = nodes.iter().find(|node| node.node_name == name)?;
         Some(node.group_name.as_str())
@@ -87,7 +87,7 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Ans
                 .iter()
                 .any(|name| name == origin || name == forwarding::ALL)
     };
-    // Each may bring other tables.
+    // Wait for every path, because each may deliver different tables.
     for way in subscriptions.iter().filter(forwards) {
         let Some(marker) = ask(way, origin, lsn, deadline, asked)? else {
             return Ok(Came::NotYet);
@@ -103,7 +103,7 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Ans
     Ok(came)
 }
 
-/// Until a subscription has applied its provider's changes up to here.
+/// Waits until a subscription has applied its provider's changes up to `lsn`.
 fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> Came {
     let mut pause = Duration::from_millis(1);
     loop {
@@ -124,7 +124,7 @@ fn left(deadline: Option<Instant>) -> Option<Duration> {
     deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Asks a provider that forwards the origin's changes until it has them; returns its own marker behind them.
+/// Polls a forwarding provider until it has the origin's changes, and returns its marker that follows them.
 fn ask(
     way: &PlannedSubscription,
     origin: &str,
@@ -135,7 +135,7 @@ fn ask(
     let local = require_local_node()?.node_id;
     let asked: Vec<String> = asked.iter().chain([&local]).map(i32::to_string).collect();
     let asked = format!("{{{}}}", asked.join(","));
-    // It may have to ask others itself.
+    // Leave it time to ask other nodes in turn.
     let most = QUESTION.min(guc::connect_timeout() / 4);
     let mut peer = Peer::connect(&way.dsn, Purpose::Sql, Patience::Interruptible)?;
     loop {

@@ -5,7 +5,7 @@ use crate::api::doctor::server::Check;
 use crate::pg::config::{self, Files};
 use crate::pg::server;
 
-/// All of them.
+/// All configuration checks.
 pub(super) fn checks() -> Vec<Check> {
     let files = config::read_files();
     let setting = |name: &str| server::setting(name).unwrap_or_default();
