@@ -1,10 +1,11 @@
 //! Failure story: in a database that is not UTF-8 nothing replicates, a name with an accent ends in a panic, or text
-//! arrives as other characters.
+//! arrives as other characters. A byte that is not UTF-8 in a configuration file prevents a failover.
 
 use anyhow::{Result, bail, ensure};
 
 use super::expect;
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::runner::scenario::{Scenario, Stage};
@@ -27,6 +28,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new("encoding_sql_ascii", STORY, |stage| {
         replication(stage, "SQL_ASCII", "größe", "f6df")
     }),
+    Scenario::new(
+        "encoding_failover",
+        "LATIN1 text in a configuration file prevents a failover, or is changed by one",
+        failover,
+    ),
     Scenario::new(
         "encoding_every",
         "a server encoding loses characters on their way through pg_ha",
@@ -182,6 +188,50 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
         );
     }
     Ok(())
+}
+
+fn failover(stage: &Stage) -> Result<()> {
+    const LINE: &[u8] = b"application_name = 'x' # gr\xF6\xDFe\nmy.place = 'K\xF6ln'\n";
+    let cluster = stage
+        .cluster(group::plan(3).node(3, |spec| spec.settings.retain(|(name, _)| name != "ha.node_name")))?;
+    let (first, third, database) = (cluster.node(1)?, cluster.node(3)?, cluster.database.as_str());
+    let file = |node: &Node| node.data().join("postgresql.auto.conf");
+    let append = |node: &Node, bytes: &[u8]| -> Result<()> {
+        let before = std::fs::read(file(node))?;
+        Ok(std::fs::write(file(node), [&before, bytes].concat())?)
+    };
+    create_database(first, database, "LATIN1")?;
+    cluster.create_node(first)?;
+    first.exec(database, "CREATE TABLE größe (v text PRIMARY KEY)")?;
+    append(first, LINE)?;
+    group::join(&cluster, cluster.node(2)?)?;
+    let dsn = literal(&third.dsn(database));
+    first.exec(
+        database,
+        &format!("SELECT ha.standby_create('köln', {dsn}, region => 'süd')"),
+    )?;
+    third.copy_from(first)?;
+    append(third, b"ha.node_name = 'k\xF6ln'\n")?;
+    third.start()?;
+    group::wait_whole(&cluster)?;
+    expect(
+        &cluster,
+        third,
+        "SELECT node_name, region FROM ha.status WHERE is_local",
+        "köln | süd",
+    )?;
+    first.exec(database, "INSERT INTO größe VALUES ('Müller')")?;
+
+    group::die_alone(&cluster, || Ok(()))?;
+    expect(
+        &cluster,
+        group::other_primary(&cluster, first)?,
+        "TABLE größe",
+        "Müller",
+    )?;
+    first.launch()?;
+    group::wait_whole(&cluster)?;
+    cluster.on_all(|node| expect(&cluster, node, "SHOW my.place", "Köln"))
 }
 
 /// Every character of one or two bytes goes into a function and comes back. A UTF-8 client cannot connect to
