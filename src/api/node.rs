@@ -330,6 +330,7 @@ fn drop_local(name: String) -> Answer<bool> {
             .map(|(slot, _)| slot)
             .collect(),
     )?;
+    standby_slots::wait_for_dropped_members()?;
     standby_slots::drop_all()?;
     catalog::delete_all()?;
     identity::drop_at_commit(lock);

@@ -1,4 +1,4 @@
-//! The slots of standbys that have left the group but still stream from this server.
+//! Slots that would stay behind when the last node of a group is dropped while its former standbys still run.
 
 use crate::pg::error::Answer;
 use crate::pg::{spi, wal};
@@ -36,5 +36,25 @@ pub(super) fn drop_all() -> Answer<()> {
     if !wal::standby_slots().is_empty() {
         spi::execute(DROP, &[])?;
     }
+    Ok(())
+}
+
+/// Waits, for 10 seconds at most, until no controller of another server is connected.
+const WAIT: &str = "
+DO $$
+BEGIN
+    FOR attempt IN 1..200 LOOP
+        PERFORM pg_catalog.pg_stat_clear_snapshot();
+        EXIT WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+                               WHERE backend_type = 'client backend' AND application_name = 'pg_ha controller');
+        PERFORM pg_catalog.pg_sleep(0.05);
+    END LOOP;
+END
+$$";
+
+/// Gives dropped members the time to find out, which they do by asking this node. Each then disconnects, and drops the
+/// slots that it kept for the others.
+pub(super) fn wait_for_dropped_members() -> Answer<()> {
+    spi::execute(WAIT, &[])?;
     Ok(())
 }
