@@ -1,31 +1,31 @@
-//! Whether two servers speak as the same member: a machine was cloned, say, with the state of its server, and both run.
+//! Clone detection: finds two running servers that claim to be the same member, as after a machine was cloned.
 //!
-//! Each start of a controller has a number, its life. Whoever answers at the member's own address is the member.
+//! Each start of a controller has a boot id. The controller that responds at the member's own address is the member.
 
 use pg_ha_model::Millis;
 
-/// Who was heard as one member.
+/// The boot ids seen for one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lives {
-    /// Who answered at the member's address last, and when.
+    /// The boot id that last responded at the member's address, and when.
     home: Option<(u64, Millis)>,
-    /// Another one that asked, and when it did first.
+    /// Another boot id that claimed to be the member, and when it first did.
     stranger: Option<(u64, Millis)>,
 }
 
-/// What to make of who asks.
+/// The result of checking a sender's claim to be a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claim {
-    /// The member, as far as anybody knows.
+    /// The member, as far as is known.
     Member,
-    /// The member may have started again, or not: the next answer from its address tells.
+    /// The member may have restarted. The next response from its address decides.
     Unclear,
-    /// Another server, while the member is there.
+    /// Another server, while the member is running.
     Stranger,
 }
 
 impl Lives {
-    /// Somebody answered at the member's address.
+    /// Records a response from the member's address.
     pub fn answered(&mut self, life: u64, now: Millis) {
         self.home = Some((life, now));
         if self.stranger.is_some_and(|(stranger, _)| stranger == life) {
@@ -38,7 +38,7 @@ impl Lives {
         self.home
     }
 
-    /// Somebody asks as the member. `recent`: for how long an answer from its address means that it is still there.
+    /// Checks a request sent as this member. A response from its address within `recent` shows that it is running.
     pub fn asks(&mut self, life: u64, now: Millis, recent: Millis) -> Claim {
         let Some((_, answered)) = self
             .home

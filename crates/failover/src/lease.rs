@@ -1,16 +1,16 @@
-//! The primary's permission to commit.
+//! The lease: the primary's time-limited permission to commit.
 //!
-//! A lease counts from the moment when the request was *sent*, and only when a majority of the voters answered that very
-//! request. A voter remembers until when, by its own clock, what it granted may be in use; a voter that has just started
-//! does not know what it granted before and assumes the longest. Who would promote adds up what a majority of voters
-//! says: any majority that granted shares a member with it, and each of them has stopped granting before it answered.
+//! A lease counts from the moment when the request was *sent*, and only if a majority of the voters granted that very
+//! request. Each voter records until when, by its own clock, its grants may be in use. A voter that has just started
+//! assumes the longest lease. Before a promotion, the leader waits out the grants that a majority reports. Any majority
+//! that granted shares a member with it, and each voter stops granting before it reports.
 
 use std::collections::BTreeSet;
 
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Epoch, Millis, NodeId};
 
-/// By how much the clocks of two servers may run at different rates, in parts of a hundred.
+/// The most that the clock rates of two servers may differ, in percent.
 pub const CLOCK_RATE_MARGIN_PERCENT: u64 = 5;
 
 /// A duration by one clock, as it may seem by another.
@@ -35,10 +35,10 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// A new request, of which the answer counts from `now`. Answers the request's number.
+    /// Starts a request whose lease counts from `now`, and returns its number.
     pub fn request(&mut self, epoch: Epoch, duration: Millis, now: Millis) -> u64 {
         if self.epoch != epoch {
-            // What was granted for another epoch is worth nothing.
+            // Grants for another epoch are void.
             *self = Holder {
                 sequence: self.sequence,
                 epoch,
@@ -76,11 +76,11 @@ impl Holder {
         }
     }
 
-    /// Gives up what was granted.
+    /// Releases the lease.
     pub fn release(&mut self) {
         self.until = Millis(0);
         self.granted.clear();
-        // Answers that are under way count no more.
+        // Grants that are in flight no longer count.
         self.sequence += 1;
     }
 }
@@ -88,7 +88,7 @@ impl Holder {
 /// A voter's side.
 #[derive(Debug, Clone, Copy)]
 pub struct Grantor {
-    /// Until when what was granted may be in use, by this voter's clock and with the margin for its rate.
+    /// Until when its grants may be in use, by this voter's clock and with the margin for its rate.
     until: Millis,
 }
 
@@ -100,12 +100,12 @@ impl Grantor {
         }
     }
 
-    /// Notes a grant.
+    /// Records a grant.
     pub fn grant(&mut self, now: Millis, duration: Millis) {
         self.until = self.until.max(now.saturating_add(with_margin(duration)));
     }
 
-    /// For how long what was granted may still be in use.
+    /// For how long its grants may still be in use.
     pub fn left(&self, now: Millis) -> Millis {
         self.until.since(now)
     }

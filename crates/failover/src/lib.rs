@@ -1,17 +1,17 @@
-//! Who may commit, who becomes primary, and what each server has to do about it.
+//! Failover policy: decides which server may commit, which becomes primary, and what each member does next.
 //!
-//! [`Controller`] is one member's whole policy as a pure step: what was observed goes in ([`Input`]), what is to be done
-//! comes out ([`Action`]). It is level-triggered: it looks at what is, not at what has happened, so that a lost answer or
-//! a restart at any point changes nothing; an action may be asked for again, and doing it twice must be harmless.
+//! [`Controller`] is one member's whole policy as a pure step from an [`Input`] to a list of [`Action`]s. It is
+//! level-triggered: it acts on the current state, not on events, so a lost response or a restart changes nothing. An
+//! action may be repeated and must be idempotent.
 //!
-//! - [`state_table`] is the heart: for every condition of the local server and every word of the group's log, one duty.
-//! - [`lease`]: who may commit until when, and when nobody can any more.
-//! - [`health`]: whether a member sees the primary at work.
-//! - [`candidate`]: who becomes primary, with a reason for each member.
-//! - [`sync_set`]: which standbys commits should wait for.
-//! - [`slots`]: copies of logical slots on standbys, and what their readers wait for.
-//! - [`rejoin`]: how a server comes back to the group's history.
-//! - [`diverged_wal`]: what it had written that is no part of that.
+//! - [`state_table`]: one action for each condition of the server and each role in the Raft log.
+//! - [`lease`]: the primary's time-limited permission to commit.
+//! - [`health`]: failure detection.
+//! - [`candidate`]: the choice of the next primary, with a reason for each member.
+//! - [`sync_set`]: the standbys that commits wait for.
+//! - [`slots`]: slot sync, and holdback of logical senders.
+//! - [`rejoin`]: rewind or re-clone of a diverged server.
+//! - [`diverged_wal`]: the WAL that a rejoin discards.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
 //! `docs/internals/failover.md` describes the design and its assumptions.

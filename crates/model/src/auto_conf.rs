@@ -2,8 +2,8 @@
 
 use crate::Conninfo;
 
-/// `text` with these settings changed, or taken out where the value is `None`. Other lines, comments too, stay as they
-/// are. Where a name stands several times only the last counts to the server; all of them are replaced by one.
+/// `text` with these settings changed, or removed if the value is `None`. Other lines and comments stay. If a name
+/// occurs several times, the server uses the last; all of them are replaced by one.
 #[must_use]
 pub fn change(text: &str, settings: &[(&str, Option<&str>)]) -> String {
     let mut changed = String::with_capacity(text.len() + 64 * settings.len());
