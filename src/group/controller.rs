@@ -1,12 +1,13 @@
-//! The controller: one in every server, from the start of the postmaster, also during recovery, without a database.
+//! The controller: the worker that runs Raft and the failover rules. Every server has one, from postmaster start and
+//! also during recovery. It connects to no database.
 //!
-//! It takes part in the group's consensus, renews the lease or grants it, watches the other members, and does to its
-//! server what the rules say (`pg_ha_failover`). Each turn is the same: wait until something is there, take in what
-//! came, let the rules decide, carry out. Nothing in it waits for the network, for names, for a lock or for a session;
-//! it waits for the disk alone, where the group's state has to be durable before anything relies on it.
+//! It renews or grants the lease, monitors the other members, and performs the actions of `pg_ha_failover` on its
+//! server. Each iteration waits for an event, receives input, steps the rules and performs their actions. It never
+//! blocks on the network, name resolution, a lock or a session. It blocks only on the disk, because the group's state
+//! must be durable before anything relies on it.
 //!
-//! A server that is in no group of several has nothing to ask anybody: its fence stays open, its names are its
-//! administrator's, and the controller looks around once a second.
+//! Without other members the fence stays open, `synchronous_standby_names` belongs to the administrator, and the
+//! controller polls once a second.
 
 mod application_name;
 mod bootstrap;
@@ -58,12 +59,12 @@ use status::Heard;
 use sync_standby_names::Names;
 use transport::{Event, Health, Peer};
 
-/// A turn without events, in a group of one.
+/// The poll interval in a group of one.
 const ALONE: Duration = Duration::from_secs(1);
-/// A turn while something is awaited, and for how long it is.
+/// The fast poll interval, and how long it applies.
 const HURRIED: Duration = Duration::from_millis(5);
 const HURRYING: Duration = Duration::from_millis(500);
-/// After something that keeps the controller from its work; it is tried again.
+/// The retry delay after the controller failed to load or create its state.
 const TROUBLE: Duration = Duration::from_secs(5);
 
 /// This server as a member of its group.
@@ -71,13 +72,13 @@ struct Part {
     membership: Membership,
     me: MemberId,
     group_name: String,
-    /// The catalog's number of this member.
+    /// This member's uid in the catalog.
     node_uid: String,
     core: Core,
     rules: Rules,
-    /// What the rules were last told of the group.
+    /// The applied index and the leader flag that were last passed to the rules.
     told: Option<(u64, bool)>,
-    /// It was left behind by a forced promotion, and is to be taken back.
+    /// The member is of a stale generation, and `ha.rejoin` was called on it.
     wants_back: bool,
 }
 
@@ -86,17 +87,17 @@ impl Part {
         self.core.state()
     }
 
-    /// Whether there are others to ask.
+    /// Whether the group has other members. True while its state is unknown.
     fn has_others(&self) -> bool {
         self.state().is_none_or(|state| state.members.len() > 1)
     }
 }
 
-/// Everything the controller remembers.
+/// The controller's in-memory state.
 struct Controller {
     part: Option<Part>,
     peers: BTreeMap<NodeId, Peer>,
-    /// What the rules have for each peer.
+    /// Failover messages queued for each peer.
     outbox: BTreeMap<NodeId, VecDeque<Vec<u8>>>,
     heard: BTreeMap<NodeId, Heard>,
     asked: BTreeMap<NodeId, Instant>,
@@ -112,17 +113,17 @@ struct Controller {
     fence_told: FenceTold,
     last_tick: Instant,
     hurry_until: Instant,
-    /// When the server is to be ended.
+    /// When to shut the server down.
     leave_at: Option<Instant>,
     /// `ha.restart_command`, while it runs.
     restarting: Option<(std::process::Child, Instant)>,
     upkeep: maintenance::Upkeep,
     slots: slot_sync::Slots,
-    /// What a group of one had agreed on was damaged: its next one is another generation.
+    /// The stored state of a group of one was damaged, so the next bootstrap starts a new generation.
     lost_state: bool,
-    /// Of this controller, among all that ever were.
+    /// Identifies this run of the controller.
     life: u64,
-    /// Those of the other members' that were heard.
+    /// The boot ids received from each other member.
     lives: BTreeMap<MemberId, Lives>,
     complaints: Complaints,
     monitor: impairment::Monitor,
@@ -184,18 +185,18 @@ impl Controller {
         }
     }
 
-    /// The time between two signs of life.
+    /// The heartbeat interval.
     fn heartbeat(&self) -> Duration {
         let known = self.part.as_ref().and_then(Part::state);
         Duration::from_millis(known.map_or(200, |state| state.settings.heartbeat_interval.0))
     }
 
-    /// Something was begun whose effect shows soon, and others wait for it.
+    /// Polls fast for a while, because an action that others wait for will take effect soon.
     fn hurry(&mut self) {
         self.hurry_until = Instant::now() + HURRYING;
     }
 
-    /// How long to wait if nothing comes.
+    /// How long to wait for an event.
     fn patience(&self) -> Duration {
         if Instant::now() < self.hurry_until {
             return HURRIED;
@@ -286,7 +287,7 @@ impl Controller {
         }
     }
 
-    /// A node that was dropped is no group of one any more. (The members of a group of several are dropped through it.)
+    /// Leaves a group of one whose node was dropped. (Members of a larger group are removed through Raft.)
     fn leave_if_dropped(&mut self) {
         let Some(part) = self
             .part
@@ -313,7 +314,7 @@ impl Controller {
         self.be_nobody();
     }
 
-    /// A server that is no member yet: from its files, or by founding a group of its own.
+    /// Loads the membership from the state directory, or bootstraps a group of one.
     fn join_or_found(&mut self) {
         let joined = self.load_part().and_then(|part| match part {
             Some(part) => Ok(Some(part)),
@@ -358,8 +359,8 @@ impl Controller {
         let Some(me) = membership.me() else {
             return Ok(None);
         };
-        // A group of one has nobody to ask: what its server recovers to is its administrator's affair, and is looked at when
-        // that is over.
+        // In a group of one the administrator decides what the server recovers to. The result is checked after
+        // recovery.
         if !membership.several && server::in_recovery() {
             return Ok(None);
         }
@@ -367,7 +368,7 @@ impl Controller {
             Err(error) if error.is_loss() => return self.lose_state(&error.to_string()),
             started => started.map_err(|error| error.to_string())?,
         };
-        // A founder writes its log before its membership. Who was invited and has heard nothing yet is invited again.
+        // Bootstrap writes the log before the membership. An invited member that has received nothing is invited again.
         if !core.has_begun() {
             return self.lose_state("the group's log is gone");
         }
@@ -409,11 +410,11 @@ impl Controller {
     fn begin(&mut self, part: Part) {
         self.complaints.clear();
         self.observer.witness = part.is_witness();
-        // The rules count their orders anew.
+        // The new rules number their orders from the start.
         self.observer.done = 0;
         self.promoting = None;
         if part.state().and_then(GroupState::primary) != Some(part.me.node) {
-            // An earlier controller may have asked for a promotion, and others may have been chosen since.
+            // An earlier controller may have requested a promotion, and another node may have been chosen since.
             restart::withdraw_promotion();
         }
         let left_behind = part.membership.left_behind.clone();
@@ -425,7 +426,7 @@ impl Controller {
         self.members_changed();
     }
 
-    /// One link to each other member, by what the group knows of it.
+    /// Keeps one peer connection for each other member in the group's state.
     fn members_changed(&mut self) {
         let Some(part) = &self.part else { return };
         let Some(state) = part.state() else { return };
@@ -449,7 +450,7 @@ impl Controller {
         self.lives.retain(|id, _| state.members.contains_key(&id.node));
     }
 
-    /// Raft's time.
+    /// Advances Raft's logical clock.
     fn tick(&mut self, actions: &mut Vec<Action>) {
         let pause = self.heartbeat();
         if let Some(part) = &mut self.part
@@ -463,7 +464,7 @@ impl Controller {
         self.take_decisions(actions);
     }
 
-    /// What the consensus cannot go on after; a new process begins from the file.
+    /// Handles a Raft error. After a storage error the process exits, and its successor starts from the log file.
     fn broken(&mut self, error: &raft::Error) {
         match error {
             error if error.is_loss() => {
@@ -476,7 +477,7 @@ impl Controller {
                 log!("pg_ha controller ends: {error}");
                 bgworker::exit(1)
             }
-            // A proposal that came late, or to whom does not lead any more.
+            // The proposal came too late, or there is no leader.
             raft::Error::Fault(pg_ha_consensus::Fault::NoLeader | pg_ha_consensus::Fault::Refused(_)) => {}
             raft::Error::Fault(fault) => {
                 let fault = fault.to_string();
@@ -485,7 +486,7 @@ impl Controller {
         }
     }
 
-    /// Looks at what the group has decided.
+    /// Processes the entries that Raft has applied.
     fn take_decisions(&mut self, actions: &mut Vec<Action>) {
         let Some(part) = &mut self.part else { return };
         let applied = part.core.take_applied();
@@ -494,9 +495,9 @@ impl Controller {
                 record(decided);
             }
             self.hurry_until = Instant::now() + HURRYING;
-            // One that was removed sees a group without itself.
+            // A removed member sees a group without itself.
             let several = part.core.state().and_then(|state| {
-                // One that was promoted by force has to find its way to its end after a restart, too.
+                // A forced promotion must also complete after a restart.
                 let several = state.members.len() > 1 || state.confirmed().is_none();
                 (several || state.members.contains_key(&part.me.node)).then_some(several)
             });
@@ -512,8 +513,8 @@ impl Controller {
                 }
             }
             self.members_changed();
-            // Before whoever asked for a new member is answered: its base backup may begin at once, and the next one's
-            // checkpoint must not let go of the WAL that it needs.
+            // Create slots before the request for a new member is answered: its base backup may begin at once, and the
+            // checkpoint of a later backup must not remove WAL that it needs.
             self.tend_slots();
         }
         let Some(part) = &mut self.part else { return };
@@ -531,7 +532,7 @@ impl Controller {
         }
     }
 
-    /// What is, and what the rules make of it.
+    /// Observes the local server and steps the rules.
     fn decide(&mut self, actions: &mut Vec<Action>) {
         self.finish_promotion();
         self.cancel_reads_in_the_way();
@@ -568,7 +569,7 @@ impl Controller {
         }
     }
 
-    /// Whether this server is about to end.
+    /// Whether this server is about to shut down.
     fn is_stopping(&self) -> bool {
         self.observer.stopping || self.status.role == ServerRole::Stopping
     }
@@ -579,7 +580,7 @@ fn now() -> Millis {
     Millis(boottime::now_ms())
 }
 
-/// What matters to people goes into ha.events.
+/// Records the applied commands that matter to operators in `ha.events`.
 fn record(decided: &Applied) {
     let Applied::Command {
         command,

@@ -1,19 +1,21 @@
 //! The commit fence in every backend.
 //!
-//! | what ends a transaction | how it is fenced |
-//! |---|---|
-//! | COMMIT of what has a transaction number | ERROR at PRE_COMMIT; looked at again at XACT_EVENT_COMMIT, where the connection is closed without an answer |
-//! | PREPARE TRANSACTION | ERROR at PRE_PREPARE; again at XACT_EVENT_PREPARE |
-//! | COMMIT PREPARED, ROLLBACK PREPARED | ERROR in the utility hook; again when it is through |
+//! | end of the transaction | first check, which raises an ERROR | second check |
+//! |---|---|---|
+//! | COMMIT with a transaction id | PRE_COMMIT | XACT_EVENT_COMMIT |
+//! | PREPARE TRANSACTION | PRE_PREPARE | XACT_EVENT_PREPARE |
+//! | COMMIT PREPARED, ROLLBACK PREPARED | utility hook | after the statement |
 //!
-//! The check is check-then-act: a process that is stopped right after the first look and goes on after the lease has
-//! lapsed must not tell its client of a commit. So there is the second look, where an ERROR would be a PANIC: the
-//! client is sent nothing any more and the session ends.
+//! A process that is suspended right after the first check, and resumes after the lease has expired, must not
+//! acknowledge its commit. Hence the second check. An ERROR there would be a PANIC, so the session ends without sending
+//! the client anything.
 //!
-//! Under a sync policy a commit waits for standbys whatever the session's `synchronous_commit` is, and a request to
-//! cancel does not end that wait: it would be answered as a commit. It is kept until the commit is through.
+//! Under a sync policy a commit waits for standbys whatever the session's `synchronous_commit` is. A cancel request
+//! does not end that wait, because the client would see a successful commit. It is deferred until the commit is
+//! complete.
 //!
 //! PostgreSQL's wait trusts a setting and the names that clients give. So the second check also verifies that enough
+//! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
 //! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
 #![allow(unsafe_code)]
 
@@ -33,18 +35,18 @@ use crate::pg::utility::{AfterStep, Statement};
 use crate::shmem::fence::{self, Reason};
 use crate::shmem::{self, streams};
 
-/// This process commits whatever the fence says.
+/// This process is exempt from the fence.
 static EXEMPT: AtomicBool = AtomicBool::new(false);
-/// What this process commits is acknowledged later, by what it reports as durable: its commits wait for no standby.
+/// This process acknowledges its commits later, by reporting a durable position, so they wait for no standby.
 static REPORTS: AtomicBool = AtomicBool::new(false);
 /// The commit under way writes and is subject to the fence.
 static COMMITTING: AtomicBool = AtomicBool::new(false);
-/// The transaction under way has written WAL before its commit record. PostgreSQL waits for no other.
+/// The transaction has written WAL before its commit record. PostgreSQL waits for standbys only in that case.
 static WROTE_WAL: AtomicBool = AtomicBool::new(false);
-/// A request to cancel came while a commit was under way.
+/// A cancel request arrived during a commit.
 static CANCEL_DEFERRED: AtomicBool = AtomicBool::new(false);
 static HANDLER_INSTALLED: AtomicBool = AtomicBool::new(false);
-/// `synchronous_commit` as the session set it, while a commit has it raised; -1: it has not.
+/// The session's own `synchronous_commit` while a commit has raised it; otherwise -1.
 static ASKED_SYNCHRONOUS_COMMIT: AtomicI32 = AtomicI32::new(-1);
 
 /// Sets the show hooks. Called once, in `_PG_init`.
@@ -60,25 +62,25 @@ pub(crate) fn register() {
     }
 }
 
-/// What this process commits is not the users', and goes on while the fence is closed.
+/// Lets this process commit while the fence is closed. For processes that write no user data.
 pub(crate) fn exempt_this_process() {
     EXEMPT.store(true, Relaxed);
 }
 
-/// This process tells nobody of a commit before standbys have it too, and need not wait for them at each.
+/// Declares that this process reports a commit only once standbys have it, so that it need not wait at each commit.
 pub(crate) fn acknowledge_by_report() {
     REPORTS.store(true, Relaxed);
 }
 
 fn is_exempt() -> bool {
-    // Autovacuum acknowledges nothing to anybody.
+    // Autovacuum acknowledges no commit to a client.
     // SAFETY: a plain global of this process.
     EXEMPT.load(Relaxed)
         || !crate::pg::server::is_ordinary()
         || unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_AUTOVAC_WORKER }
 }
 
-/// Why commits are refused now, if they are. A member of a group whose postmaster is gone refuses as well.
+/// Why commits are rejected now, if they are. A member whose postmaster has exited rejects them too.
 fn why_closed() -> Option<Reason> {
     let fence = &shmem::area()?.fence;
     if fence.writable_until.load(Acquire) == 0 {
@@ -88,7 +90,7 @@ fn why_closed() -> Option<Reason> {
         .or_else(|| (!crate::pg::server::postmaster_is_alive()).then_some(Reason::PostmasterGone))
 }
 
-/// The refusal of a commit that users see.
+/// The error for a commit on a fenced server.
 fn refusal(reason: Reason) -> Report {
     refusal_to("commit", reason)
 }
@@ -158,7 +160,7 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
     }
 }
 
-/// The first look, and what a commit under a sync policy needs.
+/// The first check, and the preparation for a commit under a sync policy.
 fn begin_commit() {
     let Some(area) = shmem::area() else { return };
     if area.fence.writable_until.load(Acquire) == 0 || is_exempt() {
@@ -174,8 +176,7 @@ fn begin_commit() {
     // SAFETY: a plain global of this process.
     WROTE_WAL.store(unsafe { pg_sys::XactLastRecEnd } != 0, Relaxed);
     COMMITTING.store(true, Relaxed);
-    // A request that came before that is still to be heeded, and would end the wait for standbys. The abort clears the
-    // flag.
+    // Process a cancel request that arrived earlier, or it would end the wait for standbys. The abort clears the flag.
     crate::pg::server::check_for_interrupts();
 }
 
@@ -217,7 +218,7 @@ fn wait_for_members(outcome: Outcome) -> bool {
     true
 }
 
-/// The second look, after the commit became durable and before anybody is told; nothing may be raised here.
+/// The second check, after the commit is durable and before it is acknowledged. Must not raise.
 fn end_commit(outcome: Outcome) {
     let asked = ASKED_SYNCHRONOUS_COMMIT.swap(-1, Relaxed);
     if asked >= 0 {
@@ -235,7 +236,7 @@ fn end_commit(outcome: Outcome) {
         }
     }
     if CANCEL_DEFERRED.swap(false, Relaxed) {
-        // What is left of the statement is cancelled, if anything is (a procedure that commits and goes on).
+        // Cancels the rest of the statement, if there is any (a procedure that commits and continues).
         // SAFETY: flags of this process that its own signal handler sets.
         unsafe {
             pg_sys::QueryCancelPending = 1;
@@ -254,14 +255,13 @@ fn raise_synchronous_commit() {
     }
 }
 
-/// The variable, and what the server derives from it when the setting is assigned: without that a commit would look
-/// for standbys in the wrong place.
+/// Sets the variable and calls its assign hook. Without the hook a commit would wait in the wrong queue.
 fn set_synchronous_commit(value: i32) {
     unsafe extern "C-unwind" {
-        /// replication/syncrep.h: notes which position a commit waits for. Raises nothing.
+        /// replication/syncrep.h: selects the position that a commit waits for. Never raises.
         fn assign_synchronous_commit(value: c_int, extra: *mut c_void);
     }
-    // SAFETY: a setting of this process, changed for the commit under way and given back when that is through.
+    // SAFETY: a setting of this process, changed for the current commit and restored afterwards.
     unsafe {
         pg_sys::synchronous_commit = value;
         assign_synchronous_commit(value, std::ptr::null_mut());
@@ -308,7 +308,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     })
 }
 
-/// Whether sessions are to take this server for one that accepts no writes.
+/// Whether the server should appear read-only to sessions.
 fn looks_read_only() -> bool {
     !is_exempt() && why_closed().is_some()
 }

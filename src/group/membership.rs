@@ -1,6 +1,5 @@
-//! Which member of which group this server is, and its part of the group's replicated log: the files `member` and
-//! `consensus` of the state directory. Neither may ever travel with the data: a base backup or a rewind must not carry
-//! one member's vote to another.
+//! The membership and the Raft log of this server: the files `member` and `consensus` of the state directory. Neither
+//! may be copied with the data: a base backup or a rewind must not carry one member's vote to another.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -26,25 +25,25 @@ const FORMAT: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Membership {
     format: u32,
-    /// Tells the group from all others.
+    /// The group's random id.
     pub(crate) group: u64,
     node_id: u32,
     incarnation: u32,
     pub(crate) node_name: String,
-    /// The number that all copies of the group's data share.
+    /// The system identifier of the group's data.
     pub(crate) system_identifier: String,
     /// The group has more than this member: the server starts fenced until a quorum confirms it.
     pub(crate) several: bool,
-    /// On a witness: its own server's number, since its data are not the group's.
+    /// On a witness: its own system identifier, since its data are not the group's.
     #[serde(default)]
     pub(crate) witness: Option<String>,
-    /// The catalog's number of the member; empty on who founded its group.
+    /// The member's uid in the catalog; empty on the member that bootstrapped the group.
     #[serde(default)]
     pub(crate) node_uid: String,
-    /// As the invitation said it.
+    /// From the invitation.
     #[serde(default)]
     pub(crate) group_name: String,
-    /// The group has gone on without this member, by a forced promotion: what its members said of that.
+    /// Set if the member is of a stale generation: the message with which the new generation rejected it.
     #[serde(default)]
     pub(crate) left_behind: Option<String>,
 }
@@ -66,7 +65,7 @@ impl Membership {
         }
     }
 
-    /// The same member in another of its lives.
+    /// The same member in another incarnation.
     pub(crate) fn as_incarnation(&self, id: MemberId) -> Membership {
         Membership {
             incarnation: id.incarnation,
@@ -74,7 +73,7 @@ impl Membership {
         }
     }
 
-    /// Whether this is the membership of the server with this number.
+    /// Whether this membership belongs to the server with this system identifier.
     pub(crate) fn is_of(&self, system_identifier: &str) -> bool {
         self.witness.as_deref().unwrap_or(&self.system_identifier) == system_identifier
     }
@@ -96,7 +95,7 @@ fn log_path() -> PathBuf {
     directory().join("consensus")
 }
 
-/// The member that this server is, if it is one.
+/// Reads this server's membership, if it has one.
 pub(crate) fn load() -> Result<Option<Membership>, Error> {
     let found: Option<Membership> = read_json(&member_path())?;
     match found {
@@ -108,14 +107,14 @@ pub(crate) fn load() -> Result<Option<Membership>, Error> {
     }
 }
 
-/// Makes this server that member; durable once this returns.
+/// Stores the membership durably.
 pub(crate) fn save(membership: &Membership) -> Result<(), Error> {
     ensure_directory()?;
     write_json(&member_path(), membership)
 }
 
-/// A member of a group of several starts with its fence closed, until its group confirms it; a server whose files cannot
-/// be read, too. Called while shared memory is made.
+/// Closes the fence of a member that has peers, until its group confirms it, and of a server whose membership cannot be
+/// read. Called while shared memory is initialized.
 pub(crate) fn fence_at_start(fence: &layout::Fence) {
     match load() {
         Ok(Some(membership)) if membership.several && membership.witness.is_none() => {
@@ -127,8 +126,8 @@ pub(crate) fn fence_at_start(fence: &layout::Fence) {
     }
 }
 
-/// Whether this is a primary that was a member of several and has no membership any more. One whose postmaster starts has
-/// become a standby by now; one whose processes begin anew after a crash has not.
+/// Whether a server without a membership is the former primary of a larger group. At postmaster start such a server has
+/// become a standby by now; during a crash restart it has not.
 fn is_left_alone() -> bool {
     let data = server::data_directory();
     data.join("pg_replslot").join(REWIND_SLOT).exists() && !data.join("standby.signal").exists()
@@ -138,7 +137,7 @@ fn uids_path() -> PathBuf {
     directory().join("member-uids")
 }
 
-/// Keeps the catalog's number of a member: whoever invites it, for the first time or again, tells it that.
+/// Stores a member's catalog uid, which every invitation to that member must contain.
 pub(crate) fn remember_uid(node_id: u32, uid: &str) -> Result<(), Error> {
     ensure_directory()?;
     let mut known: BTreeMap<u32, String> = read_json(&uids_path())?.unwrap_or_default();
@@ -148,19 +147,19 @@ pub(crate) fn remember_uid(node_id: u32, uid: &str) -> Result<(), Error> {
     write_json(&uids_path(), &known)
 }
 
-/// The number that was kept for a member.
+/// The stored catalog uid of a member.
 pub(crate) fn uid_of(node: NodeId) -> Option<String> {
     let known: BTreeMap<u32, String> = read_json(&uids_path()).ok()??;
     known.get(&u32::from(node.get())).cloned()
 }
 
-/// This server is no member any more.
+/// Removes the membership and the Raft log.
 pub(crate) fn forget() -> Result<(), Error> {
     remove(&member_path())?;
     remove(&log_path())
 }
 
-/// The records of the log, in the order in which they were written. What an interrupted append left is cut off.
+/// Reads the log's records in order, and truncates the remains of an interrupted append.
 pub(crate) fn load_log() -> Result<Vec<Vec<u8>>, Error> {
     let path = log_path();
     let content = match fs::read(&path) {
@@ -190,7 +189,7 @@ pub(crate) fn load_log() -> Result<Vec<Vec<u8>>, Error> {
     Ok(payloads.into_iter().map(<[u8]>::to_vec).collect())
 }
 
-/// Appends records; durable once this returns. `begun`: there are some already.
+/// Appends records durably. `begun`: the log has records already, so the file must exist.
 pub(crate) fn append_log(payloads: &[Vec<u8>], begun: bool) -> Result<(), Error> {
     let path = ensure_directory()?.join("consensus");
     let bytes = encoded(&path, payloads)?;
@@ -215,7 +214,7 @@ pub(crate) fn append_log(payloads: &[Vec<u8>], begun: bool) -> Result<(), Error>
     Ok(())
 }
 
-/// Puts a new log in place of the old one, as one step; durable once this returns.
+/// Replaces the log atomically and durably.
 pub(crate) fn replace_log(payloads: &[Vec<u8>]) -> Result<(), Error> {
     let path = ensure_directory()?.join("consensus");
     let bytes = encoded(&path, payloads)?;

@@ -1,8 +1,8 @@
 //! The five settings that a standby must have at least as high as its primary, or recovery pauses and then ends the server.
 //!
-//! The control file records the primary's values as replay reaches them. A member raises its own to those at each start.
-//! When replay meets higher ones, the member restarts: by its controller if recovery has paused, by the postmaster's exit
-//! callback if recovery has failed.
+//! The control file records the primary's values as replay reaches them. A member raises its own to those at each
+//! start. When replay reaches higher ones, the member restarts: by its controller if recovery has paused, by the
+//! postmaster's exit callback if recovery has failed.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -23,8 +23,8 @@ const NAMES: [&str; 5] = [
     "max_locks_per_transaction",
 ];
 
-/// The environment variable with the raised values, as `name=value` words. It carries them across restarts from inside:
-/// the WAL to be replayed may hold several changes, and the control file remembers only the last.
+/// The environment variable with the raised values, as `name=value` words. It carries them across in-place restarts:
+/// the WAL to be replayed may hold several changes, and the control file stores only the last.
 const RAISED: &str = "PG_HA_RAISED_SETTINGS";
 
 /// A setting that is lower than recovery requires.

@@ -1,8 +1,8 @@
-//! Restarting the server from inside: the postmaster ends as it is asked to and then becomes a new one, with the same
-//! process id, so that nobody who started it notices.
+//! In-place restart: the postmaster shuts down and then calls `execv` on itself. It keeps its PID, so the program that
+//! started it does not notice.
 //!
-//! The wish stands in the state directory (`restart`), bound to this run of the postmaster: one that was not carried
-//! out, because the machine died first, means nothing to a later run.
+//! The request is the file `restart` of the state directory, and is valid only for this run of the postmaster. A later
+//! run ignores a request that a crash has left.
 #![allow(unsafe_code)]
 
 pub(crate) mod systemd;
@@ -21,12 +21,13 @@ use super::rejoin::journal;
 use crate::guc;
 use crate::pg::server;
 
-/// How the postmaster was called.
+/// The postmaster's command line.
 static ARGUMENTS: OnceLock<Vec<CString>> = OnceLock::new();
-/// Where its standard output and error stream led before it began to collect its log.
+/// Its standard output and error from before the logging collector started.
 static STREAMS: OnceLock<[i32; 2]> = OnceLock::new();
 
-/// Keeps how the server was started. Called once, in `_PG_init` of the postmaster, before titles overwrite it.
+/// Saves how the server was started. Called once, in the postmaster's `_PG_init`, before the process title overwrites
+/// the arguments.
 pub(crate) fn register() {
     let Some(arguments) = original_arguments() else {
         return;
@@ -42,8 +43,7 @@ pub(crate) fn register() {
     }
 }
 
-/// Whether this process is a postmaster that starts, not one that only prints a setting (`postgres -C`), nor a server
-/// for a single user, as pg_rewind starts one.
+/// Whether this process is a starting postmaster, not `postgres -C` or a single-user server such as pg_rewind starts.
 pub(crate) fn is_starting_postmaster() -> bool {
     // SAFETY: plain globals of this process.
     let postmaster = unsafe { pg_sys::IsPostmasterEnvironment && !pg_sys::IsUnderPostmaster };
@@ -89,9 +89,8 @@ unsafe extern "C-unwind" fn on_postmaster_exit(_code: i32, _argument: pg_sys::Da
     }
 }
 
-/// Requests to end the server are held back until this is dropped: they can be seen meanwhile, and they reach the new
-/// postmaster if this process becomes one. From 16 on a postmaster that loads libraries takes them otherwise, and would
-/// take them to its end.
+/// Blocks shutdown signals until it is dropped. They stay visible as pending, and reach the new postmaster after an
+/// `execv`. From PostgreSQL 16 on, the old postmaster would otherwise consume them while it loads libraries.
 pub(crate) struct HeldRequests {
     before: libc::sigset_t,
 }
@@ -119,7 +118,7 @@ impl Drop for HeldRequests {
     }
 }
 
-/// Replaces this process by a new postmaster. Returns only if the system refuses.
+/// Replaces this process with a new postmaster. Returns only on failure.
 pub(crate) fn become_new_server() {
     let Some(arguments) = ARGUMENTS.get().cloned().or_else(original_arguments) else {
         return;
@@ -131,9 +130,9 @@ pub(crate) fn become_new_server() {
     pointers.push(std::ptr::null());
     restore_streams();
     close_descriptors_at_exec();
-    // No signal may come through before the new postmaster has its handlers: this one's would end the process (that of
-    // SIGCHLD, in 15, as soon as the last two children have died together), and none would too. What is pending then
-    // reaches the new one, which begins by setting a mask of its own.
+    // Block all signals until the new postmaster has its handlers. The old handlers would end the process (in 15 that
+    // of SIGCHLD does, if the last two children exit together), and so would the default actions. Pending signals reach
+    // the new postmaster, which begins by setting its own mask.
     // SAFETY: the array ends with null and its strings outlive the call.
     unsafe {
         let mut all: libc::sigset_t = std::mem::zeroed();
@@ -143,18 +142,18 @@ pub(crate) fn become_new_server() {
     }
 }
 
-/// With `logging_collector` the standard streams lead to the process that collects the log. It ends when nobody can write
-/// to it any more; the new server starts another one, which must not inherit them.
+/// Restores the standard streams. With `logging_collector` they lead to the collector, which exits when its last writer
+/// is gone. The new server starts another collector, which must not inherit them.
 fn restore_streams() {
     for (kept, stream) in STREAMS.get().into_iter().flatten().zip([1, 2]) {
         if *kept >= 0 {
-            // SAFETY: both descriptors are this process's own; nobody else writes to them now.
+            // SAFETY: both descriptors are this process's own, and nothing else writes to them now.
             unsafe { libc::dup2(*kept, stream) };
         }
     }
 }
 
-/// Everything but the standard streams belongs to the server that ends.
+/// Closes all descriptors but the standard streams at `execv`, since they belong to the old server.
 fn close_descriptors_at_exec() {
     let Ok(listing) = std::fs::read_dir("/proc/self/fd") else {
         return;
@@ -169,10 +168,10 @@ fn close_descriptors_at_exec() {
     }
 }
 
-/// Asks the postmaster to end: sessions are ended, a checkpoint is written and sent to those who follow. Where that takes longer
-/// than `ha.stop_timeout`, it ends at once, as after a crash.
+/// Requests a fast shutdown, which ends sessions, writes a checkpoint and sends it to the standbys. After
+/// `ha.stop_timeout` it becomes an immediate shutdown.
 pub(crate) fn shut_down() {
-    // What ends so has to recover before it could be rewound.
+    // A server cannot be rewound after an immediate shutdown until it has run crash recovery.
     let is_to_be_rewound = journal::rejoin()
         .ok()
         .flatten()
@@ -185,11 +184,10 @@ pub(crate) fn shut_down() {
     signal_postmaster(libc::SIGINT);
 }
 
-/// Ends the postmaster after this time, if it is then still the one that wants to become a new server. All of its processes
-/// will have ended, so that another one has to watch.
+/// Forces an immediate shutdown after `limit`, if the same postmaster is still waiting to restart. Its own processes
+/// will have exited by then, so an external process keeps the time.
 fn end_after(limit: Duration) -> std::io::Result<()> {
-    /// As long as the wish is there, and the lock file's first lines are those of the same server: its process, directory and
-    /// start.
+    /// Runs while the restart request and the lock file's PID, directory and start time are unchanged.
     const WATCH: &str = r#"
         seen() { cksum < "$1" && sed -n 1,3p postmaster.pid; }
         same=$(seen "$2" 2>/dev/null) || exit 0
@@ -209,7 +207,7 @@ fn end_after(limit: Duration) -> std::io::Result<()> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        // The server's end is not its own.
+        // A separate process group lets it outlive the server's processes.
         .process_group(0)
         .spawn()
         .map(|_| ())
@@ -221,8 +219,7 @@ pub(crate) fn reload() {
 }
 
 fn signal_postmaster(signal: i32) {
-    // SAFETY: kill has no memory effects; a child of the postmaster knows its id, which nobody else can have while
-    // it lives.
+    // SAFETY: kill has no memory effects; the postmaster's PID cannot be reused while it is alive.
     unsafe {
         if server::postmaster_is_alive() {
             libc::kill(pg_sys::PostmasterPid, signal);
@@ -230,10 +227,10 @@ fn signal_postmaster(signal: i32) {
     }
 }
 
-/// Takes back the request for a promotion whose time is over, if the server has not come to it: it does once it has replayed
-/// all it has.
+/// Withdraws an obsolete promotion request, if it is still pending. The server acts on it only after replaying all its
+/// WAL.
 pub(crate) fn withdraw_promotion() {
-    // Mostly there is none.
+    // The file is usually absent.
     let _ = std::fs::remove_file(server::data_directory().join("promote"));
 }
 

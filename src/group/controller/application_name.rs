@@ -1,4 +1,4 @@
-//! The names by which members follow each other.
+//! The application names and connection strings with which standbys stream from other members.
 
 use pg_ha_model::Conninfo;
 use pg_ha_model::group::{GroupState, Member, MemberId, SyncRule};
@@ -6,8 +6,8 @@ pub(super) use pg_ha_model::slot_name::of_standby as slot_name;
 
 use crate::node::peer;
 
-/// The application name of a standby's stream. Commits wait for whoever bears it, so that other clients must not be able
-/// to guess it: it depends on the group's number, which only members know.
+/// The application name of a standby's stream. PostgreSQL counts any client with this name as a synchronous standby, so
+/// it must be hard to guess: it depends on the group's random id, which only members know.
 pub(super) fn application_name(group: u64, member: MemberId) -> String {
     format!(
         "pg_ha_{}_{:016x}",
@@ -24,7 +24,7 @@ fn mixed(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// `primary_conninfo` of the member `me` for following `source`; None where the source's DSN cannot be read.
+/// `primary_conninfo` with which the member `me` follows `source`; None if the source's DSN cannot be parsed.
 pub(super) fn upstream_conninfo(state: &GroupState, me: MemberId, source: &Member) -> Option<String> {
     let mut conninfo = Conninfo::parse(&source.dsn).ok()?;
     conninfo
@@ -35,7 +35,7 @@ pub(super) fn upstream_conninfo(state: &GroupState, me: MemberId, source: &Membe
     Some(conninfo.to_conninfo())
 }
 
-/// What `synchronous_standby_names` says under a rule.
+/// The value of `synchronous_standby_names` for a rule.
 pub(super) fn synchronous_names(state: &GroupState, rule: &SyncRule) -> String {
     rule.names(|node| {
         let id = state
@@ -46,7 +46,7 @@ pub(super) fn synchronous_names(state: &GroupState, rule: &SyncRule) -> String {
     })
 }
 
-/// For people: name and address of a member.
+/// A member's name and address, for messages.
 pub(super) fn address(member: &Member) -> String {
     let conninfo = Conninfo::parse(&member.dsn).unwrap_or_default();
     let mut text = format!("node \"{}\"", member.name);

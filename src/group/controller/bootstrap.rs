@@ -1,4 +1,4 @@
-//! Groups of one: founded by a server that is in none, and anew by one that has lost what it knew.
+//! Bootstrap: creating a group of one, on a server that has no group or has lost its state.
 
 use pg_ha_consensus::{Founding, found, founding_records};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, Reign, Standing};
@@ -11,8 +11,8 @@ use crate::node::identity::{self, Identity};
 use crate::pg::{random, server};
 
 impl Controller {
-    /// A group of one whose server was restored to another history, by its administrator: there is nobody to ask, and
-    /// what the group agreed on is about WAL that is no more.
+    /// The parameters for a new generation, if the administrator has restored a group of one to another timeline. Its
+    /// state then describes WAL that no longer exists, and there is no other member to consult.
     pub(super) fn lost_history(&self, state: &GroupState, me: MemberId) -> Option<Founding> {
         if state.members.len() > 1 || server::in_recovery() {
             return None;
@@ -33,9 +33,9 @@ impl Controller {
         })
     }
 
-    /// A primary whose node was created and that is in no group yet is a group of one.
+    /// Bootstraps a group of one on a primary that has a node but no group yet.
     pub(super) fn found_part(&mut self) -> Result<Option<Part>, String> {
-        // One that ends as a primary to begin as a standby has a group, which does not know it any more.
+        // A primary that is restarting as a standby has a group, although it has lost its membership.
         if self.upkeep.rests() || server::in_recovery() || self.observer.stopping {
             return Ok(None);
         }

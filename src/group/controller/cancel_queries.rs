@@ -1,5 +1,5 @@
-//! Queries on a standby that keep it from replaying. The server lets them, for `max_standby_streaming_delay`; but a standby
-//! is promoted, and begins a stream, only when it has replayed what it has.
+//! Cancellation of standby queries that block replay. PostgreSQL allows them `max_standby_streaming_delay`, but a
+//! standby is promoted, or starts streaming, only after it has replayed all its WAL.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +10,14 @@ use pgrx::prelude::*;
 use super::Controller;
 use crate::pg::{server, wal};
 
-/// For how long they may do that where the group waits for it.
+/// How long queries may block replay while the group waits for it.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Where replay waits for a query, and since when.
+/// The position at which a query blocks replay, and since when.
 pub(super) type HeldUp = Option<(Lsn, Instant)>;
 
 impl Controller {
-    /// Cancels them where writing, or a second copy of what is written, depends on it: that weighs more than a query.
+    /// Cancels the blocking queries if a promotion or synchronous replication depends on replay.
     pub(super) fn cancel_reads_in_the_way(&mut self) {
         if !server::in_recovery() || !wal::recovery_waits_for_reads() {
             self.held_up = None;

@@ -21,7 +21,7 @@ use crate::node::state_dir;
 use crate::shmem;
 use crate::shmem::mailbox::request::{MemberInfo, Outcome, Refused};
 
-/// PostgreSQL silently cuts `primary_conninfo` to MAXCONNINFO - 1 bytes.
+/// PostgreSQL silently truncates `primary_conninfo` to MAXCONNINFO - 1 bytes.
 const PRIMARY_CONNINFO_MAX_BYTES: usize = 1023;
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -1,4 +1,4 @@
-//! Carrying out what the rules want.
+//! Execution of the actions that the failover rules return.
 
 use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ use crate::pg::{server, wal};
 use crate::shmem::fence::{self, Reason};
 use crate::shmem::{self};
 
-/// What `ha.events` and the log say of the commit fence: a server that has accepted none yet has nothing to tell.
+/// The fence state last reported in `ha.events` and the log. Nothing is reported until the fence first opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum FenceTold {
     #[default]
@@ -32,18 +32,18 @@ pub(super) enum FenceTold {
     Closed,
 }
 
-/// The order to promote this server.
+/// A promotion in progress.
 pub(super) struct Promotion {
     ticket: u64,
-    /// On which timeline.
+    /// The new timeline.
     timeline: Timeline,
-    /// When it was given, or came nearer last.
+    /// When it was ordered, or replay last advanced.
     moved: Instant,
-    /// Up to where was replayed then.
+    /// The replay position at that time.
     replayed: Lsn,
 }
 
-/// Longest wait until the postmaster tells its service manager nothing any more.
+/// The longest wait for the postmaster to stop notifying its service manager.
 const TELLING: Duration = Duration::from_secs(1);
 
 /// How long `ha.restart_command` may take to end the server.
@@ -53,7 +53,7 @@ impl Controller {
     pub(super) fn perform(&mut self, actions: Vec<Action>) {
         for action in actions {
             if self.part.is_none() {
-                // It has lost its state or was dropped since: what a member was to do is not for this server any more.
+                // The member has lost its state or was dropped, so the remaining actions no longer apply.
                 return;
             }
             match action {
@@ -62,7 +62,7 @@ impl Controller {
                     if let Some(part) = &mut self.part
                         && let Err(error) = part.core.propose(&command)
                     {
-                        // The rules look at what is, and propose again.
+                        // The rules propose again if the state still calls for it.
                         self.broken(&error);
                     }
                 }
@@ -98,7 +98,7 @@ impl Controller {
         }
     }
 
-    /// Whether the fence is to be kept: a group of one needs nobody's permission, and a witness has nothing to protect.
+    /// Whether the fence applies. A group of one needs no lease, and a witness has no data to protect.
     fn is_fenced_group(&self) -> bool {
         self.part
             .as_ref()
@@ -107,7 +107,7 @@ impl Controller {
 
     fn open_fence(&mut self, until: Millis) {
         let Some(area) = shmem::area() else { return };
-        // Shared memory may be younger than the names in force, which nobody publishes again.
+        // Shared memory may have been reinitialized since the sync rule was published, which is not repeated.
         let waits = self
             .part
             .as_ref()
@@ -175,12 +175,12 @@ impl Controller {
         Ok(())
     }
 
-    /// No stream, and no archive either, from now on and after a restart.
+    /// Stops streaming and restoring from the archive. This survives a restart.
     fn cut(&mut self) -> Answer<()> {
         restart::withdraw_promotion();
         if server::setting("primary_conninfo").is_some_and(|conninfo| conninfo.is_empty()) {
-            // It was cut before. The startup process ends the stream when it needs WAL, and it may be busy with what has
-            // come, or kept waiting by somebody who reads here.
+            // Already detached. The startup process stops the walreceiver only when it needs WAL, and it may be busy
+            // with replay or blocked by a query.
             wal::end_receiver();
         }
         settings::detach()?;
@@ -236,7 +236,7 @@ impl Controller {
             )
             .detail(format!("Timeline {last} is known here already.")));
         }
-        // The names of the new reign, so that they are in force as soon as it is primary.
+        // Publish the new epoch's sync rule first, so that it is in force as soon as the server is primary.
         let rule = match self.part.as_ref().and_then(Part::state).map(|state| &state.reign) {
             Some(Reign::Chosen { rule, .. }) => Some(rule.clone()),
             _ => None,
@@ -257,12 +257,12 @@ impl Controller {
 
     fn publish(&mut self, rule: &SyncRule) -> Answer<()> {
         if !self.is_fenced_group() {
-            // The names are the administrator's own.
+            // `synchronous_standby_names` belongs to the administrator.
             return Ok(());
         }
         if let Some(area) = shmem::area() {
-            // Before the names change: a commit that begins now waits by them. It is taken back with a renewal of the lease,
-            // once no rule asks for it.
+            // Set the flag before the names change, because a commit that begins now waits for them. A lease renewal
+            // clears it once no rule requires a standby.
             if rule.required > 0 {
                 area.fence
                     .commits_wait
@@ -283,13 +283,13 @@ impl Controller {
         self.end_as_standby(true)
     }
 
-    /// Ends this server so that it starts as a standby without a stream. `deposed`: nobody waits for what it has yet.
+    /// Restarts this server as a detached standby. `deposed`: no standby needs its remaining WAL.
     fn end_as_standby(&mut self, deposed: bool) -> Answer<()> {
         settings::detach()?;
         settings::set_synchronous_standby_names("")?;
         rejoin::make_standby()?;
         let kept: Vec<i32> = match self.part.as_ref().and_then(Part::state) {
-            // The last record is to reach those that follow.
+            // The shutdown checkpoint must reach the standbys.
             Some(state) if !deposed => followers(state)
                 .iter()
                 .filter(|follower| follower.sender.streams && self.answers(follower.node))
@@ -300,7 +300,7 @@ impl Controller {
         self.restart_server(&kept)
     }
 
-    /// Whether a member was heard a moment ago: a server that ends would wait for one that is gone without a word.
+    /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
     pub(super) fn answers(&self, node: NodeId) -> bool {
         let state = self.part.as_ref().and_then(Part::state);
         let lease = state.map_or(2000, |state| state.settings.lease_duration.0);
@@ -309,8 +309,8 @@ impl Controller {
             .is_some_and(|heard| heard.at.elapsed() < Duration::from_millis(lease))
     }
 
-    /// Plans the rewind, or the new base backup, and ends this server: it is done before the server starts again.
-    /// False: not yet, the source is not ready for it.
+    /// Plans a rewind or re-clone and restarts this server, which performs it during startup. Returns true if the order
+    /// is finished without a restart, for example because the source is not ready.
     fn mend(&mut self, how: Mend, source: NodeId) -> Answer<bool> {
         let ready = self
             .heard
@@ -329,7 +329,7 @@ impl Controller {
             return Ok(true);
         }
         if !ready {
-            // It has not written a checkpoint on its timeline yet, by which this server would know where to begin.
+            // The source has no checkpoint on its timeline yet, and pg_rewind needs one to detect the fork.
             return Ok(true);
         }
         log!(
@@ -349,7 +349,7 @@ impl Controller {
         Ok(false)
     }
 
-    /// Names and connection strings of the members with data, but for this one and `source`.
+    /// Names and connection strings of the data members, except this one and `source`.
     fn others_with_data(&self, source: NodeId) -> Vec<(String, String)> {
         let Some((me, state)) = self
             .part
@@ -368,8 +368,8 @@ impl Controller {
             .collect()
     }
 
-    /// Ends the server, which becomes a new one. Walsenders that are not among `kept` are ended first: the server would
-    /// wait until their clients have taken everything.
+    /// Schedules a restart. Walsenders that are not in `kept` are terminated first, or the shutdown would wait until
+    /// their clients have received all WAL.
     pub(super) fn restart_server(&mut self, kept: &[i32]) -> Answer<()> {
         if guc::restart_command().is_none() {
             journal::want_restart(server::postmaster_id(), server::started_at())?;
@@ -382,7 +382,7 @@ impl Controller {
         }
         self.observer.stopping = true;
         self.status.role = ServerRole::Stopping;
-        // Sessions that asked for this are answered first.
+        // Sessions that requested this get their response first.
         self.leave_at = Some(Instant::now() + self.requests.farewell());
         self.hurry();
         Ok(())
@@ -390,7 +390,7 @@ impl Controller {
 }
 
 impl Controller {
-    /// A promotion is an order that takes a while.
+    /// Completes the promotion order once it has succeeded, timed out or become obsolete.
     pub(super) fn finish_promotion(&mut self) {
         const LONGEST: Duration = Duration::from_secs(30);
         let Some(promotion) = &mut self.promoting else {
@@ -408,7 +408,7 @@ impl Controller {
                 if *node == me && *timeline == promotion.timeline)
             });
         if !wanted {
-            // Somebody else is chosen, or nobody: others wait for what this member has.
+            // This member is no longer chosen, and the others wait for its position report.
             restart::withdraw_promotion();
         }
         if !wanted || !server::in_recovery() || promotion.moved.elapsed() > LONGEST {
@@ -420,7 +420,7 @@ impl Controller {
         }
     }
 
-    /// Ends the server once it is time.
+    /// Begins the scheduled restart when it is due.
     pub(super) fn leave(&mut self) {
         self.watch_restart_command();
         let Some(late) = self
@@ -439,7 +439,7 @@ impl Controller {
             return;
         };
         log!("pg_ha controller: this server is restarted by ha.restart_command");
-        // A process group of its own: the server's end is not the command's.
+        // A separate process group lets the command outlive the server.
         let started = std::process::Command::new("/bin/sh")
             .arg("-c")
             .arg(crate::pg::encoding::os_string(&command))
@@ -452,7 +452,7 @@ impl Controller {
         }
     }
 
-    /// The command should end this process too. One that has failed, or done nothing, is tried again.
+    /// The command should terminate this process too. If it fails or has no effect, it is retried.
     fn watch_restart_command(&mut self) {
         let Some((child, since)) = &mut self.restarting else {
             return;

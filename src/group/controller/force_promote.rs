@@ -1,5 +1,5 @@
-//! `ha.promote(force => true)`: an operator founds a new generation of the group, with this member alone. And
-//! `ha.rejoin`: the members that it left behind come back.
+//! Forced promotion and its aftermath. `ha.promote(force => true)` starts a new generation with this member alone;
+//! `ha.rejoin` readmits the members of the stale generation.
 
 use pg_ha_consensus::{force, founding_records};
 use pg_ha_failover::{Input, Loss, ServerRole};
@@ -14,7 +14,7 @@ use crate::shmem::mailbox::Taken;
 use crate::shmem::mailbox::request::{Refused, Request};
 
 impl Controller {
-    /// Requests that concern this very server, not only the group's log.
+    /// Handles the requests that act on this server, not only on the Raft log.
     pub(super) fn take_own_request(&mut self, taken: Taken, request: Request) {
         let begun = match request {
             Request::Promote { node_name, .. } => self.promote_by_force(node_name.as_deref()),
@@ -68,14 +68,14 @@ impl Controller {
         .map_err(|refusal| refused("this member cannot be promoted").detail(format!("{refusal}.")))?;
         let failed =
             |error: String| Refused::new("58030", "the new generation cannot be written down").detail(error);
-        // Nobody is left to wait for.
+        // No standby is left to wait for.
         settings::set_synchronous_standby_names("").map_err(|report| failed(report.message().to_owned()))?;
         restart::reload();
         let records: Vec<Vec<u8>> = founding_records(&next)
             .iter()
             .map(pg_ha_consensus::Record::encode)
             .collect();
-        // The log decides: a crash before the next line is made up for when the member starts.
+        // The log is authoritative: after a crash between these two writes, the next start corrects the membership.
         membership::replace_log(&records).map_err(|error| failed(error.to_string()))?;
         let membership = part.membership.as_incarnation(next.founder);
         membership::save(&membership).map_err(|error| failed(error.to_string()))?;
@@ -106,7 +106,7 @@ impl Controller {
         ))
     }
 
-    /// Takes a member back that was left behind; called on it, or on the group that went on.
+    /// Readmits a member of a stale generation. Can be called on that member or in the new generation.
     fn rejoin(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), Refused> {
         let part = self.part.as_mut().ok_or_else(no_member)?;
         let own = part.membership.node_name.clone();
@@ -134,7 +134,7 @@ impl Controller {
         };
         let id = member.id;
         if name == own {
-            // Whatever it has put off, it tries now.
+            // Retry at once whatever is waiting for a delay.
             self.upkeep.try_now();
         }
         Ok((
@@ -145,7 +145,7 @@ impl Controller {
         ))
     }
 
-    /// A member that was left behind asks to be taken back.
+    /// Proposes to readmit a member of a stale generation, at its request.
     pub(super) fn take_back(&mut self, node: NodeId) {
         let Some(part) = &mut self.part else { return };
         if let Some(command) = renewal(part, node)
@@ -155,7 +155,7 @@ impl Controller {
         }
     }
 
-    /// The group has gone on without this member, which must neither vote nor commit until it is taken back.
+    /// Marks this member as of a stale generation. It must neither vote nor commit until it is readmitted.
     pub(super) fn be_left_behind(&mut self, why: &str) {
         let Some(part) = &mut self.part else { return };
         if part.membership.left_behind.is_none() {
@@ -171,7 +171,7 @@ impl Controller {
     }
 }
 
-/// What makes a member of it again.
+/// The command that readmits a detached member, as a learner with a new incarnation.
 fn renewal(part: &Part, node: NodeId) -> Option<Command> {
     let state = part.state()?;
     let mut member = state
@@ -213,7 +213,7 @@ fn loss_in_words(loss: Loss) -> String {
     }
 }
 
-/// As a DETAIL: with a capital letter and a full stop.
+/// Formats text as a DETAIL: with a capital letter and a full stop.
 fn sentence(text: &str) -> String {
     let mut letters = text.chars();
     let first = letters.next().map(|first| first.to_uppercase().to_string());

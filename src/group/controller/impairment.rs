@@ -16,7 +16,7 @@ use crate::pg::thread;
 use crate::shmem::mailbox::request::MemberFault;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// A probe that takes this long has met a disk that hangs.
+/// A probe that takes this long means that the disk hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Standbys restart this far apart, so that the primary keeps its majority.
 const RESTART_STAGGER: Duration = Duration::from_secs(2);

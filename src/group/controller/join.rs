@@ -1,5 +1,5 @@
-//! Who belongs to the group: a server that is invited, one that has lost its state, one that was dropped, one that was
-//! left behind by a forced promotion. Each is told by the members that it asks, and what it has to do about it.
+//! Admission: checks the sender and addressee of each packet, and handles the membership changes that follow. A server
+//! learns from its peers that it is invited, has lost its state, was dropped, or is of a stale generation.
 
 use pg_ha_failover::Input;
 use pg_ha_failover::clone_detection::Claim;
@@ -17,7 +17,7 @@ use crate::node::identity::{self, FORMAT, Identity};
 use crate::pg::{self, server, wal};
 use crate::shmem::{self, fence};
 
-/// Why a packet was not taken. Empty: this may be over with the next one.
+/// The reason why a packet was rejected. An empty reason marks a transient rejection, which is not logged.
 pub(super) struct Refusal {
     pub(super) why: String,
     pub(super) verdict: Option<Verdict>,
@@ -41,9 +41,9 @@ impl Part {
         self.membership.witness.is_some()
     }
 
-    /// What the group has to say to a sender that is no member of it as it is now.
+    /// The rejection for a sender that is no longer a member.
     fn judge(&self, sender: MemberId) -> Option<Refusal> {
-        // One that was left behind itself has nothing to say.
+        // A member of a stale generation has no authority over others.
         let state = self.state().filter(|_| self.membership.left_behind.is_none())?;
         let known = |id: &MemberId| *id == sender;
         if state.members.get(&sender.node).map(|member| member.id).as_ref() == Some(&sender) {
@@ -71,7 +71,7 @@ impl Part {
 }
 
 impl Controller {
-    /// Whether the packet is for this member; a server that is none yet becomes the one that it is invited to be.
+    /// Checks that the packet is for this member. A server without a membership accepts the packet's invitation.
     pub(super) fn welcome(&mut self, packet: &Packet) -> Result<(), Refusal> {
         let to = packet.addressee().ok_or("the addressee has no number")?;
         if let Some(part) = &self.part {
@@ -90,7 +90,7 @@ impl Controller {
             if part.me == to {
                 return Ok(());
             }
-            // The group has decided to have it anew; what it remembers counts for nothing any more.
+            // The group has renewed this member, so its stored state is obsolete.
             let renewed = packet.invitation.is_some()
                 && part.me.node == to.node
                 && to.incarnation > part.me.incarnation;
@@ -105,7 +105,7 @@ impl Controller {
         self.accept(packet, to)
     }
 
-    /// Refuses a second server that says to be the same member.
+    /// Rejects a second server that claims to be the same member.
     pub(super) fn is_one(&mut self, packet: &Packet) -> Result<(), Refusal> {
         let Some(sender) = packet.sender().filter(|_| packet.life != 0) else {
             return Ok(());
@@ -122,7 +122,7 @@ impl Controller {
             .asks(packet.life, now(), recent)
         {
             Claim::Member => Ok(()),
-            // It asks again.
+            // The sender will retry.
             Claim::Unclear => Err("".into()),
             Claim::Stranger => Err(format!(
                 "two servers say to be member \"{}\": one of them is a copy of the other's machine. Stop it, remove its \
@@ -133,7 +133,7 @@ impl Controller {
         }
     }
 
-    /// Whether this server, as it is, could be the member that is looked for.
+    /// Checks that this server could be the member that the packet is addressed to.
     fn could_be(&self, packet: &Packet) -> Result<(), Refusal> {
         let own = server::system_identifier().to_string();
         let is_groups = packet.system_identifier == own;
@@ -172,7 +172,7 @@ impl Controller {
                     .into(),
             );
         }
-        // Its files may be there and not be read yet.
+        // It may have a membership that is not loaded yet.
         if self.part.is_none() && !matches!(membership::load(), Ok(None)) {
             return Err("this server is starting".into());
         }
@@ -235,7 +235,7 @@ impl Controller {
         Ok(())
     }
 
-    /// A member did not take this server's question, and said what follows from that.
+    /// Acts on the reason with which a peer rejected this server's request.
     pub(super) fn heed(&mut self, from: MemberId, verdict: Verdict, why: &str) {
         match verdict {
             Verdict::Stateless => {
@@ -249,8 +249,8 @@ impl Controller {
         }
     }
 
-    /// The group has dropped this member, which is free to be invited again. A server that thinks that it is primary
-    /// becomes a standby first: it must not go on by itself.
+    /// Leaves the group that has dropped this member; the server can be invited again. A server that runs as a primary
+    /// becomes a standby first, because it must not continue on its own.
     fn leave_group(&mut self) {
         let Some(part) = &mut self.part else { return };
         if !part.is_witness() && !server::in_recovery() {
@@ -279,8 +279,8 @@ impl Controller {
         self.be_nobody();
     }
 
-    /// What this member wrote down is damaged or gone. It never votes again as who it was: the group takes it in anew, and a
-    /// group of one is founded anew.
+    /// Discards this member's damaged or incomplete state. The member never votes again in this incarnation: its group
+    /// renews it, and a group of one is bootstrapped again.
     pub(super) fn lose_state(&mut self, why: &str) -> Result<Option<Part>, String> {
         pgrx::log!("pg_ha controller: this server has lost its state as a member: {why}");
         events::record("state_lost", Severity::Warning, why, serde_json::json!({}));
@@ -291,8 +291,8 @@ impl Controller {
         self.without_membership()
     }
 
-    /// A server without a membership that had one: as a primary of several it must not go on by itself. One that its
-    /// administrator has promoted by hand is free.
+    /// Handles a former member without a membership. The primary of a larger group must not continue on its own, unless
+    /// the administrator has promoted it manually.
     pub(super) fn without_membership(&mut self) -> Result<Option<Part>, String> {
         let was_member = wal::slot_reader(REWIND_SLOT).is_some();
         if !was_member || server::in_recovery() || self.observer.stopping {
@@ -302,7 +302,7 @@ impl Controller {
             self.be_nobody();
             return Ok(None);
         }
-        // It finds the slot when it starts, and becomes a standby.
+        // Startup finds the rewind slot and makes the server a standby.
         pgrx::log!(
             "pg_ha controller: this server restarts as a standby, since its group does not know it any more"
         );
@@ -311,7 +311,7 @@ impl Controller {
             .map_err(|report| report.message().to_owned())
     }
 
-    /// This server is no member any more, and what it kept for others goes.
+    /// Ends the membership, and releases the settings and slots that were kept for the group.
     pub(super) fn be_nobody(&mut self) {
         self.part = None;
         self.peers.clear();
@@ -335,7 +335,7 @@ impl Controller {
         }
     }
 
-    /// What a member without a vote is to know of itself, which may have no state yet.
+    /// The invitation for a learner, which may have no state yet.
     pub(super) fn invitation(part: &Part, to: MemberId) -> Option<Invitation> {
         let member = part.state()?.members.get(&to.node)?;
         if member.standing != Standing::Learner {

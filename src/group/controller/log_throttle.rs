@@ -1,4 +1,4 @@
-//! What goes wrong is said once, until it was not met for a while: several troubles may last at the same time.
+//! The log throttle: logs each problem once, until it has been absent for a while. Several problems can overlap.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +6,9 @@ use pgrx::prelude::*;
 
 use super::Controller;
 
-/// After so long without it a complaint is news again.
+/// A problem is logged again if it has not occurred for this long.
 const FORGET: Duration = Duration::from_secs(60);
-/// So many are known; the one met least lately makes way.
+/// The most problems that are tracked; the least recently seen is evicted.
 const MOST: usize = 16;
 
 impl Controller {
@@ -23,7 +23,7 @@ impl Controller {
 pub(super) struct Complaints(Vec<(String, Instant)>);
 
 impl Complaints {
-    /// Whether this was not said lately.
+    /// Records an occurrence, and returns whether it should be logged.
     pub(super) fn is_news(&mut self, what: &str) -> bool {
         self.0.retain(|(_, at)| at.elapsed() < FORGET);
         if let Some((_, at)) = self.0.iter_mut().find(|(known, _)| known == what) {
@@ -39,7 +39,7 @@ impl Complaints {
         true
     }
 
-    /// Everything is news again.
+    /// Resets the throttle, so that every problem is logged again.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }

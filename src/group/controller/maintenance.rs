@@ -1,4 +1,4 @@
-//! What is looked after now and then: slots, the first checkpoint of a new timeline, what is shown.
+//! Periodic maintenance: slots, the first checkpoint of a new timeline, stalled streams and the status view.
 
 mod archive;
 mod physical_slots;
@@ -25,44 +25,44 @@ use crate::pg::slot::logical;
 use crate::pg::wal::{self, files};
 use crate::pg::{server, thread};
 
-/// Between two looks at slots.
+/// Between two checks of the members' slots.
 const SLOTS: Duration = Duration::from_secs(1);
-/// Between two looks at what the slots of others keep here.
+/// Between two advances of those slots.
 const ADVANCING: Duration = Duration::from_secs(10);
-/// Between two notes of how far the data are.
+/// Between two writes of the data's position to the state directory.
 const NOTES: Duration = Duration::from_millis(200);
 /// Between two requests for a checkpoint.
 const CHECKPOINTS: Duration = Duration::from_secs(2);
-/// Between two attempts of a standby that should stream.
+/// Between two reloads that make a standby retry its stream.
 const NUDGES: Duration = Duration::from_secs(1);
-/// A stream that lasts for so long is one.
+/// A stream counts as established after this time.
 const STEADY: Duration = Duration::from_millis(500);
-/// After so long without any WAL a standby that has an archive counts as stuck for good.
+/// A standby with an archive counts as stuck after this long without new WAL.
 const ARCHIVE: Duration = Duration::from_secs(60);
-/// After so long its server is restarted, and how often at most.
+/// A standby counts as stuck after this long without a stream; and the least time between its restarts.
 const STUCK: Duration = Duration::from_secs(5);
 const RESTARTS: Duration = Duration::from_secs(60);
-/// Between two views.
+/// Between two updates of the status view.
 const VIEWS: Duration = Duration::from_millis(100);
 
-/// When each was done last.
+/// The state of the periodic tasks, mostly the time at which each last ran.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     slots: Option<Instant>,
     advancing: Option<Instant>,
     checkpoint: Option<Instant>,
     view: Option<Instant>,
-    /// Since when it streams.
+    /// Since when this standby has been streaming.
     streaming: Option<Instant>,
     /// Since when this standby should stream and does not, and where its WAL ended then.
     stuck: Option<(Instant, WalEnd)>,
     nudged: Option<Instant>,
     restarted: Option<Instant>,
     resting: Option<Instant>,
-    /// What was noted last of how far the data are.
+    /// The data's position as last recorded.
     reached: Option<Reached>,
     noted: Option<Instant>,
-    /// The note that is being written.
+    /// The thread that is writing the position.
     note: Option<JoinHandle<Result<Reached, state_dir::Error>>>,
     archive: archive::ArchiveTask,
     physical_slots: physical_slots::PhysicalSlotTask,
@@ -77,12 +77,12 @@ fn due(last: &mut Option<Instant>, pause: Duration) -> bool {
 }
 
 impl Upkeep {
-    /// After trouble: no further try for a while.
+    /// Delays the next attempt after an error.
     pub(super) fn rest(&mut self, time: Duration) {
         self.resting = Some(Instant::now() + time);
     }
 
-    /// Whatever was put off is due.
+    /// Makes every task due at once.
     pub(super) fn try_now(&mut self) {
         let note = self.note.take();
         *self = Upkeep {
@@ -92,12 +92,12 @@ impl Upkeep {
         };
     }
 
-    /// What a packet says about the archive.
+    /// The archive report for a packet.
     pub(super) fn archive_report(&self) -> ArchiveReport {
         self.archive.report()
     }
 
-    /// What a packet says about other tools' physical slots.
+    /// The report on other tools' physical slots for a packet.
     pub(super) fn slot_report(&self) -> Option<SlotReport> {
         self.physical_slots.report.clone()
     }
@@ -119,7 +119,7 @@ impl Upkeep {
         self.resting.is_some_and(|until| Instant::now() < until)
     }
 
-    /// A new timeline has begun: others cannot rewind by it before its first checkpoint.
+    /// Makes a checkpoint due: other members cannot rewind to a new timeline before its first checkpoint.
     pub(super) fn checkpoint_wanted(&mut self) {
         self.checkpoint = None;
     }
@@ -144,7 +144,7 @@ impl Controller {
         }
     }
 
-    /// How far the data are, for the day on which older ones are put in their place.
+    /// Records the data's position, so that a later start can detect stale data.
     fn note_reached(&mut self) {
         if let Some(note) = self.upkeep.note.take_if(|note| note.is_finished()) {
             match note.join() {
@@ -193,12 +193,12 @@ impl Controller {
         }
     }
 
-    /// Where the WAL ends, if that tells more than what was noted last.
+    /// The end of the WAL, if it can be recorded and has changed.
     fn end_to_note(&self, last: Option<&Written>) -> Option<WalEnd> {
         let end = self.status.end;
-        // While it recovers its end is that of what it has replayed.
+        // During initial recovery the end is only the replay position.
         let knows = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
-        // After a switch to the next file what is before the end is padding, which may still be on its way.
+        // After a segment switch the bytes before the end are padding, which may not be written yet.
         let switched = end.lsn.0.is_multiple_of(wal::segment_size());
         let news = last.is_none_or(|last| last.end() != end);
         (knows && end.lsn.is_valid() && !switched && news).then_some(end)
@@ -213,7 +213,7 @@ impl Controller {
         }
     }
 
-    /// A server that follows again has nothing to mend.
+    /// Resets the count of failed rejoins once the standby streams again.
     fn tend_failures(&mut self) {
         let follows = self.status.role == ServerRole::Standby
             && matches!(self.status.upstream, Upstream::Node(_))
@@ -226,7 +226,7 @@ impl Controller {
         }
     }
 
-    /// What this member reports counts again once it has everything that it may have acknowledged.
+    /// Clears the incomplete mark once this member has all WAL that it may have acknowledged.
     fn tend_completeness(&mut self) {
         let complete = self.part.as_ref().is_some_and(|part| part.rules.is_complete());
         if self.observer.incomplete.is_none() || !complete {
@@ -241,12 +241,12 @@ impl Controller {
         }
     }
 
-    /// A standby that should stream and does not, though its primary is there. The server waits long between two attempts:
-    /// reading the configuration makes it try at once. And one that has once aimed at a timeline which was given up
-    /// (its primary died before it was confirmed) never aims at another: it has to start anew, and must not find the
-    /// history of the one that was given up.
+    /// Handles a standby that does not stream although its primary is reachable. PostgreSQL waits long between
+    /// attempts, and a reload makes it retry at once. A standby that has once targeted an abandoned timeline (whose
+    /// primary failed before it was confirmed) never targets another. It must restart without that timeline's history
+    /// file.
     fn tend_stream(&mut self) {
-        // One that was rewound has replayed all that it has before it is consistent.
+        // A rewound server can replay all its WAL before it is consistent.
         let asks = self.status.role == ServerRole::Standby
             || self.status.role == ServerRole::Recovering && wal::end_is_known();
         let source = match self.status.upstream {
@@ -266,7 +266,7 @@ impl Controller {
                 .is_some_and(|heard| !heard.vitals.in_recovery && heard.at.elapsed() < recent)
         };
         let should = source.filter(reigns).filter(is_there).is_some();
-        // A stream that the primary ends at once begins again and again.
+        // A stream that the primary terminates at once keeps restarting, and does not count.
         let streams = wal::receiver_streams() && {
             let since = *self.upkeep.streaming.get_or_insert_with(Instant::now);
             since.elapsed() >= STEADY
@@ -281,7 +281,7 @@ impl Controller {
             }
             return;
         }
-        // An archive may still bring something.
+        // WAL may still arrive from the archive.
         let end = self.status.end;
         let since = match self.upkeep.stuck {
             Some((since, at)) if at == end => since,
@@ -311,7 +311,7 @@ impl Controller {
         }
     }
 
-    /// Whether the primary does not have the WAL any more that this standby needs next.
+    /// Whether the primary has removed the WAL that this standby needs next.
     fn lacks_wal(&self, primary: NodeId, waited: Duration) -> bool {
         let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
         (!archive || waited > ARCHIVE)
@@ -321,8 +321,8 @@ impl Controller {
                 .is_some_and(|heard| heard.vitals.oldest_wal > self.status.end.lsn.0)
     }
 
-    /// Whether there is the history of a later timeline here that is none of the primary's: what keeps a standby from
-    /// streaming otherwise (a missing line in pg_hba.conf, WAL that is gone) no restart mends.
+    /// Whether this server has the history file of a later timeline that is not in the primary's history. A restart
+    /// does not fix the other obstacles to streaming, such as a missing pg_hba.conf entry or removed WAL.
     fn aims_elsewhere(&self, primary: NodeId) -> bool {
         let Some((_, told)) = self.part.as_ref().and_then(|part| part.rules.heard(primary)) else {
             return false;
@@ -337,7 +337,8 @@ impl Controller {
             .any(|timeline| timeline > own && !theirs(timeline))
     }
 
-    /// A slot for each other member, on every member: whoever becomes primary still has the WAL that the others need.
+    /// Keeps a slot for each other data member, on every member, so that a new primary has the WAL that the others
+    /// need.
     pub(super) fn tend_slots(&mut self) {
         let ready = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
         let Some(part) = self.part.as_ref().filter(|_| ready) else {
@@ -361,7 +362,7 @@ impl Controller {
             if let Err(error) = wal::ensure_slot(&slot) {
                 trouble = Some(format!("slot {slot} cannot be made: {error}"));
             }
-            // Nobody reads from it here: it moves by what its member says that it has.
+            // The slot is inactive here, so it advances to the position that its member reports.
             if advancing
                 && wal::slot_reader(&slot) == Some(0)
                 && let Some(heard) = self.heard.get(node)
@@ -390,8 +391,8 @@ impl Controller {
         }
     }
 
-    /// A rewind reads this server's own WAL from the last checkpoint that it shares with the next primary. Checkpoints
-    /// that are made later, when it starts as a standby, would let go of it.
+    /// Retains the WAL that a rewind reads: from the last checkpoint shared with the next primary. Later checkpoints,
+    /// made when this server starts as a standby, would remove it.
     fn keep_wal_for_rewinds(&mut self, advancing: bool) -> Result<(), String> {
         wal::ensure_slot(REWIND_SLOT)?;
         if !advancing {
@@ -411,7 +412,7 @@ impl Controller {
                         .iter()
                         .all(|standby| standby.flushed >= checkpoint.record)
             }
-            // It came from the primary.
+            // The checkpoint was received from the primary.
             _ => matches!(self.status.upstream, Upstream::Node(_)) && wal::receiver_streams(),
         };
         if shared && checkpoint.redo.is_valid() && wal::slot_reader(REWIND_SLOT) == Some(0) {

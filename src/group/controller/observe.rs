@@ -1,4 +1,4 @@
-//! What the local server is: read from shared memory, the WAL's files and the configuration, never waiting.
+//! The observer: reads the local server's status from shared memory, WAL files and the configuration, without blocking.
 
 use std::time::{Duration, Instant};
 
@@ -20,42 +20,42 @@ use crate::shmem::mailbox::request::MemberFault;
 
 /// How often files are read that change rarely.
 const FILES: Duration = Duration::from_millis(500);
-/// How often it is looked which WAL is still here.
+/// How often the oldest WAL segment is looked up.
 const OLDEST: Duration = Duration::from_secs(5);
-/// For how long a standby must have been without a stream before it counts as cut: the startup process reads the
-/// configuration a moment after this one.
+/// How long a standby must have had no stream before it counts as detached: the startup process reloads the
+/// configuration a moment after this process.
 const QUIET: Duration = Duration::from_millis(60);
 
-/// For how long a stream must have gone well before its end counts as the first one.
+/// A stream that lasts this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(1);
-/// The startup process tries again by itself after so long.
+/// The startup process retries by itself after this time.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// What is remembered between two looks.
+/// The state kept between observations.
 pub(super) struct Observer {
-    /// This server was told to end.
+    /// A shutdown was requested.
     pub(super) stopping: bool,
-    /// It has no data that matter.
+    /// The server is a witness, whose data do not matter.
     pub(super) witness: bool,
-    /// The primary that does not have the WAL any more that this standby needs next.
+    /// The primary that has removed the WAL that this standby needs next.
     pub(super) wal_gone: Option<NodeId>,
-    /// Why what this member reports does not count.
+    /// Why this member's reported position does not count.
     pub(super) incomplete: Option<Incomplete>,
     /// Why this member may fail to take over.
     pub(super) fault: Option<MemberFault>,
     /// See [`wal::end_is_known`].
     end_known: bool,
     oldest: (Option<Instant>, Lsn),
-    /// The highest order that was carried out.
+    /// The ticket of the last completed order.
     pub(super) done: u64,
     quiet_since: Option<Instant>,
     /// Whether there was a walreceiver, and since when.
     receiver: (bool, Instant),
-    /// How long to wait for one before the startup process is woken.
+    /// How long to wait for a walreceiver before the startup process is woken.
     patience: Duration,
     files_at: Option<Instant>,
     checkpoint: Checkpoint,
-    /// Where the last checkpoint began when another one was asked for.
+    /// The redo position of the last checkpoint at the time another one was requested.
     awaited_after: Option<Lsn>,
     past: (Timeline, Vec<WalEnd>),
     shutdown: (WalEnd, bool),
@@ -90,7 +90,7 @@ impl Observer {
         }
     }
 
-    /// Files are read again at the next look: they were just changed.
+    /// Makes the next observation reread the files, which have just changed.
     pub(super) fn files_changed(&mut self) {
         self.files_at = None;
         self.quiet_since = None;
@@ -101,7 +101,7 @@ impl Observer {
         self.awaited_after = Some(self.checkpoint.redo);
     }
 
-    /// The last checkpoint, as of the last look.
+    /// The last checkpoint, as of the last observation.
     pub(super) fn checkpoint(&self) -> Checkpoint {
         self.checkpoint
     }
@@ -110,7 +110,7 @@ impl Observer {
         self.mend_failures
     }
 
-    /// Looks. `state` and `me` are None on a server that is no member.
+    /// Returns the server's status. `known` is None on a server that is not a member.
     pub(super) fn look(&mut self, known: Option<(&GroupState, MemberId)>, names: &mut Names) -> ServerStatus {
         self.read_files();
         let role = self.role();
@@ -145,7 +145,7 @@ impl Observer {
                 status.segment = Lsn(wal::end_of_records() / wal::segment_size() * wal::segment_size());
                 status.working = self.pulse.beats(end.lsn);
                 if let Some((state, _)) = known {
-                    // One that has parted from this history streams the end of an earlier timeline too, before it finds out.
+                    // A diverged standby also streams the end of an earlier timeline, until it detects the divergence.
                     let fork = status.timelines.last().map_or(Lsn(0), |end| end.lsn);
                     status.standbys = followers(state)
                         .iter()
@@ -181,7 +181,7 @@ impl Observer {
         }
     }
 
-    /// Once seen, the end stays known: what comes later is received.
+    /// Once seen, the end stays known, because later WAL arrives through the walreceiver.
     fn knows_end(&mut self) -> bool {
         self.end_known = self.end_known || wal::end_is_known();
         self.end_known
@@ -201,7 +201,7 @@ impl Observer {
         self.mend_failures = journal::failures();
     }
 
-    /// From where on the WAL is here.
+    /// The start of the oldest WAL segment.
     pub(super) fn oldest_wal(&mut self) -> Lsn {
         if self.oldest.0.is_none_or(|at| at.elapsed() >= OLDEST) {
             let directory = server::data_directory().join("pg_wal");
@@ -228,7 +228,7 @@ impl Observer {
         self.shutdown.1
     }
 
-    /// Whom this standby streams from, or would: what is written, once it is what the server has read.
+    /// The member that this standby is configured to stream from. Unknown until the stored setting is in force.
     fn upstream(&mut self, known: Option<(&GroupState, MemberId)>) -> Upstream {
         let read = server::setting("primary_conninfo").unwrap_or_default();
         let Some((in_force, _)) = self.upstream_text.clone().filter(|(_, wanted)| *wanted == read) else {
@@ -262,8 +262,8 @@ impl Observer {
             .map_or(Upstream::Unknown, |member| Upstream::Node(member.id.node))
     }
 
-    /// A primary ends streams when it needs other numbers of standbys known, and commits wait until they are back. Soon,
-    /// then, but less and less often where no stream comes of it.
+    /// Wakes the startup process, with exponential backoff, when there is no walreceiver. A primary terminates streams
+    /// to change its synchronous standbys, and commits wait until they reconnect.
     fn resume_stream(&mut self) {
         let runs = wal::receiver_runs();
         if self.receiver.0 != runs {
@@ -280,7 +280,7 @@ impl Observer {
     }
 }
 
-/// What is told to others and shown.
+/// The status that is sent to other members and shown in `ha.status`.
 pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
     let checkpoint = observer.checkpoint();
     let in_recovery = status.role != ServerRole::Primary;
@@ -320,7 +320,7 @@ pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
     }
 }
 
-/// The end of the WAL as a number, for members' slots.
+/// A member's flush position, for its slot.
 pub(super) fn flushed(vitals: &Vitals) -> Lsn {
     vitals.lsn()
 }

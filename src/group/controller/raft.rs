@@ -1,5 +1,5 @@
-//! This member's part in the group's consensus: what it has to say is kept for the links, what must be durable is made
-//! so at once, what was decided is handed on.
+//! The Raft driver: queues outgoing messages for the transport, makes records durable at once, and collects the applied
+//! entries.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,10 +11,10 @@ use pg_ha_model::group::{Command, GroupState, MemberId};
 use crate::group::membership;
 use crate::node::state_dir;
 
-/// Most messages that wait for one peer; the oldest go first. Whatever is lost is sent again.
+/// The most messages queued for one peer; the oldest are dropped. Raft resends lost messages.
 const MAX_WAITING: usize = 128;
 
-/// What went wrong.
+/// An error of Raft or its storage.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("the group's state cannot be written: {0}")]
@@ -25,21 +25,21 @@ pub(super) enum Error {
     Record(#[from] pg_ha_model::wire::WireError),
 }
 
-/// The running consensus, and what it has for others.
+/// The Raft node and its queues.
 pub(super) struct Core {
     consensus: Consensus,
     /// Messages for each peer, oldest first.
     outbox: BTreeMap<MemberId, VecDeque<Vec<u8>>>,
     /// The fragments received from each peer.
     inbox: BTreeMap<NodeId, Reassembler>,
-    /// What was decided and not yet looked at.
+    /// Applied entries that the controller has not processed yet.
     applied: Vec<Applied>,
-    /// There are records in the file.
+    /// The log file has records.
     begun: bool,
 }
 
 impl Error {
-    /// Whether what this member wrote down is not what it wrote, or is gone.
+    /// Whether this member's stored state is corrupt or missing.
     pub(super) fn is_loss(&self) -> bool {
         matches!(
             self,
@@ -51,7 +51,7 @@ impl Error {
 }
 
 impl Core {
-    /// Starts from this member's file.
+    /// Starts from this member's log file.
     pub(super) fn start(me: MemberId, group: u64) -> Result<Core, Error> {
         let records = membership::load_log()?
             .iter()
@@ -74,12 +74,12 @@ impl Core {
         Ok(core)
     }
 
-    /// What the group agrees on; None on a member that has heard nothing yet.
+    /// The replicated state; None on a member that has received nothing yet.
     pub(super) fn state(&self) -> Option<&GroupState> {
         self.consensus.state()
     }
 
-    /// Whether there is anything in this member's file.
+    /// Whether this member's log file has records.
     pub(super) fn has_begun(&self) -> bool {
         self.begun
     }
@@ -88,13 +88,13 @@ impl Core {
         &self.consensus
     }
 
-    /// A step of time.
+    /// Advances the logical clock by one tick.
     pub(super) fn tick(&mut self) -> Result<(), Error> {
         let output = self.consensus.tick()?;
         self.drive(output)
     }
 
-    /// Bytes of another member. What it should not have sent is told, and changes nothing.
+    /// Receives a message or fragment. An invalid one returns an error and changes nothing.
     pub(super) fn receive(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), Error> {
         let whole = self.inbox.entry(from).or_default().accept(bytes);
         let Some(message) = whole.map_err(Fault::Unreadable)? else {
@@ -110,18 +110,18 @@ impl Core {
         self.drive(output)
     }
 
-    /// Lets another member lead.
+    /// Transfers leadership to another member.
     pub(super) fn let_lead(&mut self, node: NodeId) -> Result<(), Error> {
         let output = self.consensus.let_lead(node)?;
         self.drive(output)
     }
 
-    /// What was decided since the last call.
+    /// The entries applied since the last call.
     pub(super) fn take_applied(&mut self) -> Vec<Applied> {
         std::mem::take(&mut self.applied)
     }
 
-    /// Whether there is something for a peer.
+    /// Whether messages are queued for a peer.
     pub(super) fn has_messages(&self, peer: MemberId) -> bool {
         self.outbox.get(&peer).is_some_and(|waiting| !waiting.is_empty())
     }
@@ -158,7 +158,7 @@ impl Core {
         self.outbox.remove(&peer);
     }
 
-    /// Carries out what the consensus wants: first the disk, then everything that relies on it.
+    /// Processes Raft's output: writes records to disk before anything that depends on them.
     fn drive(&mut self, output: Output) -> Result<(), Error> {
         let mut next = Some(output);
         while let Some(output) = next.take() {

@@ -1,4 +1,4 @@
-//! What sessions ask for: proposals to the group, answered once the group has decided, and what is known here.
+//! Requests from sessions. A proposal is answered once the group has applied it, a query at once from local state.
 
 use std::time::{Duration, Instant};
 
@@ -16,16 +16,16 @@ use crate::pg;
 use crate::shmem::mailbox::request::{NewMember, Outcome, Refused, Request};
 use crate::shmem::mailbox::{self, Taken};
 
-/// How long a proposal is pursued; the session that asked waits no longer than that.
+/// How long a proposal is retried; the session waits no longer than that.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What a session gets to pass its answer on to its client.
+/// The time a session gets to send its response to its client before a shutdown.
 const FAREWELL: Duration = Duration::from_millis(50);
-/// Between two proposals of the same: one may get lost, or meet a group without a leader.
+/// Between two attempts to propose: a proposal may be lost, or the group may have no leader.
 const AGAIN: Duration = Duration::from_millis(500);
-/// How often a planned change is proposed at most, as long as it is not seen to begin: it may have been given up at once.
+/// The most proposals of a switchover that is not seen to begin: it may have been canceled at once.
 const MOST_PROPOSALS: u32 = 4;
 
-/// What a request waits for.
+/// The state that a request waits for.
 #[derive(Debug, Clone)]
 pub(super) enum Goal {
     Member(MemberId),
@@ -40,10 +40,10 @@ pub(super) enum Goal {
     },
     Paused(bool),
     Scheduled(Option<Schedule>),
-    /// Another reign than this, with its primary at work.
+    /// A later epoch than `after`, with a confirmed primary.
     NewReign {
         after: Epoch,
-        /// For the answer.
+        /// Appended to the response.
         note: String,
     },
     /// The group knows this member as a later incarnation.
@@ -61,19 +61,19 @@ struct Pending {
     since: Instant,
     proposed: Option<Instant>,
     proposals: u32,
-    /// The planned change that was asked for was seen to begin.
+    /// The requested switchover was seen to begin.
     begun: bool,
 }
 
-/// All requests that wait.
+/// The pending requests.
 #[derive(Default)]
 pub(super) struct Requests {
     pending: Vec<Pending>,
 }
 
 impl Requests {
-    /// Takes a request; answers it at once where nothing has to be decided. What concerns more than the group's log is
-    /// given back.
+    /// Accepts a request, and responds at once if it needs no proposal. Returns the requests that the controller must
+    /// handle itself.
     pub(super) fn take(&mut self, taken: Taken, content: &[u8], core: Option<&Core>) -> Option<Request> {
         let request: Request = match serde_json::from_slice(content) {
             Ok(request) => request,
@@ -107,7 +107,7 @@ impl Requests {
         None
     }
 
-    /// Answers once the group has come to this.
+    /// Queues a request until the group reaches `goal`.
     pub(super) fn wait_for(&mut self, taken: Taken, command: Option<Command>, goal: Goal) {
         self.pending.push(Pending {
             taken,
@@ -120,8 +120,8 @@ impl Requests {
         });
     }
 
-    /// Pursues what waits. A session on a primary that hands over is answered before its server stops (`leaving`).
-    /// What is answered is returned: sessions are to find the new state in ha.status.
+    /// Advances the pending requests and returns the finished ones, so that the caller can update `ha.status` before it
+    /// responds. `leaving`: the server is about to stop, and a switchover is answered before that.
     pub(super) fn pursue(&mut self, core: &mut Core, rules: &Rules, leaving: bool) -> Vec<(Taken, Outcome)> {
         let mut kept = Vec::new();
         let mut answered = Vec::new();
@@ -135,7 +135,7 @@ impl Requests {
         answered
     }
 
-    /// How long sessions need to pass their answers on before their server ends.
+    /// The time that sessions need to send their responses before the server stops.
     pub(super) fn farewell(&self) -> Duration {
         if self.pending.is_empty() {
             Duration::ZERO
@@ -144,13 +144,13 @@ impl Requests {
         }
     }
 
-    /// Whether something waits, so that the controller should look often.
+    /// Whether a request is pending, so that the controller should poll often.
     pub(super) fn is_waiting(&self) -> bool {
         !self.pending.is_empty()
     }
 }
 
-/// The answer, if there is one by now; else the proposal goes (again).
+/// Returns the outcome if there is one. Otherwise proposes the command when that is due.
 fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) -> Option<Outcome> {
     let state = core.state()?;
     if let Some(value) = reached(&pending.goal, state) {
@@ -168,7 +168,7 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
             ))));
         }
         pending.begun |= state.handover.is_some();
-        // The primary said no, or could not.
+        // The primary declined the switchover, or could not complete it.
         if pending
             .proposed
             .is_some_and(|at| at.elapsed() > Duration::from_secs(2))
@@ -184,7 +184,7 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
             .hint("Look at ha.events and ha.explain_failover(), and try again.")));
         }
     }
-    // A change of primary that has begun comes to its end.
+    // A switchover that has begun gets more time.
     let patience = if pending.begun { PATIENCE * 3 } else { PATIENCE };
     if pending.since.elapsed() > patience {
         return Some(Err(Refused::new("57014", "the group did not decide in time")
@@ -217,13 +217,13 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
         }
     }
     if pending.command.is_some() && !mailbox::is_awaited(pending.taken) {
-        // Whoever was told that it failed does not expect it to happen later.
+        // A client that has received an error does not expect the change to happen later.
         return Some(Err(Refused::new(
             "57014",
             "nobody waits for the group's decision any more",
         )));
     }
-    // What was sent on to a leader that had just gone is lost. A change of primary must not begin twice.
+    // A proposal forwarded to a leader that has just failed is lost. A switchover must not begin twice.
     let again = match &pending.command {
         Some(Command::BeginHandover { .. }) => !pending.begun && pending.proposals < MOST_PROPOSALS,
         _ => !matches!(pending.goal, Goal::NewReign { .. }),
@@ -239,7 +239,7 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
                 pending.proposals += 1;
             }
             Err(raft::Error::Fault(pg_ha_consensus::Fault::Refused(refusal))) => {
-                // The state may have come to what was wanted at this very moment.
+                // The state may have reached the goal at this very moment.
                 return core
                     .state()
                     .and_then(|state| reached(&pending.goal, state))
@@ -251,7 +251,7 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
                 | raft::Error::Record(_)
                 | raft::Error::Fault(pg_ha_consensus::Fault::Damaged(_))),
             ) => {
-                // What could not be written must not count as durable later: a new process begins from the file.
+                // Unwritten records must not count as durable later, so a new process starts from the log file.
                 pgrx::log!("pg_ha controller ends: {error}");
                 crate::pg::bgworker::exit(1)
             }
@@ -322,7 +322,7 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
     done.then_some(Value::Bool(true))
 }
 
-/// What a server is told that is in no group.
+/// The error for a server that is in no group.
 pub(super) fn no_member() -> Refused {
     Refused::new("55000", "this server is no member of a group yet")
         .detail("Its controller knows of no group.")
@@ -331,7 +331,7 @@ pub(super) fn no_member() -> Refused {
         )
 }
 
-/// What is planned, in words.
+/// Describes the scheduled switchover.
 fn planned(schedule: Option<&Schedule>, state: &GroupState) -> String {
     let Some(schedule) = schedule else {
         return "no change of primary is planned".to_owned();
@@ -398,7 +398,7 @@ fn begin(request: Request, core: Option<&Core>) -> Begun {
         },
         Request::Promote { node_name, .. } => hand_over(node_name, state),
         Request::Switchover { target, at: None } => hand_over(target, state),
-        // Never: what was planned is taken back.
+        // A time of infinity cancels the schedule.
         Request::Switchover {
             at: Some(i64::MAX), ..
         } => Begun::Propose(Command::SetSchedule(None), Goal::Scheduled(None)),
@@ -417,7 +417,7 @@ fn begin(request: Request, core: Option<&Core>) -> Begun {
                 Err(refused) => Begun::Done(Err(refused)),
             }
         }
-        // The controller sees to it.
+        // The controller handles these itself.
         Request::Rejoin { .. } | Request::RepairDsn { .. } | Request::Members | Request::Explain(_) => {
             Begun::Done(Err(no_member()))
         }
@@ -596,7 +596,7 @@ fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
     }
 }
 
-/// Answers a session.
+/// Sends a session its response.
 pub(super) fn reply(taken: Taken, outcome: &Outcome) {
     mailbox::answer(taken, &serde_json::to_vec(outcome).unwrap_or_default());
 }

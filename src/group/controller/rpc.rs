@@ -1,4 +1,4 @@
-//! Packets: making them, taking them, answering them.
+//! Packet exchange: building, sending and handling the requests and responses between controllers.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -18,15 +18,15 @@ use crate::pg;
 use crate::shmem::mailbox;
 use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION, MemberFault, Outcome, Request};
 
-/// Most messages of the rules that wait for one peer; the oldest go first.
+/// The most failover messages queued for one peer; the oldest are dropped.
 const MAX_WAITING: usize = 64;
 /// Most bytes of those messages in a packet. The newest are sent, since they supersede the older ones.
 const MAX_FAILOVER_BYTES: usize = 4 * 1024;
-/// Most bytes of messages in a packet that tells of slots as well.
+/// The most bytes of messages in a packet that also carries slot reports.
 const MAX_BESIDE_SLOTS: usize = 4 * 1024;
 
 impl Controller {
-    /// Keeps a message of the rules for a peer.
+    /// Queues a failover message for a peer.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
         let waiting: &mut VecDeque<Vec<u8>> = self.outbox.entry(to).or_default();
         if waiting.len() >= MAX_WAITING {
@@ -35,7 +35,7 @@ impl Controller {
         waiting.push_back(message.encode());
     }
 
-    /// Asks every peer that can be asked and for which there is something, or nothing was said for a heartbeat.
+    /// Sends a request to each idle peer that has queued messages or is due for a heartbeat.
     pub(super) fn speak(&mut self) {
         let pause = self.heartbeat();
         let due: Vec<MemberId> = self
@@ -65,7 +65,7 @@ impl Controller {
         rules || self.part.as_ref().is_some_and(|part| part.core.has_messages(id))
     }
 
-    /// Everything there is for a member.
+    /// Builds a packet with the pending messages and reports for a member.
     fn packet(&mut self, to: MemberId) -> Option<Packet> {
         let mut failover: Vec<Vec<u8>> = self
             .outbox
@@ -127,7 +127,7 @@ impl Controller {
         })
     }
 
-    /// Takes what sessions have left: questions of other controllers, and requests of people.
+    /// Handles the mailbox: requests from other controllers and from users' sessions.
     pub(super) fn take_mail(&mut self, actions: &mut Vec<Action>) {
         for (taken, content) in mailbox::take() {
             match content.split_first() {
@@ -182,7 +182,7 @@ impl Controller {
             .collect())
     }
 
-    /// A question of another member's controller, and the answer.
+    /// Handles a request from another controller and returns the response.
     fn take_question(&mut self, bytes: &[u8], actions: &mut Vec<Action>) -> Packet {
         let packet = match Packet::decode(bytes) {
             Ok(packet) => packet,
@@ -190,7 +190,7 @@ impl Controller {
         };
         let welcome = self.welcome(&packet).and_then(|()| self.is_one(&packet));
         if let Err(Refusal { why, verdict }) = welcome {
-            // Nothing is said of what may be over with the next message.
+            // Transient rejections are not logged.
             if !why.is_empty() {
                 self.complain(format!(
                     "a message of \"{}\" was refused: {why}",
@@ -204,7 +204,7 @@ impl Controller {
         let Some(from) = packet.sender() else {
             return refusal("the sender has no number".to_owned(), None);
         };
-        // What the rules answer, a grant for instance, goes at once.
+        // The rules' replies to the sender, such as a lease grant, go into this response.
         let mut kept = Vec::new();
         for action in actions.drain(..) {
             match action {
@@ -217,7 +217,7 @@ impl Controller {
             .unwrap_or_else(|| refusal("this server is no member".to_owned(), None))
     }
 
-    /// An answer of a peer's controller.
+    /// Handles a response from a peer's controller.
     pub(super) fn take_answer(&mut self, id: MemberId, bytes: &[u8], actions: &mut Vec<Action>) {
         if bytes.is_empty() {
             // Its controller was restarted meanwhile.
@@ -296,7 +296,7 @@ impl Controller {
                 self.broken(&error);
             }
         }
-        // The group first: what the rules are told next may be about it.
+        // Apply Raft entries first: the failover messages may refer to them.
         self.take_decisions(actions);
         for text in &packet.failover {
             let message = from_hex(text).map(|bytes| Message::decode(&bytes));
@@ -310,7 +310,7 @@ impl Controller {
         }
     }
 
-    /// Keeps a member's number in the catalog, for the day on which it has to be invited again.
+    /// Stores a member's catalog uid, in case it has to be invited again.
     fn know_uid(&mut self, node: NodeId, uid: &str) {
         let is_news = self.heard.get(&node).is_none_or(|heard| heard.node_uid != uid);
         if is_news
@@ -332,7 +332,7 @@ impl Controller {
         if answered.is_empty() {
             return;
         }
-        // A session finds in ha.status what it was told.
+        // Update `ha.status` first, so that it agrees with the response.
         let mut actions = Vec::new();
         self.take_decisions(&mut actions);
         self.perform(actions);

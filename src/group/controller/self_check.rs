@@ -1,5 +1,5 @@
-//! Whether the local server is really at work. A primary whose controller alone still runs would keep its lease, and
-//! everybody from writing.
+//! The self-check: whether the local primary works. If only its controller still ran, it would keep the lease and block
+//! all writes.
 
 use std::time::{Duration, Instant};
 
@@ -7,28 +7,27 @@ use pg_ha_model::Lsn;
 
 use crate::pg::{server, wal};
 
-/// How long WAL may take to reach the disk, and the postmaster may stand still: longer than a busy disk keeps anybody
-/// waiting.
+/// How long a WAL flush may take, and the postmaster may be stopped. Longer than the delays of a busy disk.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks at the postmaster.
+/// Between two checks of the postmaster.
 const LOOKS: Duration = Duration::from_secs(1);
 
-/// What was seen last.
+/// The state of the self-check.
 #[derive(Default)]
 pub(super) struct Pulse {
-    /// WAL that was not on disk yet, and since when it was asked for.
+    /// The position whose flush was requested, and when.
     awaited: Option<(Lsn, Instant)>,
     looked: Option<Instant>,
     stopped_since: Option<Instant>,
 }
 
 impl Pulse {
-    /// Looks at a primary whose WAL is on disk up to `flushed`.
+    /// Whether a primary that has flushed its WAL up to `flushed` works.
     pub(super) fn beats(&mut self, flushed: Lsn) -> bool {
         server::postmaster_is_alive() && !self.is_stopped() && self.wal_flows(flushed)
     }
 
-    /// Whether the postmaster has been stopped for a while: nobody can connect.
+    /// Whether the postmaster has been stopped for a while, so that no client can connect.
     fn is_stopped(&mut self) -> bool {
         if self.looked.is_none_or(|at| at.elapsed() >= LOOKS) {
             self.looked = Some(Instant::now());
@@ -42,15 +41,15 @@ impl Pulse {
             .is_some_and(|since| since.elapsed() >= PATIENCE)
     }
 
-    /// The walwriter is asked to write what there is, and has to get there.
+    /// Asks the walwriter to flush, and checks that it does so in time.
     fn wal_flows(&mut self, flushed: Lsn) -> bool {
         if let Some((awaited, since)) = self.awaited
             && flushed < awaited
         {
             return since.elapsed() < PATIENCE;
         }
-        // Never a place within a record: a logical walsender that finds the WAL flushed just up to the end of a page's header
-        // reads that page again and again, for ever.
+        // Never request a position inside a record: a logical walsender that finds the WAL flushed exactly to the end
+        // of a page header rereads that page forever.
         let written = Lsn(wal::end_of_records());
         self.awaited = (written > flushed).then(|| {
             wal::flush_soon(written);

@@ -1,9 +1,9 @@
-//! Logical slots that survive a change of primary: the primary tells its standbys of its slots, and each standby keeps
-//! copies, by the rules of [`pg_ha_failover::slots`].
+//! Slot sync: logical slots that survive a change of primary. The primary sends its slots to the standbys, and each
+//! standby keeps copies, by the rules of [`pg_ha_failover::slots`].
 //!
-//! The primary reads its slots from shared memory, a standby sets the fields of its copies: neither needs a session or a
-//! database. Why not the server's own synchronisation, which 17 and later have: it copies only slots whose owner asked
-//! for it, and needs a connection of its own. Where it is switched on, it has the slots that it wants.
+//! The primary reads its slots from shared memory and a standby sets the fields of its copies, so neither needs a
+//! session or a database. PostgreSQL's own synchronization (17 and later) is not enough: it copies only slots with the
+//! `failover` option and needs its own connection. If it is enabled, those slots are left to it.
 
 mod snapshots;
 
@@ -27,30 +27,29 @@ use crate::pg::{server, wal};
 use crate::shmem::layout::MAX_SLOTS;
 use crate::shmem::{self, holdback};
 
-/// Between two looks at slots, and between two times that a member is told.
+/// Between two checks of the slots, and between two reports to a member.
 const PAUSE: Duration = Duration::from_millis(200);
 /// After an attempt that failed.
 const RETRY: Duration = Duration::from_secs(2);
-/// A standby that was not heard of for this long is lost: subscribers wait for it only where it may be the one that
-/// decides.
+/// A standby that is silent for this long is lost: subscribers wait for it only if it may decide a failover.
 const LOST: Duration = Duration::from_secs(10);
-/// Between two notes of running transactions for a standby that lacks old WAL.
+/// Between two running-transactions records written for a standby that lacks old WAL.
 const NOTES: Duration = Duration::from_secs(5);
 
-/// Most bytes of a snapshot that travel in one packet, and of a snapshot.
+/// The most bytes of a snapshot in one packet, and in total.
 const PIECE: u64 = 8 * 1024;
 const MAX_SNAPSHOT: u64 = 64 * 1024 * 1024;
 
 /// A slot of the primary that the copy here does not follow yet.
 struct Waiting {
     slot: Slot,
-    /// From where on the primary kept catalog rows for this standby when it told of the slot.
+    /// The catalog xmin that the primary retained for this standby when it offered the slot.
     guarded: Option<u32>,
     /// After a failure, until the next attempt.
     not_before: Option<Instant>,
 }
 
-/// A snapshot that is on its way.
+/// A snapshot that is being fetched.
 struct Fetching {
     lsn: Lsn,
     bytes: Vec<u8>,
@@ -59,36 +58,36 @@ struct Fetching {
 #[derive(Default)]
 pub(super) struct Slots {
     looked: Option<Instant>,
-    /// What this server's logical slots are.
+    /// This server's logical slots.
     local: Vec<LogicalSlot>,
-    /// On a primary: what it tells of them; None before it has looked. Standbys drop what they are not told of.
+    /// On a primary: the slots it offers; None before the first check. Standbys drop copies that are not offered.
     offered: Option<Vec<Slot>>,
-    /// When each member was told last.
+    /// When each member was last sent a report.
     spoken: BTreeMap<NodeId, Instant>,
-    /// What each member told of its copies.
+    /// Each member's last report on its copies.
     members: BTreeMap<NodeId, Told>,
-    /// For which of them catalog rows are kept here, and from where on.
+    /// The catalog xmin retained here for each member.
     guarded: BTreeMap<NodeId, u32>,
     /// On a standby: the names of the primary's slots, once they are known.
     names: Option<BTreeSet<String>>,
     waiting: BTreeMap<String, Waiting>,
-    /// In which they were told.
+    /// The epoch in which the pending slots were offered.
     epoch: Option<Epoch>,
     fetching: Option<Fetching>,
     fetched: BTreeMap<Lsn, Vec<u8>>,
-    /// Some WAL that copies need is gone here: they can be made once the primary's slots have moved on.
+    /// WAL that some copies need was removed here. They can be created once the primary's slots have advanced.
     lacks_wal: bool,
     noted: Option<Instant>,
-    /// What subscribers wait for, as last published.
+    /// The holdback of logical senders, as last published.
     holds: Option<Vec<Hold>>,
-    /// The slots here that are the group's.
+    /// The local slots that the group manages.
     ours: Option<Vec<String>>,
-    /// What was said of each slot that cannot be copied.
+    /// The error last logged for each slot that cannot be copied.
     complaints: BTreeMap<String, String>,
 }
 
 impl Slots {
-    /// None where nothing is noted, since the state directory is new.
+    /// The managed slots; None if the state directory has no list of them.
     fn ours(&mut self) -> Option<&Vec<String>> {
         if self.ours.is_none() {
             self.ours = state::list();
@@ -96,13 +95,13 @@ impl Slots {
         self.ours.as_ref()
     }
 
-    /// A member has lost its WAL and will be copied anew: its copies need nothing any more.
+    /// Releases the catalog rows of a member that has lost its WAL and will be re-cloned.
     pub(super) fn give_up(&mut self, member: NodeId) {
         self.members.insert(member, Told::default());
     }
 
-    /// What a primary told counts no longer than its reign: its positions may lie behind the fork, where the next one writes
-    /// other things.
+    /// Discards offers from another epoch: their positions may lie after the fork, where the next primary writes
+    /// different WAL.
     fn enter(&mut self, epoch: Option<Epoch>) {
         if core::mem::replace(&mut self.epoch, epoch) != epoch {
             self.waiting.clear();
@@ -111,7 +110,7 @@ impl Slots {
         }
     }
 
-    /// Notes which slots are the group's, before they are made and after they are gone.
+    /// Stores the list of managed slots. A name is added before its slot is created, and removed after it is dropped.
     fn set_ours(&mut self, names: BTreeSet<String>) -> Result<(), String> {
         if self.ours().is_some_and(|ours| ours.iter().eq(names.iter())) {
             return Ok(());
@@ -122,7 +121,7 @@ impl Slots {
         Ok(())
     }
 
-    /// Says once why a slot is not copied.
+    /// Logs once why a slot is not copied.
     fn complain(&mut self, name: &str, why: String) {
         if self.complaints.get(name) != Some(&why) {
             let text = format!("slot \"{name}\" cannot be kept on this standby: {why}");
@@ -137,7 +136,7 @@ impl Slots {
         }
     }
 
-    /// What this server's slots, and the copies that it is about to make, need of catalog rows.
+    /// The oldest catalog xmin of this server's slots and of the copies that it is about to create.
     fn needs(&self) -> u32 {
         let local = self.local.iter().filter(|slot| slot.valid);
         let coming = self.waiting.values().map(|waiting| waiting.slot.catalog_xmin);
@@ -151,7 +150,7 @@ impl Slots {
         self.local.iter().any(|slot| slot.name == name && slot.valid)
     }
 
-    /// On a standby: whether all slots that the primary has told of are here too.
+    /// On a standby: whether every slot that the primary has offered exists here.
     pub(super) fn has_all(&self) -> bool {
         self.names
             .as_ref()
@@ -172,7 +171,7 @@ impl Slots {
     }
 }
 
-/// The server's own synchronisation, from 17 on, has the slots that ask for it.
+/// Whether PostgreSQL's own synchronization (17 and later) handles this slot.
 fn native_has(slot: &Slot) -> bool {
     slot.failover && native_runs()
 }
@@ -182,13 +181,13 @@ fn native_runs() -> bool {
 }
 
 impl Controller {
-    /// What is told to a member about slots, if it is time.
+    /// The slot reports for a member, if they are due.
     pub(super) fn slot_news(&mut self, to: NodeId) -> (Option<Offer>, Option<Told>, Option<Piece>) {
         let slots = &mut self.slots;
         let asked = slots.members.get_mut(&to).and_then(|told| told.wants.take());
         let piece = asked.map(|(lsn, offset)| {
             let read = snapshots::read(Lsn(lsn), offset, PIECE);
-            // One that is gone has no length: the slot has moved on.
+            // A removed snapshot is sent with length 0: the slot has advanced.
             let (length, bytes) = read.unwrap_or_default();
             Piece {
                 lsn,
@@ -233,7 +232,7 @@ impl Controller {
         (offer, Some(told), piece)
     }
 
-    /// What a member tells about slots.
+    /// Handles a member's slot reports.
     pub(super) fn take_slot_news(
         &mut self,
         from: NodeId,
@@ -271,7 +270,7 @@ impl Controller {
         slots.names = Some(names);
         for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
             let here = slots.is_here(&slot.name);
-            // What is waited for is not replaced by what is always a little ahead of this standby.
+            // Keep the pending position, or the target would always stay a little ahead of this standby's replay.
             let keeps = slots.waiting.get(&slot.name).is_some_and(|waiting| {
                 (here || is_guarded(waiting.slot.catalog_xmin, waiting.guarded))
                     && waiting.not_before.is_none()
@@ -306,7 +305,7 @@ impl Controller {
             }
         };
         if fetching.bytes.len() as u64 != piece.offset || slots.fetching.is_some() {
-            // An answer to an earlier question.
+            // A response to an earlier request.
             if slots.fetching.is_none() && !fetching.bytes.is_empty() {
                 slots.fetching = Some(fetching);
             }
@@ -315,7 +314,7 @@ impl Controller {
         fetching.bytes.extend(bytes);
         let came = fetching.bytes.len() as u64;
         if piece.length == 0 || piece.length > MAX_SNAPSHOT {
-            // What waited for it is told anew.
+            // The slots that waited for it will be offered again.
             slots
                 .waiting
                 .retain(|_, waiting| waiting.slot.snapshot != Some(piece.lsn));
@@ -326,7 +325,7 @@ impl Controller {
         }
     }
 
-    /// Looks at this server's slots, keeps rows for copies elsewhere, and has the copies here follow.
+    /// Reads this server's slots, retains catalog rows for other members' copies, and advances the local copies.
     pub(super) fn tend_copies(&mut self) {
         if self.slots.looked.is_some_and(|at| at.elapsed() < PAUSE) {
             return;
@@ -336,7 +335,7 @@ impl Controller {
         if !several || !matches!(self.status.role, ServerRole::Primary | ServerRole::Standby) {
             return;
         }
-        // Before the slots are looked at: what is told of them then is guarded from here on.
+        // Retain the rows before reading the slots, so that the offered positions are protected.
         if let Err(error) = self.guard_copies() {
             self.complain(format!(
                 "catalog rows cannot be kept for standbys' slots: {error}"
@@ -354,7 +353,7 @@ impl Controller {
         self.show_copies();
     }
 
-    /// Every member keeps rows for the copies of all others: whoever becomes primary has them still.
+    /// Retains catalog rows for the copies of all other members. Every member does, so that a new primary has them.
     fn guard_copies(&mut self) -> Result<(), String> {
         let Some(before) = logical::kept_catalog_rows(REWIND_SLOT) else {
             return Ok(());
@@ -382,7 +381,7 @@ impl Controller {
         Ok(())
     }
 
-    /// On a primary: what standbys are told.
+    /// On a primary: builds the offer for the standbys.
     fn look_at_own(&mut self) -> Result<(), String> {
         let slots = &mut self.slots;
         slots.names = None;
@@ -404,7 +403,7 @@ impl Controller {
             .collect();
         slots.offered = Some(offered);
         let beyond = slots.local.iter().filter(|slot| slot.valid).count() > MAX_SLOTS;
-        // Should it become a standby, these follow the next primary's.
+        // If this server becomes a standby, these slots follow the next primary's.
         let names = slots.local.iter().map(|slot| slot.name.clone()).collect();
         slots.set_ours(names)?;
         let wanted = slots.members.values().any(|told| told.lacks_wal);
@@ -420,7 +419,7 @@ impl Controller {
         Ok(())
     }
 
-    /// On a standby: drops what the primary has no more, and makes and moves copies.
+    /// On a standby: drops the copies of slots that the primary no longer has, and creates and advances the others.
     fn follow_primary(&mut self) -> Result<(), String> {
         self.slots.enter(self.epoch());
         let slots = &mut self.slots;
@@ -428,9 +427,9 @@ impl Controller {
         let Some(names) = slots.names.clone() else {
             return Ok(());
         };
-        // Before 16 nobody makes a logical slot on a standby but this extension.
+        // Before PostgreSQL 16 only this extension creates logical slots on a standby.
         let all_ours = server::version_number() < 160_000;
-        // Where the notes are lost, those with the names of the primary's.
+        // If the list is lost, the slots named like the primary's count as managed.
         let noted = slots
             .ours()
             .cloned()
@@ -444,7 +443,7 @@ impl Controller {
         let marked = !native_runs();
         for slot in slots.local.clone() {
             let lost = !slot.valid && slots.waiting.contains_key(&slot.name);
-            // The server's own synchronisation refuses a name that is taken.
+            // PostgreSQL's own synchronization rejects a name that is in use.
             let in_the_way = !marked && slot.failover && !slot.marked;
             if ours.contains(&slot.name) && (lost || in_the_way || !names.contains(&slot.name)) {
                 match logical::discard(&slot) {
@@ -487,7 +486,7 @@ impl Controller {
         Ok(())
     }
 
-    /// What logical subscribers of this server wait for, or would if it were primary.
+    /// Publishes the holdback: the standbys that this server's logical senders wait for when it is primary.
     pub(super) fn hold_subscribers(&mut self) {
         let Some(area) = shmem::area() else { return };
         let Some(part) = &self.part else { return };
@@ -509,7 +508,7 @@ impl Controller {
         }
     }
 
-    /// This server is no member any more: its subscribers wait for nobody, and copies that nobody moves would keep WAL for ever.
+    /// Ends the holdback and drops the copies when the membership ends. They would otherwise retain WAL forever.
     pub(super) fn forget_copies(&mut self) {
         let mut slots = core::mem::take(&mut self.slots);
         if let Some(area) = shmem::area() {
@@ -533,7 +532,7 @@ impl Controller {
         }
     }
 
-    /// Which members have a copy of each slot, for `ha.status_slots`.
+    /// Publishes which members have a copy of each slot, for `ha.status_slots`.
     fn show_copies(&self) {
         let Some(area) = shmem::area() else { return };
         let slots = &self.slots;
@@ -551,16 +550,16 @@ impl Controller {
     }
 }
 
-/// Why a copy was not made.
+/// Why a slot was not copied.
 enum Trouble {
-    /// The primary's slot has to move on first.
+    /// The primary's slot has to advance first.
     NoWal,
     Other(String),
 }
 
 impl Slots {
     fn follow_one(&mut self, name: &str, replayed: Lsn, marked: bool) -> Result<(), Trouble> {
-        // The next attempt is one like the first: it may need another snapshot.
+        // A retry starts from scratch, since it may need another snapshot.
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.not_before.take_if(|at| *at <= Instant::now());
         }
@@ -576,7 +575,7 @@ impl Slots {
         }
         let theirs = waiting.slot.to_local();
         let ours = self.local.iter().find(|slot| slot.name == name).cloned();
-        // One that was dropped and made again there for something else.
+        // The slot was dropped on the primary, and re-created for another plugin or database.
         if let Some(ours) = &ours
             && (ours.plugin != theirs.plugin || ours.database != theirs.database)
         {

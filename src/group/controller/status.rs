@@ -1,4 +1,4 @@
-//! What `ha.status` shows of the group: written to shared memory, where every session finds it without waiting.
+//! The group's rows of `ha.status`, published in shared memory so that sessions can read them without waiting.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,40 +12,40 @@ use super::transport::packet::Vitals;
 use crate::shmem::layout::{GroupView, MAX_MEMBERS, MemberView};
 use crate::{pg, shmem};
 
-/// A member that was not heard of for this long, or for three heartbeats, is shown as unreachable.
+/// A member that is silent for this long, and for at least three heartbeats, is shown as unreachable.
 const UNREACHABLE: Duration = Duration::from_secs(3);
 
-/// What a member last told, and when.
+/// The status that a member last sent, and when.
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
     pub(super) vitals: Vitals,
     pub(super) at: Instant,
     /// TimestampTz
     pub(super) seen: i64,
-    /// How far its clock is ahead of this one's: the readings, and what they say in microseconds.
+    /// The skew of its clock against the local one: the samples, and the estimate in microseconds.
     pub(super) clock: Skew,
     pub(super) clock_ahead: Option<i64>,
-    /// The catalog's number of the member.
+    /// The member's uid in the catalog.
     pub(super) node_uid: String,
 }
 
-/// What the view is made of.
+/// The input of the status view.
 pub(super) struct Sight<'a> {
     pub(super) state: &'a GroupState,
     pub(super) me: MemberId,
     pub(super) local: &'a Vitals,
     pub(super) heard: &'a BTreeMap<NodeId, Heard>,
-    /// Who refuses connections, and since when.
+    /// The members that refuse connections, and since when.
     pub(super) refusing: &'a BTreeMap<NodeId, Instant>,
     pub(super) group_name: &'a str,
     pub(super) leader: Option<MemberId>,
-    /// Why members cannot be asked.
+    /// The last error of each peer connection.
     pub(super) troubles: &'a BTreeMap<NodeId, String>,
     /// On a primary: the rule that is in force.
     pub(super) rule: Option<&'a SyncRule>,
 }
 
-/// Publishes it.
+/// Writes the view to shared memory.
 pub(super) fn publish(sight: &Sight<'_>) {
     let Some(area) = shmem::area() else { return };
     let state = sight.state;
@@ -104,7 +104,7 @@ fn one(sight: &Sight<'_>, member: &Member) -> MemberView {
         "standby"
     });
     view.state.set(match (vitals, is_reachable(sight, member)) {
-        // A primary is fenced then, by its lease.
+        // An isolated primary is fenced by its lease instead.
         _ if is_local && sight.state.primary() != Some(node) && is_isolated(sight) => "isolated",
         (None, _) => "unknown",
         (Some(_), false) => "unreachable",
@@ -148,7 +148,7 @@ fn is_reachable(sight: &Sight<'_>, member: &Member) -> bool {
         })
 }
 
-/// Whether this member hears of no majority, neither by itself nor through a leader.
+/// Whether this member reaches neither a majority of voters nor another member that leads.
 fn is_isolated(sight: &Sight<'_>) -> bool {
     let reachable = |member: &&Member| is_reachable(sight, member);
     let leads = |member: &Member| member.id != sight.me && Some(member.id) == sight.leader;
@@ -156,7 +156,7 @@ fn is_isolated(sight: &Sight<'_>) -> bool {
     heard.len() < sight.state.majority() && !heard.into_iter().any(leads)
 }
 
-/// As pg_stat_replication says it, by the rule that the group's log has.
+/// A member's `sync_state`, in the terms of `pg_stat_replication`, by the group's sync rule.
 fn sync_state(sight: &Sight<'_>, node: NodeId) -> &'static str {
     let is_witness = sight
         .state

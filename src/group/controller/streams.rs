@@ -17,7 +17,7 @@ use crate::shmem::{self, streams};
 /// A foreign standby reconnects every few seconds. It is reported once in this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The controller's memory of the streams.
+/// The state of stream verification.
 #[derive(Debug, Default)]
 pub(super) struct StreamWatch {
     /// When each walsender on a member's slot was first seen, by process id.

@@ -14,7 +14,7 @@ use crate::pg::error::Answer;
 use crate::pg::wal;
 use crate::shmem::{self, streams};
 
-/// What was published, and what is known to be in force.
+/// The sync rules that were published and observed.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     published: Option<SyncRule>,
@@ -32,15 +32,15 @@ impl Names {
         Ok(())
     }
 
-    /// The rule that this server's configuration has the names of.
+    /// The rule that matches this server's `synchronous_standby_names`.
     fn configured<'r>(&'r self, state: &'r GroupState) -> Option<&'r SyncRule> {
         let text = wal::synchronous_names();
         let mut rules = self.published.iter().chain(state.coverage.iter().rev());
         rules.find(|rule| application_name::synchronous_names(state, rule) == text)
     }
 
-    /// Whether the names were the group's and are not any more. That takes a state directory that was tampered with, or
-    /// a group that has never had to publish any.
+    /// Whether `synchronous_standby_names` matched a rule of the group and no longer does. That happens only if the
+    /// state directory was tampered with, or the group has never had to publish a rule.
     pub(super) fn are_foreign(&self, state: &GroupState) -> bool {
         let text = wal::synchronous_names();
         self.last

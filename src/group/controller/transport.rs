@@ -1,7 +1,7 @@
-//! The controller's links: one connection to each other member, never waited for.
+//! The controller's transport: one non-blocking connection to each other member.
 //!
-//! A link that is down is dialled again and again; how an attempt ends is also the probe of the peer: refused, silent,
-//! starting up, accepting.
+//! A connection that is down is retried continually. The result of each attempt is also a probe of the peer: refused,
+//! silent, starting up or accepting.
 
 pub(crate) mod packet;
 
@@ -18,15 +18,15 @@ use packet::{from_hex, to_hex};
 
 /// How long a connection may take to be made.
 const CONNECTING: Duration = Duration::from_secs(2);
-/// How long an answer may take before the connection is given up.
+/// How long a response may take before the connection is closed.
 const ANSWERING: Duration = Duration::from_secs(3);
-/// Between two attempts where the peer refuses: an attempt costs next to nothing, and tells when it is back.
+/// Between two attempts if the peer refuses connections. An attempt is cheap, and detects its return.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 /// Between two attempts otherwise.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long only the address at which the server was is tried, once it does not accept there any more.
+/// How long only the last working address is tried after the connection is lost.
 const FAITHFUL: Duration = Duration::from_secs(10);
-/// After that, one in so many attempts goes to another one.
+/// After that, one in this many attempts goes to another address.
 const ELSEWHERE: usize = 4;
 
 /// How a peer's port was last seen.
@@ -34,54 +34,54 @@ const ELSEWHERE: usize = 4;
 pub(super) enum Health {
     /// Not tried yet.
     Unknown,
-    /// It answers.
+    /// The server accepts connections.
     Accepting,
-    /// Its server runs and accepts no sessions yet, or no more.
+    /// The server is starting up or shutting down.
     Starting,
-    /// Nobody listens there.
+    /// Nothing listens on the port.
     Refused,
-    /// Nothing comes back.
+    /// The attempt timed out, or the host is unreachable.
     Silent,
-    /// It answers, and does not let us in.
+    /// The server responds, but rejects the connection.
     Rejected,
 }
 
-/// One peer.
+/// The connection to one other member.
 pub(super) struct Peer {
     pub(super) id: MemberId,
     pub(super) dsn: String,
     link: Option<Link>,
-    /// When the attempt, or the question, began.
+    /// When the connection attempt or the request began.
     since: Instant,
     connected: bool,
-    /// A question was answered over this connection.
+    /// A response was received over this connection.
     answered: bool,
-    /// Of those of the server's hosts, the address at which it accepted last, and the one that is tried now.
+    /// The address that last accepted a connection, and the one that is being tried.
     proven: Option<Address>,
     tried: Option<Address>,
-    /// How often a connection was begun since one was open, and when that was.
+    /// The number of attempts since a connection was last open, and when that was.
     attempts: usize,
     accepted: Instant,
     next_attempt: Instant,
     pub(super) health: Health,
     /// When `health` last changed.
     pub(super) health_since: Instant,
-    /// When the peer last answered a question.
+    /// When the peer last responded to a request.
     pub(super) last_answer: Option<Instant>,
     pub(super) last_error: Option<String>,
 }
 
-/// The place of a host in the DSN, and one of its addresses; an empty one: the host is one itself.
+/// The index of a host in the DSN, and one of its addresses; empty if the host needs no resolution.
 type Address = (usize, String);
 
-/// What came over a link.
+/// An event on a peer connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
     /// The connection is open.
     Connected(MemberId),
-    /// An answer.
+    /// A response arrived.
     Answer(MemberId, Vec<u8>),
-    /// The peer refused the question, or the connection was lost.
+    /// The request failed, or the connection was lost.
     Down(MemberId, Health),
 }
 
@@ -107,19 +107,19 @@ impl Peer {
         }
     }
 
-    /// What to wait for.
+    /// The socket and the events to wait for.
     pub(super) fn socket(&self) -> Option<(i32, Wants)> {
         let link = self.link.as_ref()?;
         let socket = link.socket();
         (socket >= 0).then(|| (socket, link.wants()))
     }
 
-    /// Whether a question may be asked.
+    /// Whether a request can be sent.
     pub(super) fn is_idle(&self) -> bool {
         self.connected && self.link.as_ref().is_some_and(Link::is_idle)
     }
 
-    /// When there will be something to do even if nothing comes.
+    /// When the next attempt or timeout is due.
     pub(super) fn deadline(&self) -> Instant {
         match &self.link {
             None => self.next_attempt,
@@ -129,7 +129,7 @@ impl Peer {
         }
     }
 
-    /// Asks the peer's controller.
+    /// Sends a request to the peer's controller.
     pub(super) fn ask(&mut self, message: &[u8]) {
         let Some(link) = self.link.as_mut().filter(|link| link.is_idle()) else {
             return;
@@ -141,7 +141,7 @@ impl Peer {
         }
     }
 
-    /// Goes on where something is ready or due.
+    /// Advances the connection if its socket is ready or its deadline has passed.
     pub(super) fn step(&mut self, resolver: &mut Resolver, ready: bool, events: &mut Vec<Event>) {
         let now = Instant::now();
         if self.link.is_none() {
@@ -190,7 +190,7 @@ impl Peer {
         }
     }
 
-    /// Begins a connection, or tells by true that this has failed, as [`Peer::lose`] does.
+    /// Starts a connection attempt. Returns true if it failed at once and that reflects the peer's health.
     fn dial(&mut self, resolver: &mut Resolver) -> bool {
         let now = Instant::now();
         self.since = now;
@@ -217,7 +217,8 @@ impl Peer {
         }
     }
 
-    /// The connection is no more. Whether this tells how the server is: nobody need be at its other addresses.
+    /// Closes the connection. Returns whether the error reflects the peer's health: at its other addresses nothing has
+    /// to listen.
     fn lose(&mut self, error: &Error) -> bool {
         self.link = None;
         let was_connected = std::mem::take(&mut self.connected);
@@ -235,7 +236,7 @@ impl Peer {
             return false;
         }
         self.see(health);
-        // A connection that broke is made again at once; one that was good for nothing is not.
+        // Reconnect at once if the connection has delivered a response; otherwise pause.
         self.next_attempt = Instant::now() + if was_useful { Duration::ZERO } else { pause };
         let text = match error {
             Error::Server(error) => error.message.clone(),
@@ -253,8 +254,8 @@ impl Peer {
     }
 }
 
-/// What the end of an attempt tells of the peer. Servers speak any language, so that only their SQLSTATEs count; libpq's
-/// own words are English here, see [`speak_plainly`].
+/// The peer's health after a failed attempt, and the retry delay. Server messages may be translated, so only their
+/// SQLSTATEs count. libpq's own messages are in English, see [`use_english_messages`].
 fn classify(error: &Error) -> (Health, Duration) {
     let unreachable = |message: &str| {
         ["timeout", "timed out", "No route", "unreachable"]
@@ -271,7 +272,7 @@ fn classify(error: &Error) -> (Health, Duration) {
         Error::Connect { message, .. } | Error::Lost(message) if unreachable(message) => {
             (Health::Silent, PAUSE)
         }
-        // An end in the middle of something is the end of a process.
+        // A connection that closes unexpectedly means that its process has exited.
         Error::Lost(_) => (Health::Refused, REFUSED_PAUSE),
         Error::Connect { message, .. }
             if [
@@ -289,7 +290,7 @@ fn classify(error: &Error) -> (Health, Duration) {
     }
 }
 
-/// Class 57P: it starts, stops or recovers.
+/// Class 57P means that the server is starting, stopping or recovering.
 fn of_sqlstate(sqlstate: &str) -> (Health, Duration) {
     if sqlstate.starts_with("57P") {
         (Health::Starting, REFUSED_PAUSE)
@@ -298,14 +299,14 @@ fn of_sqlstate(sqlstate: &str) -> (Health, Duration) {
     }
 }
 
-/// Whatever the server's `lc_messages` is, libpq and the system speak English in this process.
+/// Makes libpq and the C library report in English in this process, whatever the server's `lc_messages` is.
 pub(super) fn speak_plainly() {
     bgworker::set(c"lc_messages", c"C");
 }
 
 impl Peer {
-    /// What libpq is given; None while a name is being resolved. Of several addresses it gets one: one that does not answer
-    /// would take the time of all.
+    /// The parameters for libpq; None while a name is being resolved. libpq gets a single address, because one that
+    /// does not respond would use up the timeout for all.
     fn parameters(&mut self, resolver: &mut Resolver) -> Result<Option<Vec<(String, String)>>, String> {
         let mut conninfo = Conninfo::parse(&self.dsn).map_err(|error| error.to_string())?;
         self.tried = None;
@@ -355,7 +356,7 @@ impl Peer {
         ))
     }
 
-    /// The one at which the server was, and the others in turn while there is none, or it has been away for long.
+    /// Chooses the last working address. Rotates through the addresses if there is none, or it has been down for long.
     fn choose(&self, known: Vec<Address>) -> Option<Address> {
         let elsewhere = self.accepted.elapsed() >= FAITHFUL && self.attempts % ELSEWHERE == ELSEWHERE - 1;
         let proven = self

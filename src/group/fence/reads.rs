@@ -1,5 +1,5 @@
-//! `ha.fence_reads`: a primary that reaches no quorum answers no questions about users' tables either, since another
-//! one may have newer rows. What the server tells of itself, and `ha.*`, can be read on.
+//! The read fence (`ha.fence_reads`): a fenced primary also rejects reads of user tables, since another primary may
+//! have newer rows. The system catalogs and `ha.*` stay readable.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -23,7 +23,7 @@ pub(crate) fn register() {
     }
 }
 
-/// Raises if reads are refused now. A standby may always be behind, and goes on.
+/// Raises if reads are fenced now. A standby may always lag, and is not affected.
 #[pg_guard]
 pub(super) extern "C-unwind" fn refuse_reads() {
     if guc::fence_reads() && !server::in_recovery() {
@@ -49,7 +49,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
     unsafe { next(query, flags) }
 }
 
-/// Guarded: it looks into the catalogs, which may raise.
+/// Guarded, because catalog lookups may raise.
 ///
 /// # Safety
 /// `query` is a query with its plan.
@@ -84,7 +84,7 @@ unsafe fn reads_users_tables(query: *const pg_sys::QueryDesc) -> bool {
 }
 
 fn is_users(relation: pg_sys::Oid) -> bool {
-    // Below are the server's own, and those of information_schema.
+    // Lower OIDs belong to the system catalogs and information_schema.
     const FIRST_NORMAL: u32 = 16_384;
     relation.to_u32() >= FIRST_NORMAL
         && server::relation_name(relation).is_none_or(|(schema, _)| schema != "ha")

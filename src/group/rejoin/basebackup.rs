@@ -10,14 +10,14 @@ use super::{journal, pgdata, subprocess};
 use crate::group::slot_sync::archive::CLONE_LABEL;
 use crate::pg::server;
 
-/// Takes the backup; what the program printed, or why there is none.
+/// Takes the backup. Returns the program's output, or the reason for the failure.
 pub(super) fn take_backup(dsn: &str) -> Result<String, String> {
     CLONE.discard().map_err(|error| error.to_string())?;
     let own = pgdata::tablespaces(&server::data_directory()).map_err(|error| error.to_string())?;
     let mut command = Command::new(server::program("pg_basebackup"));
     if !own.is_empty() {
         for (oid, place) in sources_tablespaces(dsn)? {
-            // One that this server has not had goes where the source has it.
+            // A tablespace that is new to this server gets the source's location.
             if let Some(tablespace) = own.iter().find(|tablespace| tablespace.oid == *oid) {
                 let escaped = |path: &str| path.replace('=', "\\=");
                 command.arg(format!(
@@ -38,7 +38,7 @@ pub(super) fn take_backup(dsn: &str) -> Result<String, String> {
     subprocess::run("pg_basebackup", dsn, &mut command, || !server::asked_to_end())
 }
 
-/// Numbers of the source's tablespaces, and where it has them.
+/// The OIDs and locations of the source's tablespaces.
 fn sources_tablespaces(dsn: &str) -> Result<Vec<(String, String)>, String> {
     const QUERY: &str = "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace \
                          WHERE pg_catalog.pg_tablespace_location(oid) LIKE '/%'";

@@ -1,5 +1,5 @@
-//! What a server had written that nobody else has is kept before it goes: the files of its WAL from where the histories
-//! part, in `discarded` of the state directory. `pg_waldump` reads them.
+//! Diverged WAL: before a rejoin discards the segments after the fork point, they are saved in `discarded` of the state
+//! directory. `pg_waldump` can read them.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -18,16 +18,16 @@ use crate::node::events::{self, Severity};
 use crate::pg::error::Report;
 use crate::pg::{server, wal};
 
-/// What was copied.
+/// The segments that were saved.
 struct Kept {
     directory: PathBuf,
     files: usize,
     bytes: u64,
-    /// For which there was no room.
+    /// The bytes that exceeded the size limit.
     left_out: u64,
 }
 
-/// Where this server parts from one of which a base backup lies in `other`.
+/// The fork point between this server and the base backup in `other`.
 pub(super) fn fork_from(other: &Path) -> Option<WalEnd> {
     let history = |directory: &Path, current: Timeline| {
         let path = directory.join(format!("pg_wal/{:08X}.history", current.0));
@@ -53,8 +53,7 @@ pub(super) fn fork_from(other: &Path) -> Option<WalEnd> {
     (fork.lsn.0 < u64::MAX).then_some(fork)
 }
 
-/// Copies what follows the fork; where that is not known, what follows the last checkpoint. Whatever comes in the way, the
-/// server comes back.
+/// Saves the WAL after the fork or, if that is unknown, after the last checkpoint. A failure does not stop the rejoin.
 pub(super) fn keep(fork: Option<WalEnd>) {
     let limit = guc::discarded_wal_max_bytes();
     let last_checkpoint = || {
@@ -132,7 +131,7 @@ fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
         from.timeline,
         from.lsn.to_string().replace('/', "-")
     ));
-    // An attempt that was interrupted is made again.
+    // Repeat an interrupted attempt.
     if directory.exists() {
         fs::remove_dir_all(&directory)?;
     }
@@ -140,7 +139,7 @@ fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
         make_room(&home, bytes, limit)?;
         fs::create_dir_all(&directory)?;
         if let Err(error) = copy_durably(&found, &directory) {
-            // A disk that is full is needed for more important things.
+            // On a full disk the rejoin needs the space more.
             fs::remove_dir_all(&directory)?;
             return Err(error);
         }
@@ -156,7 +155,7 @@ fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
     })
 }
 
-/// The files with WAL of this server's own.
+/// The segments that hold diverged WAL.
 fn segments(wal: &Path, from: WalEnd) -> io::Result<Vec<(Segment, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(wal)? {
@@ -185,7 +184,7 @@ fn copy_durably(segments: &[(Segment, PathBuf)], directory: &Path) -> io::Result
     File::open(directory)?.sync_all()
 }
 
-/// Removes what was kept earlier, the oldest first, as far as it has to go.
+/// Removes previously saved WAL, oldest first, until `needed` bytes fit under the limit.
 fn make_room(home: &Path, needed: u64, limit: u64) -> io::Result<()> {
     if !home.exists() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! pg_rewind, and whether it has changed anything.
+//! Rewinding: runs pg_rewind, and detects whether it has changed anything.
 //!
-//! Once it has begun there is only one way on. It copies the source's files of WAL over those that a second run would have
-//! to read, and what it had copied when the machine failed may not be on disk. So PostgreSQL's documentation asks for a new
-//! base backup then. Before that it can be run again and again.
+//! An interrupted rewind cannot be repeated. pg_rewind overwrites WAL files that a second run would have to read, and
+//! its copies may not be on disk after a crash. PostgreSQL's documentation requires a new base backup then. Until its
+//! first change it can be run any number of times.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -12,16 +12,16 @@ use super::staging::REWIND;
 use super::subprocess;
 use crate::pg::server;
 
-/// What pg_rewind says, with `--progress`, right before it changes the first file.
+/// The message that pg_rewind prints, with `--progress`, right before it changes the first file.
 const POINT_OF_NO_RETURN: &str = "need to copy";
-/// How long a rewind goes on when the server is asked to stop: all data would have to be copied anew.
+/// How long a rewind continues after a shutdown request, since interrupting it forces a re-clone.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// Looks whether a rewind can work, and changes nothing.
+/// Checks whether a rewind can work, without changing anything.
 pub(super) fn try_out(rejoin: &Rejoin) -> Result<String, String> {
     // The output of an earlier run must not be taken for this one's.
     journal::new_output().map_err(|error| error.to_string())?;
-    // By then all has been read that the server has here. What is left of a dry run is to fetch what it then throws away,
+    // By then pg_rewind has read all that it needs locally. The rest of a dry run fetches data only to discard them,
     // which takes as long as the rewind.
     let is_enough = || journal::output().is_some_and(|output| output.contains(POINT_OF_NO_RETURN));
     let outcome = run(rejoin, &["--dry-run", "--progress"], || {
@@ -31,7 +31,7 @@ pub(super) fn try_out(rejoin: &Rejoin) -> Result<String, String> {
         Err(_) if is_enough() && !server::asked_to_end() => Ok(subprocess::said(&rejoin.source_dsn)),
         outcome => outcome,
     };
-    // It must not be taken for what a rewind said.
+    // The dry run's output must not be taken for that of a rewind.
     journal::new_output().map_err(|error| error.to_string())?;
     outcome
 }
@@ -44,7 +44,7 @@ pub(super) fn carry_out(rejoin: &Rejoin) -> Result<String, String> {
     })
 }
 
-/// Whether the run that ended, however it did, had begun to change files. What cannot be told counts as begun.
+/// Whether the last run had begun to change files. True if its output cannot be read.
 pub(super) fn has_begun() -> bool {
     journal::output().is_none_or(|output| output.contains(POINT_OF_NO_RETURN))
 }

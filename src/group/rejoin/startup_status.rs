@@ -1,4 +1,4 @@
-//! What the programs that started the server see while it rejoins, before the postmaster has opened its sockets.
+//! The status that a rejoining server shows to the programs that started it, before the postmaster opens its sockets.
 //!
 //! Debian's `pg_ctlcluster` reports a failure when the Unix socket is gone for five seconds, and `pg_ctl` when the server
 //! is not up after a minute. So a rejoin answers on the Unix sockets with "the database system is starting up", and a long

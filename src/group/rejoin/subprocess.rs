@@ -11,12 +11,12 @@ use crate::pg::subprocess;
 
 /// Longest part of a program's output that goes into messages.
 const MAX_OUTPUT_BYTES: usize = 1500;
-/// Between two looks at a program that runs.
+/// Between two polls of a running program.
 const LOOK: Duration = Duration::from_millis(20);
 const STOPPED: &str = "ended, since the server was asked to stop";
 
-/// Whether a program failed because its source could not be reached or was not ready, or because there was no time for it,
-/// rather than for what it found.
+/// Whether a program failed for a transient reason: its source was unreachable or not ready, it could not be started,
+/// or the server was asked to stop.
 pub(super) fn is_out_of_reach(output: &str) -> bool {
     [
         "could not connect",
@@ -29,19 +29,19 @@ pub(super) fn is_out_of_reach(output: &str) -> bool {
     .any(|words| output.contains(words))
 }
 
-/// The connection string without its secrets, which the program gets in another way: anybody can read a command line.
+/// The connection string without its secrets, which are passed separately: any user can read a command line.
 pub(super) fn without_secrets(dsn: &str, command: &mut Command) -> Result<String, String> {
     let mut parameters = Conninfo::parse(dsn).map_err(|error| error.to_string())?;
-    // A value that cannot be set is one that the string has.
+    // If a value cannot be set, the string has it already.
     let _set = peer::notice_silence(&mut parameters);
     subprocess::prepare_client(&mut parameters, command).map_err(|error| error.to_string())?;
     Ok(parameters.to_conninfo())
 }
 
-/// Runs a program; its output, or what it said when it failed, without the secrets of the connection string. `attend` is
-/// called all the while, and ends the program where it says false.
+/// Runs a program and returns its output, also on failure, without the secrets of the connection string. `keep_running`
+/// is polled meanwhile, and the program is killed when it returns false.
 ///
-/// The output goes to a file of the state directory: what the program says is there whoever dies next.
+/// The output goes to a file in the state directory, so that it survives a crash of either process.
 pub(super) fn run(
     name: &str,
     dsn: &str,
@@ -78,7 +78,7 @@ pub(super) fn run(
     }
 }
 
-/// What the last program said, without the secrets of its connection string.
+/// The end of the last program's output, without the secrets of its connection string.
 pub(super) fn said(dsn: &str) -> String {
     tail(&redacted(journal::output().unwrap_or_default().trim(), dsn))
 }

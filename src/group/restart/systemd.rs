@@ -1,9 +1,9 @@
-//! The service manager that started this server, if one did that wants to be told (systemd's `Type=notify`).
+//! Suppression of service manager notifications (systemd's `Type=notify`) during an in-place restart.
 //!
-//! A postmaster tells it when it is ready, and when it stops. It takes the latter for the end, and kills the service once its
-//! time to stop is over, though the server has long become a new one in the same process. So a server that restarts from
-//! inside must not tell. The postmaster finds in its environment whom to tell, and nobody else can change that: what runs
-//! in it whenever it starts a process does, once it is wanted.
+//! The postmaster notifies the manager when it is ready and when it stops. After the latter, the manager kills the
+//! service once its stop timeout expires, even if the process has become a new server. So that notification must not be
+//! sent. The postmaster reads the socket's address from its environment, which only it can change. A fork handler in
+//! the postmaster removes the variable on request.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -17,30 +17,30 @@ use pgrx::pg_sys;
 use crate::pg::{server, thread};
 use crate::shmem;
 
-/// Whom to tell, as sd_notify(3) reads it.
+/// The notification socket, as sd_notify(3) reads it.
 const VARIABLE: &CStr = c"NOTIFY_SOCKET";
 
-/// What stands in shared memory: nothing was asked for,
+/// The states in shared memory. The postmaster sends notifications.
 const TELLS: u32 = 0;
-/// the postmaster should tell nothing any more,
+/// Suppression was requested.
 const WANTED: u32 = 1;
-/// and does not.
+/// The postmaster sends no more notifications.
 const SILENT: u32 = 2;
 
 fn is_there() -> bool {
-    // SAFETY: the name ends with a zero byte; nobody changes the environment meanwhile but `before_fork`, in the postmaster.
+    // SAFETY: the name ends with a zero byte; only `before_fork`, in the postmaster, changes the environment meanwhile.
     unsafe { !libc::getenv(VARIABLE.as_ptr()).is_null() }
 }
 
 /// Called once, from `_PG_init` of the postmaster.
 pub(crate) fn register() {
     if is_there() {
-        // SAFETY: the library is never unloaded. Without memory for it the service manager is told as ever.
+        // SAFETY: the library is never unloaded. If this fails for lack of memory, notifications are sent as usual.
         unsafe { libc::pthread_atfork(Some(before_fork), None, None) };
     }
 }
 
-/// Runs wherever this process starts another one.
+/// Runs before each fork of this process.
 unsafe extern "C" fn before_fork() {
     // SAFETY: plain globals of this process; a postmaster has one thread, and starts processes where it holds no lock.
     unsafe {
@@ -56,7 +56,7 @@ unsafe extern "C" fn before_fork() {
     }
 }
 
-/// Sees to it that the postmaster tells the service manager nothing any more; true once that is so. Never waits.
+/// Requests that the postmaster stop notifying the service manager; true once it has. Never blocks.
 pub(crate) fn silence() -> bool {
     let Some(area) = shmem::area().filter(|_| is_there()) else {
         return true;
@@ -65,7 +65,7 @@ pub(crate) fn silence() -> bool {
         .service_manager
         .compare_exchange(TELLS, WANTED, AcqRel, Acquire);
     if wish.is_ok() {
-        // It starts a process for whoever connects.
+        // A connection makes the postmaster fork.
         let directories = server::setting("unix_socket_directories").unwrap_or_default();
         let (addresses, port) = (server::setting("listen_addresses"), server::setting("port"));
         let _runs_by_itself = thread::spawn(move || {
@@ -79,7 +79,7 @@ pub(crate) fn silence() -> bool {
                     None | Some("" | "*" | "0.0.0.0") => "localhost",
                     Some(host) => host,
                 };
-                // Nobody connects then: the server stops all the same, after a moment.
+                // If this fails too, the server still stops after a moment.
                 let _refused = TcpStream::connect(format!("{host}:{port}"));
             }
         });

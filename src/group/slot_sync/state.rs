@@ -1,5 +1,6 @@
-//! Which of this server's logical slots are the group's, copied from a primary or once its own: on a standby these
-//! follow the primary's, while slots that somebody made on the standby itself (16 and later) are left alone.
+//! The list of the logical slots that the group manages: those copied from a primary, or created here while this server
+//! was primary. On a standby they follow the primary's. Slots created on the standby itself (16 and later) are left
+//! alone.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! The snapshots that logical decoding begins with: `pg_logical/snapshots/<position>.snap`.
 //!
-//! Without the one at a slot's position decoding may find out only later which transactions it can show, and would pass
-//! over those before. WAL does not carry these files, so that copies of slots need copies of them.
+//! Without the snapshot at a slot's position, decoding may become consistent only later and skip the transactions
+//! before that. WAL does not carry these files, so they are copied with the slots.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -15,7 +15,7 @@ fn directory() -> PathBuf {
     server::data_directory().join("pg_logical/snapshots")
 }
 
-/// The server's own form of a position in names of files.
+/// The path of a snapshot, in PostgreSQL's naming.
 fn path(lsn: Lsn) -> PathBuf {
     directory().join(format!("{:X}-{:X}.snap", lsn.0 >> 32, lsn.0 & 0xFFFF_FFFF))
 }
@@ -37,8 +37,7 @@ pub(super) fn list() -> Vec<Lsn> {
     found
 }
 
-/// The one that decoding from `restart` meets first, if it does before `confirmed`: a later one has no say in what the
-/// slot's reader gets.
+/// The first snapshot from `restart` on, unless it is after `confirmed`: a later one does not affect the slot's output.
 pub(super) fn needed(known: &[Lsn], restart: Lsn, confirmed: Lsn) -> Option<Lsn> {
     let first = known.partition_point(|lsn| *lsn < restart);
     known.get(first).copied().filter(|lsn| *lsn <= confirmed)
@@ -48,7 +47,7 @@ pub(super) fn exists(lsn: Lsn) -> bool {
     path(lsn).is_file()
 }
 
-/// Its length, and at most `limit` bytes of it.
+/// Returns a snapshot's length, and at most `limit` bytes from `offset`.
 pub(crate) fn read(lsn: Lsn, offset: u64, limit: u64) -> io::Result<(u64, Vec<u8>)> {
     let mut file = File::open(path(lsn))?;
     let length = file.metadata()?.len();
@@ -58,10 +57,10 @@ pub(crate) fn read(lsn: Lsn, offset: u64, limit: u64) -> io::Result<(u64, Vec<u8
     Ok((length, bytes))
 }
 
-/// Writes one, durably: there is the whole file or none.
+/// Writes a snapshot durably and atomically.
 pub(crate) fn write(lsn: Lsn, bytes: &[u8]) -> io::Result<()> {
     let target = path(lsn);
-    // A name that the server cleans up, should this be the end.
+    // PostgreSQL cleans up files with such a name after a crash.
     let temporary = target.with_extension(format!("snap.{}.tmp", server::process_id()));
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
@@ -70,7 +69,7 @@ pub(crate) fn write(lsn: Lsn, bytes: &[u8]) -> io::Result<()> {
     File::open(directory())?.sync_all()
 }
 
-/// Whether the WAL from this position on is here still, on whatever timeline.
+/// Whether the WAL segment with this position still exists, on any timeline.
 pub(super) fn has_wal(lsn: Lsn) -> bool {
     let size = wal::segment_size();
     let per_file = (1_u64 << 32) / size;

@@ -1,5 +1,5 @@
-//! What controllers say to each other: one packet asks, one answers, both of the same form, so that messages flow both
-//! ways over a link whichever side dialled.
+//! The control packet. Requests and responses have the same format, so messages flow both ways over a connection,
+//! whichever side opened it.
 
 use pg_ha_failover::slots::Place;
 use pg_ha_model::group::MemberId;
@@ -11,10 +11,10 @@ use crate::group::slot_sync::physical::SlotReport;
 use crate::pg::slot::logical::LogicalSlot;
 use crate::shmem::mailbox::request::MemberFault;
 
-/// The version of this form. A controller refuses others with a sentence.
+/// The version of the packet format. A controller rejects other versions with an error message.
 pub(crate) const VERSION: u32 = 1;
 
-/// What a member tells of itself with every packet, for status and probes.
+/// The status that a member sends with every packet.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Vitals {
     pub(crate) in_recovery: bool,
@@ -23,11 +23,11 @@ pub(crate) struct Vitals {
     pub(crate) replayed: u64,
     /// Age of the last replayed commit in microseconds while something waits to be replayed.
     pub(crate) replay_lag: Option<i64>,
-    /// A word for ha.status.
+    /// The `state` column of `ha.status`.
     pub(crate) state: String,
     pub(crate) server_version_num: u32,
     pub(crate) extension_version: String,
-    /// The timeline of the last checkpoint: what others rewind by.
+    /// The timeline of the last checkpoint, which pg_rewind reads from its source.
     pub(crate) checkpoint_timeline: u32,
     /// The oldest WAL that is still here; 0: not known.
     #[serde(default)]
@@ -40,7 +40,7 @@ pub(crate) struct Vitals {
     pub(crate) reassembles: bool,
 }
 
-/// What a new member needs to know of itself.
+/// The identity that a new member is given.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Invitation {
     pub(crate) group_id: i32,
@@ -62,7 +62,7 @@ pub(crate) struct Slot {
     pub(super) two_phase: bool,
     pub(super) two_phase_at: u64,
     pub(crate) failover: bool,
-    /// The snapshot that decoding from it meets first, where there is one.
+    /// The first snapshot that decoding from the slot reads, if there is one.
     pub(crate) snapshot: Option<u64>,
 }
 
@@ -104,20 +104,20 @@ impl Slot {
 /// A primary's slots, of which standbys keep copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Offer {
-    /// From which transaction on catalog rows are kept for the receiver, by what it told; 0: none are.
+    /// The catalog xmin retained for the receiver, according to its report; 0: none.
     pub(crate) guarded: u32,
     pub(crate) slots: Vec<Slot>,
 }
 
-/// What a member tells of its own logical slots.
+/// A member's report on its own logical slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Copies {
-    /// From which transaction on they need catalog rows; 0: there are none.
+    /// Their oldest catalog xmin; 0: there are no slots.
     pub(crate) needs: u32,
     pub(crate) names: Vec<String>,
     /// Copies cannot be made before the primary's slots need less WAL.
     pub(crate) lacks_wal: bool,
-    /// The snapshot that it needs, and how much of it has come.
+    /// The snapshot that the member needs, and how many bytes of it were received.
     pub(crate) wants: Option<(u64, u64)>,
 }
 
@@ -126,19 +126,19 @@ pub(crate) struct Copies {
 pub(crate) struct Piece {
     pub(crate) lsn: u64,
     pub(crate) offset: u64,
-    /// Of the whole; 0: it is gone.
+    /// The length of the whole snapshot; 0: it was removed.
     pub(crate) length: u64,
     pub(crate) bytes: String,
 }
 
-/// What follows from a refusal for who asked.
+/// The machine-readable reason for a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
-    /// The server that was asked could be the member that was looked for, and has no state of it.
+    /// The receiver could be the addressed member, but has no state.
     Stateless,
-    /// The group has dropped the member that asked.
+    /// The group has dropped the sender.
     Removed,
-    /// The group has gone on without the member that asked, by a forced promotion.
+    /// The sender is of a stale generation, after a forced promotion.
     LeftBehind,
 }
 
@@ -150,23 +150,23 @@ pub(crate) struct Packet {
     pub(crate) system_identifier: String,
     pub(crate) from: u64,
     pub(crate) from_name: String,
-    /// The catalog's number of the sender.
+    /// The sender's uid in the catalog.
     pub(crate) from_uid: String,
     pub(crate) to: u64,
     pub(crate) to_name: String,
     /// Whether the receiver is to be a witness.
     pub(crate) to_witness: bool,
-    /// Set while the receiver has no vote: one that knows no group becomes this member.
+    /// Set while the receiver is a learner. A server without a group becomes this member.
     pub(crate) invitation: Option<Invitation>,
     /// Messages of the consensus, in hexadecimal.
     pub(crate) consensus: Vec<String>,
     /// Messages of the failover rules, in hexadecimal.
     pub(crate) failover: Vec<String>,
     pub(crate) vitals: Vitals,
-    /// Tells this life of the sender's controller from all others; 0: not told.
+    /// The boot id of the sender's controller; 0: not sent.
     #[serde(default)]
     pub(crate) life: u64,
-    /// When it was written, by the sender's clock (TimestampTz); 0: not told.
+    /// When the packet was built, by the sender's clock (TimestampTz); 0: not sent.
     #[serde(default)]
     pub(crate) sent_at: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -180,10 +180,10 @@ pub(crate) struct Packet {
     pub(crate) archive: Option<ArchiveReport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) physical_slots: Option<SlotReport>,
-    /// Why the question was not taken, in an answer.
+    /// In a response: why the request was rejected.
     pub(crate) refused: Option<String>,
     pub(crate) verdict: Option<Verdict>,
-    /// The sender was left behind by a forced promotion, and its operator wants it back in the group.
+    /// The sender is of a stale generation, and its operator has requested its readmission.
     pub(crate) wants_back: bool,
 }
 
@@ -197,7 +197,7 @@ impl Packet {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        // A structure of numbers and texts always has a form.
+        // A structure of numbers and strings always serializes.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
@@ -223,7 +223,7 @@ impl Vitals {
     }
 }
 
-/// Bytes as a text of hexadecimal digits.
+/// Encodes bytes as hexadecimal digits.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let digit = |half: u8| char::from(DIGITS[usize::from(half & 15)]);
@@ -233,7 +233,7 @@ pub(crate) fn to_hex(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// What [`to_hex`] made a text of; None for other texts.
+/// The inverse of [`to_hex`]; None for invalid input.
 pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
     let value = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
     text.as_bytes()
