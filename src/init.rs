@@ -1,4 +1,4 @@
-//! `_PG_init`: what happens when the library is loaded, in order.
+//! `_PG_init`: the initialization steps of the library, in order.
 
 use pgrx::pg_guard;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
@@ -54,7 +54,7 @@ extern "C-unwind" fn _PG_init() {
         bgworker::register_supervisor();
         bgworker::register_controller();
     } else {
-        // There is nobody to wait for.
+        // No standby connects in this mode, so commits must not wait for one.
         server::override_setting("synchronous_standby_names", "");
     }
     server::reserve_setting_prefix();

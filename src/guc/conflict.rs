@@ -22,7 +22,7 @@ static MAX_CLOCK_SKEW: GucSetting<i32> = GucSetting::<i32>::new(500);
 static CLOCK_SKEW_ACTION: GucSetting<ClockSkewAction> =
     GucSetting::<ClockSkewAction>::new(ClockSkewAction::refuse);
 
-/// The words of `ha.clock_skew_action`.
+/// The values of `ha.clock_skew_action`.
 #[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
 enum ClockSkewAction {
@@ -178,32 +178,32 @@ pub(crate) fn conflict_resolution() -> Resolver {
     }
 }
 
-/// How long after its commit a change may still meet a concurrent one.
+/// How long after its commit a change may still conflict with a concurrent one.
 pub(crate) fn conflict_horizon() -> Duration {
     Duration::from_secs(u64::from(CONFLICT_HORIZON.get().unsigned_abs()))
 }
 
-/// Of how many rows of a table a copy brings the exact versions.
+/// The maximum number of row versions that a table sync copies.
 pub(crate) fn max_row_versions() -> i32 {
     MAX_ROW_VERSIONS.get()
 }
 
-/// How long a delete is remembered at most.
+/// The maximum time for which a tombstone is kept.
 pub(crate) fn dead_row_retention() -> Duration {
     Duration::from_secs(u64::from(DEAD_ROW_RETENTION.get().unsigned_abs()))
 }
 
-/// How many deletes are remembered at most.
+/// The maximum number of tombstones.
 pub(crate) fn max_dead_rows() -> i64 {
     i64::from(MAX_DEAD_ROWS.get())
 }
 
-/// How many rows wait for a unique value at most.
+/// The maximum number of parked rows.
 pub(crate) fn max_waiting_rows() -> i64 {
     i64::from(MAX_WAITING_ROWS.get())
 }
 
-/// How often subscribers are told up to when all of this node's changes have come.
+/// The interval at which this node sends its watermark to subscribers.
 pub(crate) fn settle_interval() -> Duration {
     Duration::from_millis(u64::from(SETTLE_INTERVAL.get().unsigned_abs()))
 }

@@ -15,7 +15,7 @@ static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static DISCARDED_WAL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 
-/// The words of `ha.restart_method`.
+/// The values of `ha.restart_method`.
 #[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
 enum RestartMethod {

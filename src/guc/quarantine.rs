@@ -17,7 +17,7 @@ static EXCEPTION_RETENTION: GucSetting<i32> = GucSetting::<i32>::new(30 * 24 * 3
 static MAX_EXCEPTIONS: GucSetting<i32> = GucSetting::<i32>::new(100_000);
 static EXCEPTIONS_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 
-/// The words of `ha.exception_behaviour`.
+/// The values of `ha.exception_behaviour`.
 #[derive(Clone, Copy, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
 enum ExceptionBehaviour {

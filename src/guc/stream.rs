@@ -1,4 +1,4 @@
-//! What a subscription's stream may take on its way: memory and disk.
+//! Settings that limit the memory and disk space of a subscription's stream.
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
@@ -7,7 +7,7 @@ static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
 static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 
-/// Makes them known to the server.
+/// Defines these settings.
 pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.commit_time_cache",

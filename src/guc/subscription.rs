@@ -152,7 +152,7 @@ pub(crate) fn max_tracked_tables() -> usize {
     usize::try_from(MAX_TRACKED_TABLES.get()).unwrap_or_default()
 }
 
-/// How many values of a sequence subscribers are told ahead.
+/// How many sequence values are announced to subscribers in advance.
 pub(crate) fn sequence_buffer() -> i64 {
     i64::from(SEQUENCE_BUFFER.get().max(1))
 }

@@ -1,4 +1,5 @@
-//! Refuses to drop what a node stands on: its database, and the extension. And reports TRUNCATE and table rewrites.
+//! The object access hook: rejects dropping a node's database or the extension, and reports TRUNCATE and table
+//! rewrites.
 //!
 //! Through `object_access_hook` rather than by reading statements: it sees every way to drop something (DROP OWNED,
 //! CASCADE, inside DO blocks), after the permission checks and before anything is removed.
@@ -57,9 +58,11 @@ unsafe extern "C-unwind" fn on_object_access(
     }
 }
 
-/// What an extension consists of goes before the extension itself, and a view before the tables it is made from: when
-/// the view `ha.subscriptions` is to go, all tables are still there to be looked at. It belongs to the extension and
-/// so cannot be dropped alone, except by the extension's own upgrade scripts.
+/// Whether dropping this relation means that the extension is being dropped.
+///
+/// An extension's members are dropped before the extension, and a view before its tables. So all tables can still be
+/// read when the view `ha.subscriptions` is dropped. As a member it cannot be dropped alone, except by the extension's
+/// own upgrade scripts.
 fn announces_end_of_extension(relation: pg_sys::Oid) -> bool {
     !server::runs_extension_script()
         && server::relation_name(relation)

@@ -1,6 +1,7 @@
-//! No password in the server's log: with its own settings PostgreSQL writes each statement that fails there, and with
-//! `log_statement` every one. Those that hand us a connection string are written without its secrets, and so is the
-//! `primary_conninfo` that a reload has changed.
+//! The log hook that masks passwords.
+//!
+//! PostgreSQL logs each failed statement by default, and every statement with `log_statement`. Statements that pass a
+//! connection string to pg_ha are logged without its secrets, as is a `primary_conninfo` changed by a reload.
 
 use std::ffi::{CStr, CString, c_char};
 use std::sync::OnceLock;
@@ -20,7 +21,7 @@ const TAKERS: [&str; 6] = [
     "node_exchange",
 ];
 
-/// What controllers call to tell each other of the group. Its parameter is encoded, and has connection strings in it.
+/// The function through which controllers exchange packets. Its encoded parameter contains connection strings.
 const COURIER: &str = "ha.control(";
 
 /// Called once, in the postmaster.
@@ -52,7 +53,7 @@ unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
 ///
 /// As [`hide_secrets`].
 unsafe fn hide_changed_conninfo(data: &mut pg_sys::ErrorData) {
-    // As it stands in the server's source, whatever language it is written in.
+    // The untranslated message, as in the server's source.
     const CHANGED: &CStr = c"parameter \"%s\" changed to \"%s\"";
     // SAFETY: promised by the caller; the setting's value stays where it is while nobody sets it.
     unsafe {
@@ -112,8 +113,8 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
     }
 }
 
-/// Parameters stand in the detail of what `log_statement` and `log_min_duration_statement` write, and in the context of
-/// errors.
+/// Removes statement parameters. They appear in the detail that `log_statement` and `log_min_duration_statement` write,
+/// and in the context of errors.
 ///
 /// # Safety
 ///
@@ -142,7 +143,7 @@ unsafe fn text(text: *const c_char) -> Option<String> {
 ///
 /// `context` is a living memory context.
 unsafe fn copied(text: &str, context: pg_sys::MemoryContext) -> *mut c_char {
-    // What came from a text of C has no zero byte.
+    // Text that was read from a C string has no zero byte.
     let text = CString::new(pg_ha_model::raw_text::encode(text)).unwrap_or_default();
     // SAFETY: copies up to the zero byte.
     unsafe { pg_sys::MemoryContextStrdup(context, text.as_ptr()) }

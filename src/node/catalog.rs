@@ -8,7 +8,7 @@ use super::identity::Identity;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 
-/// A row of the table, and the form in which nodes tell each other about nodes.
+/// A row of the table, and the form in which nodes exchange it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) node_id: i32,
@@ -26,7 +26,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Whether it stands for the changes of its whole group, also once it has left that.
+    /// Whether its id is the origin of its group's changes, even after it has left the group.
     pub(crate) fn is_origin(&self) -> bool {
         matches!(self.kind.as_str(), "data" | "former")
     }
@@ -56,7 +56,7 @@ pub(crate) fn all() -> Result<Vec<Node>, Error> {
     )
 }
 
-/// The members that have data of the group that a node belongs to; none where nobody is `wanted`.
+/// The data members of the group of the first `wanted` node. Empty if no node matches.
 pub(crate) fn group_of(wanted: impl Fn(&Node) -> bool) -> Result<Vec<Node>, Error> {
     let known = all()?;
     let group = known
@@ -109,7 +109,7 @@ pub(crate) fn insert(node: &Node) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes over what a known node says about itself. Its id, name and uid never change.
+/// Stores the settings that a known node reports for itself. Its id, name and uid never change.
 pub(crate) fn update_settings(node: &Node) -> Result<(), Error> {
     execute(
         "UPDATE ha.node_catalog SET dsn = $2, region = $3, priority = $4, options = $5, info = $6, kind = $7 \
@@ -127,7 +127,7 @@ pub(crate) fn update_settings(node: &Node) -> Result<(), Error> {
     Ok(())
 }
 
-/// Forgets one node.
+/// Deletes one node.
 pub(crate) fn delete(node_id: i32) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.node_catalog WHERE node_id = $1",
@@ -136,13 +136,13 @@ pub(crate) fn delete(node_id: i32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Forgets all nodes.
+/// Deletes all nodes.
 pub(crate) fn delete_all() -> Result<(), Error> {
     execute("DELETE FROM ha.node_catalog", &[])?;
     Ok(())
 }
 
-/// The slots of our output plugin in this database: name, and whether somebody reads from it.
+/// The slots of our output plugin in this database: name, and whether it is active.
 pub(crate) fn provider_slots() -> Result<Vec<(String, bool)>, Error> {
     read(
         "SELECT slot_name::text, active FROM pg_catalog.pg_replication_slots \

@@ -1,5 +1,4 @@
-//! What happened to this node, in a bounded file of the state directory: standbys and fenced servers record too,
-//! which no table could.
+//! The event log: a bounded file in the state directory. Unlike a table, it is writable on standbys and fenced servers.
 //!
 //! One checksummed JSON record per event. When the file would grow beyond `ha.events_max_size` it becomes `events.1`
 //! (replacing an older one) and a new one is begun. Recording never fails its caller and waits for nothing but a
@@ -41,7 +40,7 @@ impl Severity {
     }
 }
 
-/// One event as it stands in the file.
+/// One event as stored in the file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Event {
     /// Microseconds since 1970.

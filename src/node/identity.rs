@@ -1,4 +1,4 @@
-//! Who this server is: the file `identity` in the state directory.
+//! The node identity: the file `identity` in the state directory, which says which node this server is.
 //!
 //! The catalog describes nodes, never "who am I", since a base backup carries it to other servers. A node exists
 //! here if, and only if, the identity's uid is the uid of a row of `ha.node_catalog` in the identity's database.
@@ -25,7 +25,7 @@ pub(crate) struct Identity {
     pub(crate) node_name: String,
     pub(crate) node_id: i32,
     pub(crate) node_uid: String,
-    /// The origin: the id of the node that founded the group.
+    /// The origin: the id of the node that bootstrapped the group.
     pub(crate) group_id: i32,
     pub(crate) group_name: String,
     /// The name at the time; `database_oid` counts, since databases can be renamed.
@@ -33,12 +33,12 @@ pub(crate) struct Identity {
     pub(crate) database_oid: u32,
     pub(crate) system_identifier: String,
     pub(crate) created_at: String,
-    /// The state directory was lost: the node's group goes on as another generation.
+    /// The identity was recovered after the state directory was lost. The group continues in a new generation.
     #[serde(default)]
     pub(crate) regained: bool,
 }
 
-/// What the open transaction will make of the file.
+/// The open transaction's pending change to the file.
 #[derive(Debug, Clone)]
 enum Pending {
     Create(Identity),
@@ -114,7 +114,7 @@ pub(crate) fn create_at_commit(identity: Identity, lock: Lock) {
     });
 }
 
-/// Ends this server's identity when the open transaction commits.
+/// Removes this server's identity when the open transaction commits.
 pub(crate) fn drop_at_commit(lock: Lock) {
     set_pending(Some(Pending::Drop));
     xact::on_abort(|| set_pending(None));
@@ -133,12 +133,12 @@ fn set_pending(pending: Option<Pending>) {
     PENDING.with_borrow_mut(|current| *current = pending);
 }
 
-/// Makes `identity` this server's at once: a standby learns from its group who it is.
+/// Stores `identity` immediately, for a standby that learns it from its group.
 pub(crate) fn replace(identity: &Identity) -> Result<(), Error> {
     write(identity)
 }
 
-/// Ends this server's identity at once: its group has dropped it.
+/// Removes this server's identity immediately, after its group has dropped it.
 pub(crate) fn forget() -> Result<(), Error> {
     remove(&path())
 }

@@ -1,20 +1,20 @@
-//! How many sessions the link role of this node can have, and how many are free.
+//! Session limits of this node's link role: how many sessions it may have, and how many are free.
 
 use crate::pg::spi::{Error, read_one};
 
-/// What the server says of them. Limits: negative is none.
+/// The limits as the server reports them. A negative value means no limit.
 pub(crate) struct SessionLimits {
     pub(crate) of_role: i32,
     pub(crate) of_database: i32,
     pub(crate) is_superuser: bool,
-    /// For others than superusers.
+    /// Connections available to non-superusers.
     pub(crate) free: i32,
     /// `transaction_timeout` of its sessions, in milliseconds where there is no unit; "0" where the server has no such
     /// setting.
     pub(crate) transaction_timeout: String,
 }
 
-/// Looks.
+/// Reads the limits of a role.
 pub(crate) fn of(role: &str) -> Result<Option<SessionLimits>, Error> {
     read_one(
         "SELECT (SELECT rolconnlimit FROM pg_catalog.pg_roles WHERE rolname = $1)::integer, \

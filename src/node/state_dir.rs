@@ -13,7 +13,7 @@ use pg_ha_model::record;
 use crate::guc;
 use crate::pg::server;
 
-/// What went wrong with a file of the state directory.
+/// A failed operation on a file of the state directory.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("could not {action} \"{}\": {source}", path.display())]
@@ -50,7 +50,7 @@ pub(crate) fn directory() -> PathBuf {
     }
 }
 
-/// Makes the state directory unless it is there, for nobody but the server's own user.
+/// Creates the state directory if it is missing, accessible only to the server's user.
 pub(crate) fn ensure_directory() -> Result<PathBuf, Error> {
     let directory = directory();
     if !directory.is_dir() {
@@ -123,7 +123,7 @@ pub(crate) fn private_file() -> OpenOptions {
 /// An exclusive lock between processes, held until the value is dropped (or its process ends, however it does).
 pub(crate) struct Lock(#[allow(dead_code, reason = "held, never read")] File);
 
-/// Takes the lock that `name` in the state directory stands for, waiting at most `patience`.
+/// Takes the lock file `name` in the state directory, waiting at most `timeout`.
 pub(crate) fn lock(name: &str, patience: Duration) -> Result<Lock, Error> {
     let path = ensure_directory()?.join(name);
     let file = private_file()

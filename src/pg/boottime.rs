@@ -1,4 +1,4 @@
-//! The clock by which leases are measured: it goes on while the machine is suspended, and nobody can set it.
+//! The lease clock. It keeps running while the machine is suspended, and cannot be set.
 
 /// Milliseconds of CLOCK_BOOTTIME.
 pub(crate) fn now_ms() -> u64 {

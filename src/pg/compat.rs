@@ -1,4 +1,4 @@
-//! The one place that knows how PostgreSQL 15 to 18 differ. Everything here has the same signature on all of them.
+//! Compatibility layer for PostgreSQL 15 to 18. Every function has the same signature on all versions.
 
 pub(crate) mod abi;
 pub(crate) mod activity;
@@ -302,7 +302,7 @@ pub(crate) unsafe fn install_signal_handler(
     }
 }
 
-/// Makes `show` say what a boolean setting of the server itself is shown as; what it is stays as it is.
+/// Installs `show` as the show hook of a built-in boolean setting. The setting's value does not change.
 ///
 /// # Safety
 /// In `_PG_init`; `show` raises nothing and returns a static text.
@@ -348,7 +348,7 @@ pub(crate) unsafe fn create_wait_event_set(events: core::ffi::c_int) -> *mut pg_
     }
 }
 
-/// What a successful update wants done to the indexes.
+/// The index maintenance that a successful update needs.
 #[derive(Clone, Copy)]
 pub(crate) struct Updated {
     /// None: the new row version needs no entries of its own (heap-only tuple).
@@ -367,7 +367,7 @@ pub(crate) enum IndexEntries {
     Summarizing,
 }
 
-/// Updates the row in `old`; None when that version is no longer current. Waits for whoever is changing it.
+/// Updates the row in `old`; None if that version is no longer current. Waits for concurrent writers.
 ///
 /// # Safety
 /// In a transaction with an active snapshot; both slots belong to the open table.
@@ -504,7 +504,7 @@ pub(crate) unsafe fn exit_process(code: i32) -> ! {
     }
 }
 
-/// Takes a replication slot that nobody reads from; raises when somebody does.
+/// Acquires a replication slot. Raises if it is active.
 ///
 /// # Safety
 /// The name is nul-terminated; this process holds no slot.
@@ -539,7 +539,7 @@ pub(crate) unsafe fn mark_slot_lost(slot: *mut pg_sys::ReplicationSlot) {
     data.restart_lsn = 0;
 }
 
-/// Whether the server notes with a deferred trigger as whom it is to be fired.
+/// Whether the server records the role as which a deferred trigger must fire.
 pub(crate) const NOTES_WHO_DEFERS: bool = cfg!(feature = "pg18");
 
 /// Whether a role could take on another by SET ROLE.
@@ -559,8 +559,8 @@ pub(crate) unsafe fn can_set_role(member: pg_sys::Oid, role: pg_sys::Oid) -> boo
     }
 }
 
-/// Writes a logical message with pg_ha's signature (`origin::signed`), sent with the current transaction, or whatever becomes of
-/// it; returns where it ends. Raises where nothing can be written.
+/// Writes a logical message, transactional or not, with pg_ha's signature (`origin::signed`). Returns its end LSN.
+/// Raises if WAL cannot be written.
 pub(crate) fn log_message(prefix: &core::ffi::CStr, content: &[u8], transactional: bool) -> u64 {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     unsafe extern "C-unwind" {
@@ -582,8 +582,8 @@ pub(crate) fn log_message(prefix: &core::ffi::CStr, content: &[u8], transactiona
         ) -> pg_sys::XLogRecPtr;
     }
     let (prefix, message, size) = (prefix.as_ptr(), content.as_ptr().cast(), content.len());
-    // SAFETY: sessions and workers write within transactions; the content is copied into the WAL. Nothing is waited for on the way,
-    // so that no process ends with the signature, which it would take for an origin of its own.
+    // SAFETY: sessions and workers write within transactions; the content is copied into the WAL. Nothing here waits,
+    // so no process exits with the signature set, which it would mistake for its own origin.
     super::origin::signed(|| unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         return pg_sys::ffi::pg_guard_ffi_boundary(|| {
@@ -616,8 +616,8 @@ pub(crate) unsafe fn synchronous_standbys_defined(control: *const pg_sys::WalSnd
     if control.is_null() {
         return false;
     }
-    // Up to 15.12, 16.8 and 17.4 a truth value; later bits, of which the second is that value. The field has another name
-    // since, and the headers that this is built with may have either.
+    // A bool up to 15.12, 16.8 and 17.4; later a set of flags whose second bit is that value. The field was renamed
+    // then, and the build headers may have either name.
     let bits_since = match super::server::running_version() / 10_000 {
         15 => 150_013,
         16 => 160_009,

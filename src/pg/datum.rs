@@ -240,8 +240,8 @@ pub(crate) fn has_binary_form(type_oid: pg_sys::Oid) -> bool {
     }
 }
 
-/// Types whose receive function refuses some of what their send function gives: vectors without members and, in recent
-/// minor releases, queries of text search without terms.
+/// Types whose receive function rejects some output of their send function: empty vectors and, in recent minor
+/// releases, empty text search queries.
 fn reads_back_less(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,
@@ -254,7 +254,7 @@ fn reads_back_less(type_oid: pg_sys::Oid) -> bool {
     )
 }
 
-/// Types whose values are numbers of objects, which differ from server to server; as text they are names.
+/// OID alias types. Their numbers differ between servers, while their text form is a name.
 fn names_objects(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,

@@ -1,4 +1,4 @@
-//! Files that this process opens past the server's own bookkeeping.
+//! Accounting for file descriptors that are opened outside the server's fd.c.
 
 use pgrx::pg_sys;
 

@@ -1,7 +1,7 @@
-//! Which relations changed, as told by the relation cache.
+//! Relation cache invalidation tracking.
 //!
-//! The callback can run in the middle of any catalog read, so it only notes; whoever caches something asks before
-//! using it.
+//! The callback can run in the middle of any catalog read, so it only records the relation. A cache checks for
+//! invalidations before it uses an entry.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -18,12 +18,12 @@ thread_local! {
     static REGISTERED: Cell<bool> = const { Cell::new(false) };
 }
 
-// Looked at for every transaction that is applied: in a library, a plain variable is found faster than a thread's.
+// Read for every applied transaction: in a shared library, a static is faster to access than a thread-local.
 static GENERATION: AtomicU64 = AtomicU64::new(0);
-/// What it was when [`take`] was called last.
+/// The generation at the last call of [`take`].
 static TAKEN: AtomicU64 = AtomicU64::new(0);
 
-/// Past so many noted relations everything counts as changed.
+/// Beyond this many recorded relations, all count as changed.
 const LIMIT: usize = 10_000;
 
 /// What changed since the last call.
@@ -33,7 +33,7 @@ pub(crate) enum Invalidated {
     Relations(HashSet<pg_sys::Oid>),
 }
 
-/// Starts noting in this process.
+/// Starts recording invalidations in this process.
 pub(crate) fn register() {
     if !REGISTERED.replace(true) {
         // SAFETY: registered once, since callbacks cannot be taken back; they need no argument.
@@ -56,7 +56,7 @@ pub(crate) fn register() {
     }
 }
 
-/// Takes what was noted.
+/// Returns and clears the recorded invalidations.
 pub(crate) fn take() -> Invalidated {
     let generation = GENERATION.load(Relaxed);
     if TAKEN.swap(generation, Relaxed) == generation {
@@ -77,7 +77,7 @@ pub(crate) fn generation() -> u64 {
     GENERATION.load(Relaxed)
 }
 
-/// Whether no relation has changed since that number, and nothing is noted that was not taken.
+/// Whether no relation has changed since that generation, and no invalidation is pending.
 pub(crate) fn nothing_since(generation: u64) -> bool {
     let now = GENERATION.load(Relaxed);
     now == generation && now == TAKEN.load(Relaxed)

@@ -1,15 +1,15 @@
-//! Waking other workers, and waiting without blocking signals or interrupts.
+//! Latches: waking other workers, and waiting without blocking signals or interrupts.
 
 use std::time::Duration;
 
 use pgrx::pg_sys;
 
-/// Wakes the worker with this process id: SIGUSR1's handler sets its latch. 0 is nobody.
+/// Wakes the worker with this process id: SIGUSR1's handler sets its latch. Does nothing for 0.
 pub(crate) fn wake(pid: i32) {
     signal(pid, libc::SIGUSR1);
 }
 
-/// What [`wake`] does in a worker that the server itself sends no such signals.
+/// The SIGUSR1 handler that makes [`wake`] work in a worker to which the server sends no such signals.
 pub(crate) unsafe extern "C-unwind" fn on_wake(_signal: libc::c_int) {
     unsafe extern "C-unwind" {
         // pgrx wraps it in a function that guards against errors, which cannot be called here.
@@ -23,7 +23,7 @@ pub(crate) unsafe extern "C-unwind" fn on_wake(_signal: libc::c_int) {
     }
 }
 
-/// Asks the worker with this process id to end (SIGTERM). 0 is nobody.
+/// Sends SIGTERM to the worker with this process id. Does nothing for 0.
 pub(crate) fn terminate(pid: i32) {
     signal(pid, libc::SIGTERM);
 }
@@ -51,7 +51,7 @@ pub(crate) fn wait(timeout: Duration) {
     pgrx::check_for_interrupts!();
 }
 
-/// As the server wants it.
+/// A timeout in the range that the server's wait functions accept.
 pub(super) fn milliseconds(timeout: Duration) -> i64 {
     i64::try_from(timeout.as_millis())
         .unwrap_or(i64::MAX)

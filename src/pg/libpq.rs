@@ -24,7 +24,7 @@ pub(crate) enum Patience {
     Held,
 }
 
-/// What the other server said went wrong.
+/// An error that the remote server reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ServerError {
     pub(crate) sqlstate: String,
@@ -36,7 +36,7 @@ pub(crate) struct ServerError {
 /// Why there is no connection or no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    /// `sqlstate`: of the server's refusal; none where no server answered.
+    /// `sqlstate` is that of the server's rejection; None if no server responded.
     #[error("{message}")]
     Connect {
         sqlstate: Option<String>,
@@ -248,8 +248,8 @@ impl Drop for Connection {
     }
 }
 
-/// Has libpq tell the SQLSTATE of a server that refuses a connection: there is no other way to it, and the words may be of
-/// any language.
+/// Makes libpq include the SQLSTATE when a server rejects a connection. It is not available otherwise, and the message
+/// may be in any language.
 ///
 /// # Safety
 /// A live connection.
@@ -258,7 +258,7 @@ pub(super) unsafe fn tell_sqlstates(raw: *mut PgConn) {
     unsafe { PQsetErrorVerbosity(raw, PQERRORS_VERBOSE) };
 }
 
-/// What libpq says went wrong last, on one line.
+/// libpq's last error message, on one line.
 ///
 /// # Safety
 /// A live connection.
@@ -282,7 +282,7 @@ pub(super) unsafe fn refusal_of(raw: *const PgConn) -> Error {
     Error::Connect { sqlstate, message }
 }
 
-/// Takes a message of [`PQERRORS_VERBOSE`] apart: the SQLSTATE, and the rest without the place in the server's source.
+/// Splits a [`PQERRORS_VERBOSE`] message into the SQLSTATE and the text without the source location.
 fn read_message(text: &str) -> (Option<String>, String) {
     let mut sqlstate = None;
     let mut lines: Vec<String> = Vec::new();
@@ -322,7 +322,7 @@ impl QueryResult {
         NonNull::new(raw).map(QueryResult)
     }
 
-    /// What it brought: rows, nothing, or an error.
+    /// The result's rows (possibly none), or its error.
     pub(crate) fn outcome(&self, connection_message: impl Fn() -> String) -> Result<Rows, Error> {
         match self.status() {
             PGRES_TUPLES_OK => Ok(self.rows()),

@@ -69,8 +69,8 @@ pub(crate) fn wal_receiver_timeout() -> Option<std::time::Duration> {
         .map(std::time::Duration::from_millis)
 }
 
-/// How often a subscriber tells its provider how far it is, at least (wal_receiver_status_interval; 0 counts as the
-/// default of 10 s, since a provider would give the subscriber up).
+/// The longest interval between status updates to a provider: wal_receiver_status_interval. 0 counts as the default of
+/// 10 s, since the provider would otherwise time out.
 pub(crate) fn status_interval() -> std::time::Duration {
     // SAFETY: reads a setting, in seconds.
     let seconds = unsafe { pg_sys::wal_receiver_status_interval };

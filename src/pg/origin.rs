@@ -13,7 +13,7 @@ thread_local! {
     static SET_UP: Cell<Option<Origin>> = const { Cell::new(None) };
 }
 
-/// Lets go of the origin that is set up, if any.
+/// Releases the session's origin, if any.
 fn leave_session() {
     if SET_UP.take().is_some() {
         // SAFETY: there is one.
@@ -51,8 +51,8 @@ impl Origin {
         }
     }
 
-    /// Whether it is the one that rows copied from a node bear; None when it is none of ours, whose number may stand for
-    /// another origin later. In a transaction.
+    /// Whether this is a tablesync origin. None if it is not pg_ha's, so that its number may later be reused. In a
+    /// transaction.
     pub(crate) fn is_of_copies(self) -> Option<bool> {
         let name = OriginName::parse(&self.name()?)?;
         Some(name.kind == OriginKind::Copy)
@@ -81,7 +81,7 @@ impl Origin {
             return;
         }
         leave_session();
-        // SAFETY: none is set up; what is stamped on commits is exactly what is set up.
+        // SAFETY: no origin is set up; commits carry exactly the origin that is set up.
         unsafe { compat::origin_session_setup(self.0) };
         SET_UP.set(Some(self));
         if !REGISTERED.replace(true) {
@@ -91,10 +91,9 @@ impl Origin {
         }
     }
 
-    /// From here to the end of the transaction all that it writes bears the origin: a server that decodes it for others
-    /// sees at once that it is not this node's own. If only the commit bore it, a large transaction would travel back
-    /// to where it came from before that came out. The position comes with the commit alone, see [`crate::logical::apply::exec::commit`]
-    /// and [`super::xact::abort`].
+    /// Sets the origin on all WAL records up to the end of the transaction, so that decoding sees at once that they are
+    /// not local. If only the commit had it, a large transaction would be streamed back to its source first. The LSN is
+    /// set only at commit, see [`crate::logical::apply::exec::commit`] and [`super::xact::abort`].
     ///
     /// The session must have set up this origin.
     pub(crate) fn mark_changes(self) {
@@ -102,9 +101,9 @@ impl Origin {
         unsafe { pg_sys::replorigin_session_origin = self.0 };
     }
 
-    /// Writes down that everything of the origin up to `position` has been dealt with, although nothing was committed for
-    /// it; returns where the record ends, which is durable once the WAL is flushed that far, as is all that was committed
-    /// before this call. Between transactions. Raises when another process has the origin set up.
+    /// Advances the origin to `position` without a commit, and returns the end of the WAL record. Once that is flushed,
+    /// the position and all earlier commits are durable. Call between transactions. Raises if another process has the
+    /// origin set up.
     pub(crate) fn record(self, position: u64) -> u64 {
         // Not even this process may have it set up; the next transaction sets it up again.
         if SET_UP.get() == Some(self) {
@@ -124,7 +123,7 @@ impl Origin {
         }
     }
 
-    /// Ends the stamping of commits: what this process commits or aborts from here on is local.
+    /// Clears the session's origin: later commits and aborts of this process are local.
     pub(crate) fn stamp_nothing() {
         // SAFETY: variables of this process (replication/origin.h), read when a transaction ends.
         unsafe {
@@ -138,8 +137,8 @@ impl Origin {
     /// origin. Other processes must be kept from doing the same meanwhile: one at a time can have an origin set up.
     pub(crate) fn commit_once(self, timestamp: i64) {
         super::run_as::fire_deferred();
-        // SAFETY: in a transaction, in a session without an origin of its own; what is stamped on the commit is what is
-        // set up, and both are taken back once it is done.
+        // SAFETY: in a transaction, in a session without an origin; the commit carries the origin that is set up, and
+        // both are reset afterwards.
         unsafe {
             compat::origin_session_setup(self.0);
             pg_sys::replorigin_session_origin = self.0;
@@ -152,13 +151,13 @@ impl Origin {
     }
 }
 
-/// Bears the messages that pg_ha writes to the WAL for itself. Anybody may write messages with its prefixes, by
-/// pg_logical_emit_message(); but whose the records are nobody can say who is no superuser. The server gives numbers from 1 on, and
-/// never comes this far.
+/// The origin id that marks pg_ha's own WAL messages. Any user can write messages with its prefixes through
+/// pg_logical_emit_message(), but only a superuser can choose a record's origin. The server assigns ids from 1 and
+/// never reaches this one.
 const SIGNATURE: u16 = 0xFFFE;
 
-/// Another mark on what this process writes, while it lives. It ends with an error too: that may be a subtransaction's, and
-/// the changes that follow must bear their origin.
+/// Overrides the session's origin until it is dropped. An error restores it too: it may abort only a subtransaction,
+/// and later changes must have their origin.
 struct Marked {
     before: u16,
 }
@@ -178,7 +177,8 @@ impl Drop for Marked {
     }
 }
 
-/// Lets work write messages that the output plugin takes for pg_ha's own. It must do nothing else, nor heed interrupts.
+/// Runs `work` so that the output plugin accepts its messages as pg_ha's own. It must do nothing else, and must not
+/// process interrupts.
 pub(super) fn signed<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: a variable of this process.
     let is_own = unsafe { pg_sys::replorigin_session_origin } == 0;
@@ -187,8 +187,8 @@ pub(super) fn signed<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
-/// Writes a logical message of pg_ha's own, sent with the current transaction at this place among its changes, or whatever becomes
-/// of that; returns where it ends. `prefix`: without zero bytes.
+/// Writes one of pg_ha's own logical messages and returns its end LSN. A transactional one is sent in order with the
+/// transaction's changes, any other regardless of its outcome. `prefix` must have no zero byte.
 pub(crate) fn log_message(prefix: &str, content: &str, transactional: bool) -> u64 {
     let prefix = CString::new(prefix).unwrap_or_default();
     compat::log_message(&prefix, content.as_bytes(), transactional)
@@ -199,26 +199,26 @@ pub(crate) fn is_signature(origin: u16) -> bool {
     origin == SIGNATURE
 }
 
-/// The origin that what this process writes now bears; None where that is its node's own, or sent to nobody.
+/// The origin of this process's current writes; None if they are local or not replicated.
 pub(crate) fn of_changes() -> Option<Origin> {
     // SAFETY: a variable of this process.
     let origin = unsafe { pg_sys::replorigin_session_origin };
     (origin != 0 && origin != pg_sys::DoNotReplicateId as u16).then_some(Origin(origin))
 }
 
-/// Lets work write what is this node's own, in a transaction that applies another node's changes.
+/// Runs `work` with its writes marked as local, in a transaction that applies another node's changes.
 pub(crate) fn as_local<R>(work: impl FnOnce() -> R) -> R {
     let _until_done = Marked::begin(0);
     work()
 }
 
-/// Lets work write what is nobody's own change, and sent to nobody, in a transaction that applies another node's.
+/// Runs `work` with its writes marked as not replicated, in a transaction that applies another node's changes.
 pub(crate) fn unsent<R>(work: impl FnOnce() -> R) -> R {
     let _until_done = Marked::begin(pg_sys::DoNotReplicateId as u16);
     work()
 }
 
-/// Lets work write for those to whom the transaction is sent on, in a transaction that [`mark_unsent`] began.
+/// Runs `work` with its writes replicated, in a transaction marked by [`mark_unsent`].
 pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: a variable of this process; after an error the transaction is given up, and what follows it is local.
     unsafe { pg_sys::replorigin_session_origin = 0 };
@@ -227,23 +227,23 @@ pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
     result
 }
 
-/// What this process writes from now on is nobody's own change: it is not sent to other nodes. (Origins proper can be
-/// set up by one process at a time; this mark stands for none, so that it needs no such thing.)
+/// Marks this process's later writes as not replicated. Unlike a real origin, this mark needs no setup, so several
+/// processes can use it at once.
 pub(crate) fn mark_unsent() {
     // SAFETY: a variable of this process. The value is PostgreSQL's own "do not replicate", which commits without an
     // origin set up.
     unsafe { pg_sys::replorigin_session_origin = pg_sys::DoNotReplicateId as u16 };
 }
 
-/// A time (TimestampTz) after which nothing was committed of what the server does not know the time of any more; the least there is
-/// if it knows none. The newest time among the oldest transactions that it knows, up to the first one of this node's own: those of
-/// other nodes bear earlier times than what was committed here before them.
+/// An upper bound (TimestampTz) for the commit times that the server no longer keeps; `i64::MIN` if it keeps none. It
+/// is the newest time among the oldest known transactions, up to the first local one: remote transactions have earlier
+/// times than local commits that preceded them.
 pub(crate) fn oldest_commit_time() -> i64 {
     thread_local! {
-        /// As of which oldest transaction.
+        /// The cached result, with the oldest xid that it was computed for.
         static KNOWN: Cell<(u32, i64)> = const { Cell::new((0, i64::MIN)) };
     }
-    /// So many are looked at.
+    /// The maximum number of transactions to examine.
     const TRIES: u32 = 10_000;
     let oldest = compat::oldest_commit_timestamp_xid();
     if u32::from(oldest) == 0 {

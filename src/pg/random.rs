@@ -2,7 +2,7 @@
 
 use pgrx::pg_sys;
 
-/// A number that nobody can guess; from the clock and the process where the system has no randomness to give.
+/// An unpredictable number. Falls back to the clock and process id if the system provides no randomness.
 pub(crate) fn number() -> u64 {
     let mut bytes = [0_u8; 8];
     // SAFETY: fills the buffer that it is given.

@@ -1,4 +1,4 @@
-//! What PostgreSQL's catalogs say about relations, as far as it decides whether they can be replicated.
+//! Catalog facts about relations that decide whether they can be replicated.
 
 use pgrx::pg_sys::Oid;
 
@@ -146,14 +146,14 @@ pub(crate) fn identity_columns(oid: Oid) -> Result<Vec<String>, Error> {
     )
 }
 
-/// What a name that is not among [`columns`] stands for.
+/// The kind of a column name that is not among [`columns`].
 pub(crate) enum ColumnKind {
     Missing,
     System,
     Generated,
 }
 
-/// What a name stands for that is not among [`columns`].
+/// Classifies a column name that is not among [`columns`].
 pub(crate) fn column_kind(oid: Oid, name: &str) -> Result<ColumnKind, Error> {
     let system = read_one(
         "SELECT attnum < 0 FROM pg_catalog.pg_attribute \

@@ -1,4 +1,4 @@
-//! Acting as the owner of the table whose rows change.
+//! User switching: changes are applied as the owner of their table.
 //!
 //! A table's triggers, defaults, constraints, index expressions and types' functions are its owner's code. The worker
 //! is a superuser, so that whoever owns a replicated table would be one too, if that code ran as the worker. So it runs
@@ -87,11 +87,11 @@ impl Error {
 enum Deferred {
     Nothing,
     Of(Actor),
-    /// Of several, among them restricted ones; only where the server notes for whom it queues.
+    /// Of several users, some of them restricted. Only where the server records the role of each deferred trigger.
     Mixed(Actor),
 }
 
-/// As whom the changes of a table are applied.
+/// The role as which a table's changes are applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Actor {
     user: pg_sys::Oid,
@@ -99,7 +99,7 @@ pub(crate) struct Actor {
     pub(crate) restricted: bool,
 }
 
-/// What is done to a table, always by somebody who may read it too.
+/// An operation on a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
     Read,
@@ -109,7 +109,7 @@ pub(crate) enum Operation {
     Truncate,
 }
 
-/// What the acting user may do with a table.
+/// The apply user's privileges on a table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rights {
     held: pg_sys::AclMode,
@@ -117,7 +117,7 @@ pub(crate) struct Rights {
     row_security: bool,
 }
 
-/// What was before, to be given back by [`Acting::end`] (an abort does it too).
+/// The previous user and settings, restored by [`SavedUserContext::end`] or by an abort.
 #[must_use]
 #[derive(Clone, Copy)]
 pub(crate) struct Acting {
@@ -151,7 +151,7 @@ impl Actor {
         restricted: true,
     };
 
-    /// Whether this is who the process acts as now.
+    /// Whether this is the current user.
     pub(crate) fn acts(self) -> bool {
         // SAFETY: a variable of this process.
         unsafe { pg_sys::GetUserId() == self.user }
@@ -179,12 +179,12 @@ impl Actor {
         }
     }
 
-    /// Whether owners are acted as at all.
+    /// Whether changes are applied as table owners.
     pub(crate) fn switches() -> bool {
         RUN_AS.get() == RunAs::TableOwner
     }
 
-    /// Begins to act. Code of the user must not be run before.
+    /// Switches to this user. None of the user's code may run before.
     pub(crate) fn begin(self) -> Acting {
         let (mut user, mut context) = (pg_sys::InvalidOid, 0);
         // SAFETY: in a transaction, whose abort takes back both the user and the level of settings.
@@ -204,7 +204,7 @@ impl Actor {
         }
     }
 
-    /// What it may do with a relation. In a transaction.
+    /// This user's privileges on a relation. In a transaction.
     pub(crate) fn rights(self, relation: pg_sys::Oid) -> Rights {
         let all = pg_sys::ACL_SELECT
             | pg_sys::ACL_INSERT
@@ -233,7 +233,7 @@ impl Actor {
     /// A table with deferred triggers that fire is about to change.
     ///
     /// # Errors
-    /// The server could not tell afterwards for whom they are to be fired.
+    /// The server could not determine later as which user they must fire.
     pub(crate) fn may_defer(self, table: &str) -> Result<(), Error> {
         let now = match DEFERRED.get() {
             Deferred::Nothing => Deferred::Of(self),
@@ -256,7 +256,7 @@ impl Actor {
 }
 
 impl Acting {
-    /// Is again who it was before, with the settings of before.
+    /// Restores the previous user and settings.
     pub(crate) fn end(self) {
         // SAFETY: pairs with `Actor::begin`, in the same transaction.
         unsafe { unguarded::guarded(|| self.end_unguarded()) };
@@ -265,7 +265,7 @@ impl Acting {
     /// The same, where a guard stands already.
     ///
     /// # Safety
-    /// Pairs with [`Actor::begin`], in the same transaction; within [`unguarded::guarded`].
+    /// Pairs with [`ApplyUser::begin`], in the same transaction; within [`unguarded::guarded`].
     pub(crate) unsafe fn end_unguarded(self) {
         // SAFETY: the caller's promise.
         unsafe {
@@ -345,7 +345,7 @@ pub(crate) fn defers() -> bool {
     !matches!(DEFERRED.get(), Deferred::Nothing)
 }
 
-/// With every new transaction.
+/// Resets the deferred trigger state. Called for every new transaction.
 pub(crate) fn forget_deferred() {
     DEFERRED.set(Deferred::Nothing);
 }
@@ -366,10 +366,10 @@ pub(crate) fn fire_deferred() {
     }
 }
 
-/// Runs something as nobody's code could be run: as the worker, without restriction.
+/// Runs `work` as the worker, without the security restriction.
 ///
 /// # Safety
-/// Within [`Actor::begin`] and [`Acting::end`]; the work must run no code of users.
+/// Between [`ApplyUser::begin`] and [`SavedUserContext::end`]; the work must run no user code.
 pub(crate) unsafe fn unrestricted(work: impl FnOnce()) {
     let (mut user, mut context) = (pg_sys::InvalidOid, 0);
     // SAFETY: given back right after; an abort would do it too.

@@ -68,8 +68,8 @@ pub(crate) fn is_stopping() -> bool {
     })
 }
 
-/// Whether this is a server for everybody, and not one that an administrator repairs alone (`postgres --single`), or that pg_upgrade
-/// looks into: nothing but what these do may change its data.
+/// Whether the server runs normally, not in single-user mode or under pg_upgrade. In those modes pg_ha must not change
+/// any data by itself.
 pub(crate) fn is_ordinary() -> bool {
     // SAFETY: plain globals of this process.
     unsafe { pg_sys::IsPostmasterEnvironment && !pg_sys::IsBinaryUpgrade }
@@ -160,7 +160,7 @@ pub(crate) fn own_program() -> PathBuf {
     encoding::os_string(&unsafe { owned(my_exec_path.as_ptr()) }.unwrap_or_default()).into()
 }
 
-/// Where a program of this PostgreSQL installation is: beside the server's own.
+/// The path of a program of this PostgreSQL installation, in the directory of the server's executable.
 pub(crate) fn program(name: &str) -> PathBuf {
     own_program().with_file_name(name)
 }
@@ -189,7 +189,7 @@ pub(crate) fn postmaster_id() -> i32 {
     unsafe { pg_sys::PostmasterPid }
 }
 
-/// Whether somebody has stopped the postmaster (SIGSTOP, a debugger).
+/// Whether the postmaster is suspended (SIGSTOP, a debugger).
 pub(crate) fn postmaster_is_stopped() -> bool {
     let text = std::fs::read_to_string(format!("/proc/{}/stat", postmaster_id())).unwrap_or_default();
     // The state follows the name, which stands in parentheses and may hold anything.
@@ -199,7 +199,7 @@ pub(crate) fn postmaster_is_stopped() -> bool {
     matches!(state, Some('T' | 't'))
 }
 
-/// When the postmaster started: tells one run of the server from another.
+/// The postmaster's start time, which identifies this run of the server.
 pub(crate) fn started_at() -> i64 {
     // SAFETY: set by the postmaster and inherited.
     unsafe { pg_sys::PgStartTime }
@@ -211,7 +211,7 @@ pub(crate) fn is_backend(process_id: i32) -> bool {
     unsafe { !pg_sys::BackendPidGetProc(process_id).is_null() }
 }
 
-/// Whether the server's main process lives. Cheap: where the system can tell of its end, no system call is made before.
+/// Whether the postmaster is alive. Where the system signals its death, this makes no system call until then.
 pub(crate) fn postmaster_is_alive() -> bool {
     unsafe extern "C-unwind" {
         // storage/pmsignal.h, whose inline function this is.
@@ -230,14 +230,14 @@ pub(crate) fn flush_wal(lsn: u64) {
     unsafe { pg_sys::XLogFlush(lsn) }
 }
 
-/// Waits until nobody writes to the table, and keeps writers out until the transaction ends, which gets no number by it.
+/// Locks the table against writers until the transaction ends. Assigns no transaction id.
 pub(crate) fn lock_against_writers(relation: pg_sys::Oid) {
     // SAFETY: called inside a transaction; a number that is no relation's (any more) is locked for nothing.
     unsafe { pg_sys::LockRelationOid(relation, pg_sys::ShareRowExclusiveLock as pg_sys::LOCKMODE) }
 }
 
-/// Whether an ordinary table holds a row that the active snapshot shows. No query is planned for it: that would run functions
-/// of whoever owns the table, those in its statistics for one, with the rights of this process.
+/// Whether an ordinary table has a row that is visible to the active snapshot. No query is planned, since that could
+/// run the owner's functions (those of statistics objects, for example) with this process's privileges.
 pub(crate) fn holds_rows(table: pg_sys::Oid) -> bool {
     // SAFETY: in a transaction, with a snapshot; raises if there is no such table. The lock is kept, as a query's would be.
     unsafe {
@@ -347,8 +347,8 @@ unsafe fn owned(text: *const c_char) -> Option<String> {
     Some(raw_text::decode(unsafe { CStr::from_ptr(text) }.to_bytes()))
 }
 
-/// A time such that all of this server's commits up to it are in the WAL, and later ones bear a later time: a little
-/// before now, once whoever was committing then is through (TimestampTz; 0 if somebody is not, for long).
+/// A time (TimestampTz) such that all commits up to it are in the WAL and later commits have a later time. It is
+/// slightly before now, and is returned once the commits in progress have finished; 0 if that takes too long.
 pub(crate) fn finished_commits() -> i64 {
     /// For processors on which a clock may seem to be read before what was written earlier is seen.
     const MARGIN_MICROS: i64 = 10_000;

@@ -1,25 +1,25 @@
 //! The queue between a receiver and an applier: a shared message queue in dynamic shared memory, made by the
 //! receiver. Either side notices when the other is gone.
 //!
-//! A small transaction is a small message, and passing it costs both sides more than reading it. So while they come
-//! thick, several go through the server's queue as one.
+//! Passing a small message costs both sides more than reading it, so messages that arrive in quick succession are
+//! batched.
 
 use pgrx::pg_sys;
 
-/// So many bytes of gathered messages are passed on.
+/// A batch is sent when it reaches this size.
 const ENOUGH: usize = 16 * 1024;
 
-/// One large message must not cost its memory for ever: more than this is given back.
+/// A larger buffer is freed after use, so that one large message does not hold memory forever.
 const MOST_KEPT: usize = 1024 * 1024;
 
-/// Before each message stands its length.
+/// The size of each message's length prefix.
 const LENGTH: usize = core::mem::size_of::<u32>();
 
 /// The receiver's end.
 pub(crate) struct Sender {
     handle: *mut pg_sys::shm_mq_handle,
     segment: *mut pg_sys::dsm_segment,
-    /// What is to be passed on together.
+    /// The pending batch.
     gathered: Vec<u8>,
 }
 
@@ -27,11 +27,11 @@ pub(crate) struct Sender {
 pub(crate) struct Receiver {
     handle: *mut pg_sys::shm_mq_handle,
     segment: *mut pg_sys::dsm_segment,
-    /// What is left of what came together; in the queue's memory, readable until the next receive.
+    /// The rest of the current batch, in the queue's memory. Readable until the next receive.
     rest: (*const u8, usize),
 }
 
-/// What became of an attempt to send.
+/// The result of an attempt to send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Sent {
     Done,
@@ -41,7 +41,7 @@ pub(crate) enum Sent {
     Detached,
 }
 
-/// What an attempt to receive found.
+/// The result of an attempt to receive.
 pub(crate) enum Taken<'a> {
     Message(&'a [u8]),
     Empty,
@@ -68,8 +68,8 @@ impl Sender {
         }
     }
 
-    /// Takes a message, to be passed on at once or, with `more` at hand, together with others. After `Full` it is taken,
-    /// and [`Self::flush`] is to be called until that has passed it on.
+    /// Adds a message to the batch, and sends the batch unless `more` messages follow. After `Full` the message is
+    /// still queued: call [`Self::flush`] until it succeeds.
     pub(crate) fn send(&mut self, header: &[u8], payload: &[u8], more: bool) -> Sent {
         let length = u32::try_from(header.len() + payload.len()).unwrap_or(u32::MAX);
         self.gathered.extend_from_slice(&length.to_le_bytes());
@@ -81,8 +81,8 @@ impl Sender {
         self.flush()
     }
 
-    /// Passes on what was gathered, without waiting. After `Full` it is to be called again before anything else is sent,
-    /// when the latch is set.
+    /// Sends the batch without waiting. After `Full`, call it again when the latch is set, before sending anything
+    /// else.
     pub(crate) fn flush(&mut self) -> Sent {
         if self.gathered.is_empty() {
             return Sent::Done;
@@ -152,13 +152,13 @@ fn first(messages: &[u8]) -> (&[u8], &[u8]) {
     let split = messages
         .split_first_chunk::<LENGTH>()
         .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
-    // What the sender cannot have sent is shown as a whole, for the applier to complain of.
+    // A malformed batch is returned whole, so that the applier reports it.
     split.unwrap_or((messages, &[]))
 }
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        // What has come is applied, whatever became of the connection. (Where there is no room, it comes again.)
+        // Received changes are applied even if the connection failed. If the queue is full, they are streamed again.
         self.flush();
         // SAFETY: detached once; detaching the segment tells the other side.
         unsafe { pg_sys::dsm_detach(self.segment) };

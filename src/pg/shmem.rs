@@ -82,16 +82,16 @@ impl<T> Guarded<T> {
     }
 }
 
-/// The bytes of a mailbox: whoever holds its state (see `shmem::mailbox`) has them for himself.
+/// The bytes of a mailbox. The process that owns its state (see `shmem::mailbox`) has exclusive access.
 #[repr(C)]
 pub(crate) struct MailboxContent<const N: usize>(UnsafeCell<[u8; N]>);
 
-// SAFETY: the mailbox's state passes the bytes from one process to the other with release and acquire; only who the
-// state says touches them.
+// SAFETY: the mailbox's state passes the bytes between processes with release and acquire; only the current owner
+// touches them.
 unsafe impl<const N: usize> Sync for MailboxContent<N> {}
 
 impl<const N: usize> MailboxContent<N> {
-    /// Copies `bytes` in; false if there is no room. Only for who holds the mailbox.
+    /// Copies `bytes` in; false if they do not fit. Only for the mailbox's owner.
     pub(crate) fn put(&self, bytes: &[u8]) -> bool {
         if bytes.len() > N {
             return false;
@@ -102,7 +102,7 @@ impl<const N: usize> MailboxContent<N> {
         true
     }
 
-    /// A copy of the first `length` bytes. Only for who holds the mailbox.
+    /// A copy of the first `length` bytes. Only for the mailbox's owner.
     pub(crate) fn get(&self, length: usize) -> Vec<u8> {
         let length = length.min(N);
         let mut bytes = vec![0; length];

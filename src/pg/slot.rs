@@ -11,17 +11,17 @@ use pgrx::pg_sys;
 
 use super::{bgworker, compat};
 
-/// Ends a slot as the server itself does when `max_slot_wal_keep_size` is exceeded: it keeps no WAL and no dead rows any
-/// more and stays as "lost", durably, so that whoever comes for it gets an error and nothing else. Raises when somebody
-/// reads from it, or when it is gone. The error is returned; the slot is then as it was.
+/// Invalidates a slot as the server does when `max_slot_wal_keep_size` is exceeded. It retains no more WAL or dead
+/// tuples and is durably "lost", so a client gets an error. Fails, leaving the slot unchanged, if it is active or
+/// missing.
 pub(crate) fn end(name: &str) -> Result<(), String> {
     let c_name = CString::new(name).map_err(|error| error.to_string())?;
     let before = Cell::new(None);
     let ended = bgworker::catch(|| {
-        // SAFETY: a worker without a slot of its own takes this one, so that nobody else changes it meanwhile, and lets
-        // go of it; what is kept because of slots is then computed anew. The fields are those that
-        // InvalidatePossiblyObsoleteSlot (slot.c) sets. Without the spinlock, which takes an inline function: each
-        // field is one word, and readers see the slot ended at the second at the latest.
+        // SAFETY: a worker without a slot acquires this one, so no other process changes it, then releases it and
+        // recomputes what slots retain. The fields are those that InvalidatePossiblyObsoleteSlot (slot.c) sets. The
+        // spinlock needs an inline function and is not taken: each field is one word, and readers see the slot as
+        // invalid by the second write.
         unsafe {
             compat::slot_acquire(c_name.as_ptr());
             before.set(Some((*pg_sys::MyReplicationSlot).data));
@@ -48,7 +48,7 @@ pub(crate) fn end(name: &str) -> Result<(), String> {
     })
 }
 
-/// What the slot that this walsender reads from has had confirmed.
+/// The confirmed LSN of this walsender's slot.
 pub(crate) fn own_confirmed() -> Option<u64> {
     // SAFETY: the slot of this process, whose position only this process changes.
     unsafe { pg_sys::MyReplicationSlot.as_ref() }.map(|slot| slot.data.confirmed_flush)

@@ -1,4 +1,4 @@
-//! The `ha.*` tables, one file each, and what is looked up in PostgreSQL's own catalogs.
+//! SPI wrappers for queries on the `ha.*` tables and PostgreSQL's catalogs.
 //!
 //! Statements, arguments and results are converted to and from the database's encoding here, so pass and read plain
 //! `String`, `Vec<String>` and `JsonB`. pgrx's own `Spi` does not do that.
@@ -17,7 +17,7 @@ use super::pinned_settings::with_standard_syntax;
 use super::text::{self, Json, Text, TextArray};
 use super::{encoding, server};
 
-/// What can go wrong between us and our own tables. (Most failures raise inside SPI and never come back.)
+/// A failed catalog query. Most failures raise inside SPI instead.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("query on the catalog failed: {0}")]
@@ -30,7 +30,7 @@ pub(crate) enum Error {
     Content { table: &'static str, reason: String },
 }
 
-/// One row of an answer.
+/// One row of a result.
 pub(crate) struct Row<'r>(SpiHeapTupleData<'r>);
 
 impl Row<'_> {
@@ -156,7 +156,7 @@ pub(crate) fn new_uid() -> Result<String, Error> {
         .ok_or(Error::Null { column: 1 })
 }
 
-/// Takes an advisory lock until the transaction ends; false if somebody else holds it.
+/// Takes an advisory lock until the transaction ends; false if another session holds it.
 pub(crate) fn try_advisory_lock(key: i64) -> Result<bool, Error> {
     read_one(
         "SELECT pg_catalog.pg_try_advisory_xact_lock($1)",
@@ -166,8 +166,8 @@ pub(crate) fn try_advisory_lock(key: i64) -> Result<bool, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
-/// The numbers of the transactions that run in this database or are prepared, and have any; but for the current one.
-/// `among`: only these.
+/// The xids of the running and prepared transactions of this database, except the current one. `among` restricts the
+/// result.
 pub(crate) fn running_transactions(among: Option<&[String]>) -> Result<Vec<String>, Error> {
     read(
         "SELECT transactionid::text FROM pg_catalog.pg_locks \
@@ -201,6 +201,6 @@ pub(crate) fn now_text() -> Result<String, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
-/// The prefix of the logical message that is a marker in the stream: subscribers that meet it write down how far they are,
-/// and report it, at once.
+/// The prefix of the logical message that marks a position in the stream. A subscriber that receives it records and
+/// reports its progress at once.
 pub(crate) const SYNC_MESSAGE: &str = "pg_ha.sync";

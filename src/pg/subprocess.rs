@@ -1,4 +1,4 @@
-//! Programs that this process runs beside the server.
+//! Child processes: starting client programs, passing their secrets, and ending them.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -65,8 +65,8 @@ fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<
 /// The program that this process waits for; 0: none.
 static RUNNING: AtomicI32 = AtomicI32::new(0);
 
-/// A program that runs, and ends with this value or with this process, which also takes in how it ended: where the postmaster is
-/// the first process of a container it would take an orphan that was killed for a session that crashed, and end all others.
+/// A running child. It is killed and reaped when this value is dropped or this process exits. If the postmaster is a
+/// container's first process, it would take a killed orphan for a crashed backend and end all sessions.
 pub(crate) struct Running(Child);
 
 impl Running {
@@ -105,8 +105,8 @@ fn end_running() {
     }
 }
 
-/// Has the system end a program when this process ends, however that happens: nobody would wait for it any more. Signals
-/// that are held back here reach the program.
+/// Makes the kernel kill the child when this process exits for any reason, since nothing would reap it. Signals that
+/// are blocked here are unblocked in the child.
 pub(crate) fn end_with_us(command: &mut Command) {
     let us = std::process::id();
     // SAFETY: in the child between fork and exec, with system calls alone.
@@ -118,7 +118,7 @@ pub(crate) fn end_with_us(command: &mut Command) {
             let mut none: libc::sigset_t = std::mem::zeroed();
             libc::sigemptyset(&raw mut none);
             libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut());
-            // That may have happened before.
+            // The parent may have exited already.
             if libc::getppid().cast_unsigned() != us {
                 return Err(io::Error::from(io::ErrorKind::Interrupted));
             }

@@ -1,4 +1,4 @@
-//! A second thread, for what may block and touches nothing of PostgreSQL: resolving host names, notes that nobody waits for.
+//! Helper threads for blocking work that does not touch PostgreSQL, such as resolving host names and background writes.
 
 use std::thread::JoinHandle;
 

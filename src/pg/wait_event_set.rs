@@ -77,9 +77,8 @@ pub(crate) fn wait(sockets: &[(i32, Wants)], timeout: Duration) -> Woken {
     woken
 }
 
-/// Waits for this process's latch and one socket, again and again. What the kernel needs to know of them it is told once:
-/// the server's own function for it (WaitLatchOrSocket) does so at each wait, which costs five calls more, in the way of
-/// what has just arrived.
+/// A reusable wait on this process's latch and one socket. It registers them with the kernel once. WaitLatchOrSocket
+/// does so on every wait, which adds five system calls of latency.
 pub(crate) struct SocketWait {
     set: *mut pg_sys::WaitEventSet,
     pub(crate) socket: pg_sys::pgsocket,
@@ -109,7 +108,7 @@ impl SocketWait {
     pub(crate) fn wait(&self, timeout: Duration) {
         let mut occurred = pg_sys::WaitEvent::default();
         let (milliseconds, what) = (latch::milliseconds(timeout), pg_sys::PG_WAIT_EXTENSION);
-        // SAFETY: the set lives as long as this; there is room for one event. Any other is met at the next wait.
+        // SAFETY: the set lives as long as this; the buffer holds one event. The next wait reports any other.
         unsafe {
             let count = pg_sys::WaitEventSetWait(self.set, milliseconds, &mut occurred, 1, what);
             if count > 0 && occurred.events & pg_sys::WL_LATCH_SET != 0 {

@@ -1,5 +1,5 @@
-//! Where this server's WAL is, who follows it, and whom it follows: readings of shared memory, which never wait, and
-//! small requests. All of it works in a process without a database, also during recovery.
+//! WAL positions, walsenders, the walreceiver and physical slots: non-blocking reads of shared memory, and small
+//! requests. All of it works in a process without a database, also during recovery.
 
 pub(crate) mod files;
 
@@ -44,8 +44,8 @@ pub(crate) fn end() -> WalEnd {
     }
 }
 
-/// Whether a standby has seen the end of the WAL that it has. After a start it replays what is there first; until it has
-/// come to the end of that, what it has replayed tells nothing of what it once acknowledged.
+/// Whether a standby has reached the end of its local WAL. After a start it replays that WAL first, and until then the
+/// replay position says nothing about what it once acknowledged.
 pub(crate) fn end_is_known() -> bool {
     // The startup process asks for a stream, and so sets this position, once there is nothing more here.
     // SAFETY: reads shared memory.
@@ -160,11 +160,11 @@ pub(crate) fn receiver_streams() -> bool {
 
 /// Ends a pause of the startup process, which waits for `wal_retrieve_retry_interval` after a stream has ended.
 pub(crate) fn wake_recovery() {
-    // SAFETY: sets a latch in shared memory that is there from the server's start; whoever waits looks around and goes on.
+    // SAFETY: sets a latch in shared memory that is there from the server's start; the waiter rechecks and continues.
     unsafe { pg_sys::WakeupRecovery() }
 }
 
-/// Whether a primary really sends: a walreceiver counts as streaming while it still tries to connect.
+/// Whether the walreceiver has heard from a primary. It counts as streaming even while it is still connecting.
 pub(crate) fn receiver_hears() -> bool {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock, which is 0 until a primary
     // has said something.
@@ -180,7 +180,7 @@ pub(crate) fn receiver_hears() -> bool {
 /// nobody to stream from.
 pub(crate) fn end_receiver() {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock: a receiver that has
-    // just ended gets no signal, or one that its successor can bear.
+    // just ended gets no signal, or one that its successor tolerates.
     let pid = unsafe {
         pg_sys::WalRcv
             .as_ref()
@@ -194,7 +194,7 @@ pub(crate) fn end_receiver() {
 /// Cancels what sessions read on a standby, as the server does when a read has kept replay waiting for too long.
 pub(crate) fn cancel_reads() {
     let reason = pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT;
-    // SAFETY: signals the sessions of all databases, under a lock that nobody holds for long. Who is in no transaction
+    // SAFETY: signals the sessions of all databases, under a lock that nobody holds for long. An idle backend
     // ignores it.
     let cancelled = bgworker::catch(|| unsafe { pg_sys::CancelDBBackends(pg_sys::InvalidOid, reason, true) });
     if cancelled.is_err() {
@@ -212,7 +212,7 @@ pub(crate) struct Checkpoint {
     pub(crate) redo: Lsn,
 }
 
-/// What the control file says of the last checkpoint. None: it cannot be read now.
+/// The last checkpoint according to the control file; None if that cannot be read now.
 pub(crate) fn checkpoint() -> Option<Checkpoint> {
     control_file(|file| Checkpoint {
         timeline: Timeline(file.checkPointCopy.ThisTimeLineID),
@@ -256,7 +256,7 @@ pub(crate) fn request_checkpoint() {
     let asked = bgworker::catch(|| unsafe {
         pg_sys::ffi::pg_guard_ffi_boundary(|| RequestCheckpoint(flags as core::ffi::c_int));
     });
-    // There is no checkpointer while the server starts or ends; who needs a checkpoint asks again.
+    // There is no checkpointer during startup and shutdown. The caller retries.
     drop(asked);
 }
 
@@ -265,13 +265,13 @@ pub(crate) fn synchronous_names() -> String {
     server::setting("synchronous_standby_names").unwrap_or_default()
 }
 
-/// Whether commits wait for standbys at all, as the checkpointer has told all processes.
+/// Whether commits wait for standbys at all, as published by the checkpointer.
 pub(crate) fn synchronous_names_in_force() -> bool {
     // SAFETY: shared memory that is there from the server's start; one byte, read without a lock.
     unsafe { compat::synchronous_standbys_defined(pg_sys::WalSndCtl) }
 }
 
-/// A process that sends WAL to somebody.
+/// A walsender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sender {
     pub(crate) pid: i32,
@@ -310,17 +310,17 @@ pub(crate) fn senders() -> Vec<Sender> {
     found
 }
 
-/// The process that reads from a slot of this name: None: there is no such slot; 0: nobody does.
+/// The pid of a slot's client: 0 if the slot is inactive, None if there is no such slot.
 pub(crate) fn slot_reader(name: &str) -> Option<i32> {
     let name = CString::new(name).ok()?;
-    // SAFETY: looks the name up under the slots' lock; a slot's place is never freed, and its reader is one word.
+    // SAFETY: looks the name up under the slots' lock; a slot's entry is never freed, and its reader is one word.
     unsafe {
         let slot = pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true);
         slot.as_ref().map(|slot| slot.active_pid)
     }
 }
 
-/// From where on a slot keeps WAL: for a standby's, up to where it has told that it has everything.
+/// A slot's restart LSN. For a standby's slot, this is the position that the standby has confirmed.
 pub(crate) fn slot_position(name: &str) -> Lsn {
     let Ok(name) = CString::new(name) else {
         return Lsn(0);
@@ -356,14 +356,14 @@ pub(crate) fn standby_slots() -> Vec<String> {
 /// Makes a physical slot that keeps WAL from now on, unless it is there.
 pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
     if slot_reader(name) == Some(0) && (slot_position(name) == Lsn(0) || logical::is_lost(name)) {
-        // It has lost its WAL to max_slot_wal_keep_size, or was ended for having been idle: nobody can stream from it any more.
+        // The slot was invalidated by max_slot_wal_keep_size or for being idle, so no standby can stream from it.
         drop_slot(name)?;
     }
     if slot_reader(name).is_some() {
         return Ok(());
     }
     let c_name = CString::new(name).map_err(|error| error.to_string())?;
-    // SAFETY: a worker without a slot of its own makes one and lets go of it. A physical slot needs no database.
+    // SAFETY: a worker without a slot of its own makes one and releases it. A physical slot needs no database.
     let made = bgworker::catch(|| unsafe {
         compat::create_physical_slot(c_name.as_ptr());
         pg_sys::ReplicationSlotReserveWal();
@@ -377,13 +377,13 @@ pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
     })
 }
 
-/// Drops a slot that nobody reads from.
+/// Drops an inactive slot.
 pub(crate) fn drop_slot(name: &str) -> Result<(), String> {
     if slot_reader(name).is_none() {
         return Ok(());
     }
     let c_name = CString::new(name).map_err(|error| error.to_string())?;
-    // SAFETY: raises when somebody reads from it, rather than waiting.
+    // SAFETY: raises if the slot is active, rather than waiting.
     let dropped = bgworker::catch(|| unsafe { pg_sys::ReplicationSlotDrop(c_name.as_ptr(), true) });
     dropped.map_err(|caught| {
         let_go();
@@ -391,10 +391,10 @@ pub(crate) fn drop_slot(name: &str) -> Result<(), String> {
     })
 }
 
-/// Moves a physical slot, which nobody reads from, forward: WAL before `lsn` is not needed for it any more.
+/// Advances an inactive physical slot, which releases the WAL before `lsn`.
 pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> Result<(), String> {
     let c_name = CString::new(name).map_err(|error| error.to_string())?;
-    // SAFETY: this process takes the slot, so that nobody else changes it, and lets go of it. The position is one word,
+    // SAFETY: this process takes the slot, so no other process changes it, and releases it. The position is one word,
     // which readers see whole; it is on disk with the next checkpoint, and an older one only keeps more WAL.
     let moved = bgworker::catch(|| unsafe {
         compat::slot_acquire(c_name.as_ptr());
@@ -412,7 +412,7 @@ pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> Result<(), String> {
     })
 }
 
-/// After an error outside a transaction nobody else does it.
+/// Releases LWLocks and the slot after an error. Outside a transaction no abort does that.
 pub(crate) fn let_go() {
     // SAFETY: gives back what this process holds, if anything.
     unsafe {
@@ -428,7 +428,7 @@ pub(crate) fn end_sender(sender: &Sender) {
     super::latch::terminate(sender.pid);
 }
 
-/// What the history file of a timeline says that was reserved and not used.
+/// The content of the history file of a timeline that was reserved but never used.
 const RESERVED: &str = "# reserved by pg_ha, never used\n";
 
 /// Writes history files for timelines that were reserved and not used, so that a promotion takes the number `next`:

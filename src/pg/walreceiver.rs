@@ -20,7 +20,7 @@ pub(crate) enum Received<'a> {
         sent_at: i64,
         payload: &'a [u8],
     },
-    /// A sign of life; the provider may want one back at once.
+    /// A keepalive, which may request an immediate reply.
     Keepalive {
         wal_end: u64,
         sent_at: i64,
@@ -32,7 +32,7 @@ pub(crate) enum Received<'a> {
     End,
 }
 
-/// What went wrong on the connection, in the words of libpq or of the provider.
+/// A connection error, with libpq's or the provider's message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
     #[error("{0}")]
@@ -45,13 +45,13 @@ pub(crate) enum StreamError {
 
 /// A replication connection; closed when it and its [`StatusSender`] are dropped.
 pub(crate) struct Connection {
-    /// Dropped before the link, which closes the socket.
+    /// Dropped before the raw connection, which closes the socket.
     waiting: Option<SocketWait>,
     link: Rc<Link>,
     socket: pg_sys::pgsocket,
 }
 
-/// The way back to the provider, usable while a received payload is still held.
+/// Sends status updates to the provider. Usable while a received payload is still borrowed.
 pub(crate) struct StatusSender {
     link: Rc<Link>,
 }
@@ -167,7 +167,7 @@ impl Connection {
         self.execute(command, &[], status, |_| ())
     }
 
-    /// Starts `COPY … TO STDOUT`; [`Connection::copied`] then brings it.
+    /// Starts `COPY … TO STDOUT`. [`Connection::next_copy_chunk`] then returns the data.
     pub(crate) fn start_copy(&mut self, command: &str) -> Result<(), StreamError> {
         let status = pg_sys::WalRcvExecStatus::WALRCV_OK_COPY_OUT;
         self.execute(command, &[], status, |_| ())
@@ -263,7 +263,7 @@ impl Connection {
             .wait(timeout);
     }
 
-    /// The way back to the provider.
+    /// A handle for sending status updates.
     pub(crate) fn status_sender(&self) -> StatusSender {
         StatusSender {
             link: Rc::clone(&self.link),
@@ -272,7 +272,7 @@ impl Connection {
 }
 
 impl StatusSender {
-    /// Tells the provider how far this side is (a standby status update), and may ask for a sign of life.
+    /// Sends a standby status update, optionally requesting a reply.
     pub(crate) fn send(
         &self,
         written: u64,

@@ -1,15 +1,14 @@
-//! Waking the WAL writer once for many commits.
+//! Batched wake-ups of the WAL writer.
 //!
 //! Before PostgreSQL 17 every asynchronous commit that leaves a whole page of WAL unflushed wakes the WAL writer, which
 //! then mostly finds that it is too early to flush and sleeps again. For an applier, whose transactions are small and come
 //! one after the other, the signals cost a fifth of its time, as much as writing the rows. (17 wakes it only once there
 //! is something to do, see XLogSetAsyncXactLSN.)
 //!
-//! So an applier wakes it at most every [`PAUSE`]: in between it leaves the WAL writer's latch set, without a signal, as
-//! if somebody had woken it just now, and so the commit finds nothing to do. Whoever stops applying calls [`catch_up`].
-//! What an asynchronous commit promises is kept, also if this process dies before that: a WAL writer that was woken
-//! [`PAUSE`] ago does not sleep longer than wal_writer_delay, whatever its latch says, and no synchronous commit waits
-//! for it.
+//! So an applier wakes it at most every [`WAKE_INTERVAL`]. In between it leaves the WAL writer's latch set without a
+//! signal, so the commit sends none. An applier that goes idle calls [`catch_up`]. The guarantee of asynchronous commit
+//! holds even if this process dies first: a recently woken WAL writer sleeps at most wal_writer_delay, whatever its
+//! latch says, and no synchronous commit waits for it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -21,18 +20,18 @@ use super::compat;
 /// Shortest time between two wake-ups, in microseconds.
 const PAUSE: i64 = 5_000;
 
-/// When a commit of this process could wake it last.
+/// When a commit of this process was last allowed to wake the WAL writer.
 static WOKEN: AtomicI64 = AtomicI64::new(i64::MIN);
-/// The end of the last commit that could not; 0 if there is none.
+/// The end LSN of the last commit whose wake-up was suppressed; 0 if there is none.
 static HELD: AtomicU64 = AtomicU64::new(0);
 
-/// Before a commit. True if it wakes nobody: then [`held`] is due after it.
+/// Call before a commit. Returns true if its wake-up is suppressed; then call [`held`] after it.
 pub(crate) fn hold_back() -> bool {
     if !compat::COMMITS_WAKE_WAL_WRITER {
         return false;
     }
     let now = super::now();
-    // A clock that was set back wakes it too.
+    // A clock regression wakes it too.
     let since = now.wrapping_sub(WOKEN.load(Relaxed));
     let hold = (0..PAUSE).contains(&since);
     if hold {
@@ -44,12 +43,12 @@ pub(crate) fn hold_back() -> bool {
     hold
 }
 
-/// After a commit that woke nobody: its record ends here.
+/// Records the end LSN of a commit whose wake-up was suppressed.
 pub(crate) fn held(end: u64) {
     HELD.store(end, Relaxed);
 }
 
-/// Wakes the WAL writer if the last commit did not. Whoever has nothing more to commit for now calls it.
+/// Wakes the WAL writer if the last commit did not. Call it when there is nothing more to commit for now.
 pub(crate) fn catch_up() {
     let end = HELD.load(Relaxed);
     if end != 0 {

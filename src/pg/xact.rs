@@ -1,13 +1,12 @@
-//! What shall happen when the current transaction ends, as closures registered from safe code.
+//! Transaction callbacks: closures that safe code registers for the end of the current transaction.
 //!
-//! Three moments: *before commit* may still refuse (an `Err` becomes the ERROR that aborts the transaction); *after
-//! commit* and *on abort* may not, whatever they meet: an ERROR there would take the server down or leave the
-//! transaction half ended, so that panics and ERRORs are caught and logged. Both run with interrupts held: what they
-//! wait for must be bounded.
+//! A *before commit* closure may fail: its `Err` becomes the ERROR that aborts the transaction. *After commit* and *on
+//! abort* closures must not, since an ERROR there would crash the server or leave the transaction half ended; their
+//! panics and ERRORs are caught and logged. Both run with interrupts held, so their waits must be bounded.
 //!
-//! A closure belongs to the subtransaction that registered it: rolling back to a savepoint runs its abort closure
-//! right then and forgets the others; releasing the savepoint hands them to the parent. PREPARE TRANSACTION is
-//! refused, since what follows could not run in another session.
+//! A closure belongs to the subtransaction that registered it. Rolling back to a savepoint runs its abort closures and
+//! discards the others; releasing it passes them to the parent. PREPARE TRANSACTION is rejected, since the closures
+//! could not run in another session.
 
 use std::cell::RefCell;
 use std::panic::AssertUnwindSafe;
@@ -39,7 +38,7 @@ thread_local! {
     static ENTRIES: RefCell<Vec<Entry>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Whether there are any.
+/// Whether `ENTRIES` is non-empty.
 static ENTERED: AtomicBool = AtomicBool::new(false);
 
 /// Runs before the commit becomes durable and may refuse it. In order of registration.
@@ -182,14 +181,14 @@ pub(crate) fn on_subtransaction_event(
 
 /// Runs a closure that must not disturb the end of a transaction.
 fn contained(closure: Closure) {
-    // An ERROR sets them to 0, and whoever ends the transaction counts down from what they were.
+    // An ERROR resets the holdoff counts to 0, but the code that ends the transaction decrements the old values.
     // SAFETY: variables of this process.
     let held = unsafe { (pg_sys::InterruptHoldoffCount, pg_sys::QueryCancelHoldoffCount) };
     // SAFETY: as above.
     let hold_again =
         move || unsafe { (pg_sys::InterruptHoldoffCount, pg_sys::QueryCancelHoldoffCount) = held };
     let log = move |what: &str| {
-        // Who logs heeds a request to cancel, and would raise another ERROR.
+        // Logging processes a pending cancel request, which would raise another ERROR.
         hold_again();
         pg_log(what);
     };

@@ -80,14 +80,14 @@ unsafe fn is_ours(option: *mut core::ffi::c_void) -> bool {
     unsafe { (*option).defnamespace.is_null() && CStr::from_ptr((*option).defname) == OPTION }
 }
 
-/// Takes the option out of a statement: for each time that it is named the column, and whether it is set. Parts of which
-/// nothing is left go with it.
+/// Removes the option from a statement. Returns, for each occurrence, the column and whether the option is set.
+/// Subcommands that become empty are removed too.
 ///
 /// # Safety
 /// `alter` may be changed.
 unsafe fn take_options(alter: *mut pg_sys::AlterTableStmt) -> Vec<(String, bool)> {
     let mut taken = Vec::new();
-    // SAFETY: the caller's promise; cells are deleted from behind, so that those before keep their places.
+    // SAFETY: the caller's promise; cells are deleted back to front, so earlier ones keep their positions.
     unsafe {
         let commands = (*alter).cmds;
         for place in (0..(*commands).length).rev() {

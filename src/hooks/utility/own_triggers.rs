@@ -1,5 +1,5 @@
-//! Statements that meet the triggers that pg_ha puts on users' tables. These are internal triggers, which `pg_dump`
-//! leaves out.
+//! Utility statements that affect the triggers that pg_ha puts on users' tables. These are internal triggers, which
+//! `pg_dump` omits.
 
 use std::ffi::CStr;
 

@@ -1,4 +1,5 @@
-//! The changes of the tables from their snapshot to where the applier is, in the copier's own transaction.
+//! The catch-up phase: applies the tables' changes from the snapshot to the applier's position, in the tablesync
+//! worker's transaction.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Acquire;
@@ -30,43 +31,42 @@ use crate::pg::{bgworker, server};
 use crate::shmem::tablesync::Phase;
 use crate::shmem::{self, tombstone_hints};
 
-/// Longest time without a look around.
+/// The longest wait between two checks of the shared state.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Time between two reports to the provider.
 const REPORT: Duration = Duration::from_secs(5);
 
-/// Time between two looks whether the applier waits for this process instead of answering it.
+/// The interval between checks whether the applier is blocked by a lock of this process.
 const LOOK_FOR_LOCKS: Duration = Duration::from_secs(2);
 
-/// The tables on their way.
+/// The state of the catch-up for all tables of one worker.
 pub(super) struct CatchUp<'w> {
     work: &'w Work,
     tables: Tables,
     completer: Completer,
     check: StreamCheck,
-    /// What was told before the change that comes next.
+    /// The pre-image of the next change.
     prior: Option<Kept>,
     origins: Origins,
-    /// The numbers of our tables in the stream, as far as the provider has described them, each with its place among
-    /// the pieces of work.
+    /// Maps the stream's relation ids to indexes into the job's tables, once the provider has described them.
     relations: HashMap<u32, usize>,
-    /// The pieces by schema and name.
+    /// The same indexes by schema and name.
     pieces: HashMap<(&'w str, &'w str), usize>,
-    /// The transaction whose changes are coming.
+    /// The remote transaction in progress.
     open: Option<Version>,
     /// The step of its last TRUNCATE of each table.
     truncated: HashMap<pgrx::pg_sys::Oid, u32>,
     start: u64,
-    /// All transactions that end before it have come.
+    /// All transactions that end before this LSN have been received.
     position: u64,
-    /// Where the last one that came ended.
+    /// The end LSN of the last received transaction.
     last: u64,
-    /// Whether there are third nodes, whose changes may be on their way here.
+    /// Whether there are third nodes, whose changes may be in transit.
     others: bool,
-    /// The provider has applied none of them since the snapshot, on which its own could rest.
+    /// The provider has applied no third-node change since the snapshot, so its own changes depend on none.
     complete: bool,
-    /// What the copy holds of third nodes: more with each transaction that is forwarded.
+    /// The third nodes' progress that the copy covers. Each forwarded transaction advances it.
     progress: &'w mut [NodeProgress],
 }
 
@@ -166,14 +166,16 @@ impl<'w> CatchUp<'w> {
         }
     }
 
-    /// Between two transactions: whether it is time to ask the applier where it is, and whether its answer is reached.
+    /// Between transactions, requests the applier's position when it is time. Returns the end LSN once that position is
+    /// reached.
     fn meet_applier(&self) -> Option<u64> {
         if self.open.is_some() {
             return None;
         }
         match self.work.meeting().phase() {
             Phase::CatchingUp => {
-                // An applier that is far behind, as apply_delay wants it, is met before what would tell that a table was emptied.
+                // The applier may be far behind (apply_delay). Do not stop before the TRUNCATE that explains a
+                // rewritten table.
                 let awaits_truncate = |piece: &Piece| {
                     self.position < piece.rewritten_before.get() && !piece.rewritten.borrow().is_empty()
                 };
@@ -192,8 +194,8 @@ impl<'w> CatchUp<'w> {
         }
     }
 
-    /// An applier that waits for a lock of ours (a TRUNCATE that reaches our table through a foreign key, say) will
-    /// never answer, and the server cannot see that as a deadlock: make way.
+    /// Fails if the applier waits for a lock of ours, for example for a TRUNCATE that reaches our table through a
+    /// foreign key. It would never respond, and the server cannot detect this deadlock.
     fn look_for_locks(&self) -> Result<(), Failure> {
         let applier = self.work.place.applier_pid.load(Acquire);
         let blocked = applier != 0 && bgworker::with_latest_snapshot(|| catalog::waits_for_us(applier))?;
@@ -298,7 +300,7 @@ impl<'w> CatchUp<'w> {
             }
             Message::Prior(prior) => self.prior = Some(Kept::keep(prior)?),
             Message::Hello(_) | Message::Logical(_) => {}
-            // The check has refused them: they were not asked for.
+            // The stream check has rejected these: they were not requested.
             Message::StreamStart(_)
             | Message::StreamCommit(_)
             | Message::StreamAbort(_)
@@ -310,7 +312,7 @@ impl<'w> CatchUp<'w> {
         Ok(())
     }
 
-    /// Empties one of the tables, or the partition of one that the provider truncated.
+    /// Truncates one of the tables, or the partition that the provider truncated.
     fn truncate(&mut self, id: u32, partial: bool) -> Result<(), Failure> {
         self.tables.close();
         let name = if let Some(number) = self.relations.get(&id) {
@@ -318,7 +320,8 @@ impl<'w> CatchUp<'w> {
             piece.rewritten.borrow_mut().clear();
             piece.table.qualified_name()
         } else {
-            // Not opened: it may be another copier's, which would wait for our lock on it until we end, as we for its.
+            // The table is not opened: it may belong to another tablesync worker, and the two would wait for each
+            // other's locks.
             let name = self.tables.described(id)?.1.qualified_name();
             for piece in &self.work.pieces {
                 piece.rewritten.borrow_mut().remove(&name);
@@ -335,7 +338,7 @@ impl<'w> CatchUp<'w> {
             name
         };
         if partial {
-            // Which rows stayed there, those of a copy do not tell before it is committed.
+            // Until a copy is committed, its rows do not show which of them survived on the provider.
             return Err(Failure::PartlyEmptied(name));
         }
         bgworker::with_latest_snapshot(|| delete_rows::empty(&name))?;
@@ -381,7 +384,7 @@ impl<'w> CatchUp<'w> {
     }
 }
 
-/// What the provider has been told.
+/// Sends periodic status updates to the provider.
 struct Reporter {
     sender: StatusSender,
     at: Instant,
@@ -398,8 +401,8 @@ impl Reporter {
     fn report(&mut self, position: u64, now: bool) -> Result<(), Failure> {
         if now || self.at.elapsed() >= REPORT {
             self.at = Instant::now();
-            // The provider need not keep anything for this slot: it goes with the connection. Asking for an answer
-            // tells a silent provider from one that is gone.
+            // The slot is temporary, so the provider need not retain anything for it. Requesting a reply distinguishes
+            // an idle provider from a lost one.
             self.sender
                 .send(position, position, position, !now)
                 .map_err(|error| Failure::Lost(error.to_string()))?;

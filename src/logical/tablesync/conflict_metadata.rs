@@ -1,4 +1,4 @@
-//! What the provider remembers beside a table's rows comes with them: true versions, deletes, and rows that wait.
+//! Conflict metadata that is copied with a table: row versions, tombstones and parked rows.
 
 use pgrx::prelude::*;
 
@@ -15,8 +15,8 @@ use crate::pg::bgworker;
 use crate::pg::walreceiver::Connection;
 use crate::shmem::tombstone_hints;
 
-/// The versions of those rows of a table that may still meet concurrent changes, or compete with rows that wait. Of two nodes
-/// alone, neither has changes of the other's rows that the other does not know.
+/// Copies the metadata of one table. Versions are needed for rows that may still conflict with concurrent changes or
+/// with parked rows. With only two nodes, neither has changes to the other's rows that the other does not know.
 pub(super) fn bring_versions(
     work: &Work,
     piece: &Piece,
@@ -33,7 +33,7 @@ pub(super) fn bring_versions(
         bgworker::with_latest_snapshot(|| parked_rows::forget(key.relation))?;
     }
     let waits = bring_waiting(described, &key, connection)?;
-    // Lives are told apart by them, also between two nodes.
+    // Tombstones distinguish the row generations of merge columns, even between two nodes.
     if moment.others || !target.merges.is_empty() {
         bring_deaths(work, described, &key, connection, moment)?;
         bring_truncates(work, piece, described, connection)?;
@@ -62,7 +62,7 @@ pub(super) fn bring_versions(
     Ok(())
 }
 
-/// The rows that wait on the provider: they are not in its table, and belong to it as well. False if there are none.
+/// Copies the provider's parked rows, which are stored outside the table. Returns false if there are none.
 fn bring_waiting(
     described: &Described,
     key: &KeyExpression,
@@ -83,7 +83,7 @@ fn bring_waiting(
     Ok(brought > 0)
 }
 
-/// The deletes that the provider remembers: an older change of such a row may still arrive here.
+/// Copies the provider's tombstones: an older change of a deleted row may still arrive here.
 fn bring_deaths(
     work: &Work,
     described: &Described,
@@ -103,7 +103,7 @@ fn bring_deaths(
     Ok(())
 }
 
-/// The same of TRUNCATE, which is remembered for each partition: those here need not be those there.
+/// Copies the tombstones of TRUNCATE. They are recorded per partition, and partitions may differ between the nodes.
 fn bring_truncates(
     work: &Work,
     piece: &Piece,

@@ -1,4 +1,4 @@
-//! Copying a table from the provider: its COPY TO feeds this server's own COPY FROM.
+//! The data copy: the provider's COPY TO feeds the local COPY FROM.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -14,7 +14,7 @@ use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::pg::walreceiver::{Connection, StreamError};
 
-/// How the values travel.
+/// The format of the copied values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Format {
     Text,
@@ -31,12 +31,12 @@ impl Format {
     }
 }
 
-/// What feeds the copy of this process, there being one at a time.
+/// The data source of this process's COPY. Only one runs at a time.
 struct Source<'a> {
     connection: &'a mut Connection,
-    /// The part of the last piece that has not been taken yet.
+    /// The unread part of the last chunk.
     rest: (*const u8, usize),
-    /// Told of each piece: a row, or the end mark of a binary copy.
+    /// Called with the size of each chunk: a row, or the trailer of a binary copy.
     arrived: &'a mut dyn FnMut(usize),
 }
 
@@ -50,14 +50,13 @@ thread_local! {
     static READING_CONTEXT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Where in the data the last copy failed, in the server's words: line, column and value. They are the context of the
-/// error, which does not come along with it.
+/// The line, column and value at which the last copy failed. The server reports them as error context, which a caught
+/// error does not carry.
 pub(crate) fn take_error_context() -> Option<String> {
     CONTEXT.take()
 }
 
-/// The server's stack of error contexts with [`note_context`] on it; as it was before once this is dropped, also when
-/// an error unwinds.
+/// Keeps [`save_error_context`] on the server's error context stack until it is dropped, including by unwinding.
 struct ContextNoted {
     // The server keeps its address.
     callback: Box<pg_sys::ErrorContextCallback>,
@@ -86,13 +85,14 @@ impl Drop for ContextNoted {
     }
 }
 
-/// Runs while an error (or a notice) is being made: notes what the innermost context, COPY's, says.
+/// Saves the innermost context, which is COPY's, while an error or notice is being built.
 #[pg_guard]
 unsafe extern "C-unwind" fn note_context(_argument: *mut core::ffi::c_void) {
     if READING_CONTEXT.replace(true) {
         return;
     }
-    // SAFETY: asks all contexts anew, this one (which then does nothing) included; the text is copied at once.
+    // SAFETY: calls all context callbacks again, including this one, which then does nothing; the text is copied at
+    // once.
     let text = unsafe {
         let text = pg_sys::GetErrorContextStack();
         (!text.is_null()).then(|| crate::pg::datum::identifier(text))
@@ -102,12 +102,12 @@ unsafe extern "C-unwind" fn note_context(_argument: *mut core::ffi::c_void) {
     CONTEXT.set(line.filter(|line| !line.is_empty()));
 }
 
-/// Copies what the connection brings (its COPY has been started) into the target's columns, as its owner, in the current
-/// transaction; returns the number of rows.
+/// Loads the connection's started COPY into the target's columns, as the table owner and in the current transaction.
+/// Returns the number of rows.
 ///
 /// # Errors
-/// What the acting user may not do; PostgreSQL's own, as panics: a value that does not convert, a constraint, a lost
-/// connection.
+/// Missing privileges of the apply user. PostgreSQL's errors are panics: an invalid value, a constraint violation, a
+/// lost connection.
 pub(crate) fn into(
     target: &Target,
     format: Format,
@@ -206,7 +206,7 @@ unsafe fn string_node(text: &str) -> *mut pg_sys::String {
     unsafe { pg_sys::makeString(pg_sys::pstrdup(text.as_ptr())) }
 }
 
-/// Fills COPY FROM's buffer with at least `least` bytes, fewer only at the end.
+/// Fills COPY FROM's buffer with at least `min_bytes` bytes, fewer only at the end.
 #[pg_guard]
 unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, least: i32, most: i32) -> i32 {
     // SAFETY: set by `into`, whose frame is still there while the server calls this.
@@ -227,7 +227,7 @@ unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, least: i32, mos
             }
         }
         let take = source.rest.1.min(most - filled);
-        // SAFETY: the buffer has room for `most` bytes; the piece is valid until the next one is asked for.
+        // SAFETY: the buffer holds `max_bytes` bytes; the chunk is valid until the next one is requested.
         unsafe {
             core::ptr::copy_nonoverlapping(source.rest.0, buffer.cast::<u8>().add(filled), take);
             source.rest = (source.rest.0.add(take), source.rest.1 - take);

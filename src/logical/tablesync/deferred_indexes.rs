@@ -1,9 +1,9 @@
-//! Indexes that are built after the rows of a copy have come: sorting all keys once is faster than finding a place for
-//! each of them, several times so where they come in no order.
+//! Deferred index builds: indexes are built after the rows are copied. Sorting all keys once is faster than inserting
+//! each, several times so for unordered keys.
 //!
-//! Within the copy's transaction the indexes are marked in `pg_index` as neither valid nor ready: this transaction's
-//! inserts pass them over and its plans do not use them. Nobody else sees the mark, which is gone before the commit:
-//! REINDEX builds each index into a file of its own and sets both marks again; an abort leaves all as it was.
+//! The copy's transaction marks the indexes in `pg_index` as neither valid nor ready, so its inserts skip them and its
+//! plans do not use them. No other transaction sees this: REINDEX builds each index into a new file and sets both flags
+//! again before the commit, and an abort undoes everything.
 
 use pgrx::pg_sys::Oid;
 
@@ -14,9 +14,9 @@ use crate::pg::run_as::{self, Operation};
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 
-/// Takes the indexes of an empty table, and of its partitions, out of use for this transaction; returns them, for
-/// [`build`]. Empty where that cannot be or is not worth it: rows are there, or triggers of the table run and may
-/// look rows up. Others can read the table until its indexes are built, and write to it after the commit.
+/// Disables the indexes of an empty table and its partitions for this transaction, and returns them for [`build`].
+/// Tables that have rows are skipped, and nothing is deferred if triggers fire, since they may look up rows. Other
+/// sessions can read the table until its indexes are built, and write to it after the commit.
 pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
     let parts = read(
         &format!(
@@ -34,7 +34,8 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
     }
     let mut indexes = Vec::new();
     for (oid, name, _) in parts {
-        // What is not in the indexes must not be found through them: the rows that others wrote before this lock.
+        // Lock before checking for rows: rows that other sessions wrote earlier must stay reachable through the
+        // indexes.
         execute(
             &format!("LOCK TABLE ONLY {name} IN SHARE ROW EXCLUSIVE MODE"),
             &[],
@@ -59,9 +60,8 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
     Ok(indexes)
 }
 
-/// Unique indexes and exclusion constraints of a table and its partitions that the server checks by triggers, at the end of a
-/// statement or transaction: not for the rows of a copy, where those do not run. [`build`] does. With each, whether
-/// [`duplicate`] can tell as well.
+/// The deferrable unique and exclusion constraints of a table and its partitions, each with whether [`duplicate`] can
+/// check it. The server checks them with triggers, which do not fire for copied rows. [`build`] checks all of them.
 pub(crate) fn unchecked(table: Oid) -> Result<Vec<(Oid, bool)>, Error> {
     read(
         &format!(
@@ -75,11 +75,11 @@ pub(crate) fn unchecked(table: Oid) -> Result<Vec<(Oid, bool)>, Error> {
     )
 }
 
-/// What several rows have in the columns of a deferrable unique constraint, by its name; None: nothing. Others may read the
-/// table meanwhile, as they may not while its index is built.
+/// Finds a violation of a deferrable unique constraint, and returns the constraint's name and the duplicate values.
+/// Unlike an index build, this does not block readers.
 pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, EmptyError> {
     let found = read_one(
-        // Such a constraint has plain columns alone, and their types' own ways to compare.
+        // Such a constraint has only plain columns with their types' default operator classes.
         "SELECT i.indrelid, pg_catalog.format('%I.%I', n.nspname, t.relname), c.relname::text, i.indnullsnotdistinct, \
                 (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(a.attname), ', ' ORDER BY k.place) \
                    FROM pg_catalog.unnest(i.indkey::int2[]) WITH ORDINALITY k (attnum, place) \
@@ -112,8 +112,8 @@ pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, EmptyErr
     Ok(values.map(|values| (constraint, values)))
 }
 
-/// Builds one of them; it is in use again. (By what it is called now: somebody may have given it another name, and this
-/// one to another index.)
+/// Builds one index and enables it again. Its name is looked up now, since another session may have renamed it and
+/// given the old name to another index.
 pub(crate) fn build(index: Oid) -> Result<(), Error> {
     let name = read_one(
         "SELECT $1::oid::pg_catalog.regclass::text",

@@ -1,4 +1,4 @@
-//! What the copier asks of the provider.
+//! The queries that the tablesync worker runs on the provider.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -33,23 +33,23 @@ pub(super) struct Described {
     pub(super) server_version: u32,
 }
 
-/// What the provider says of the moment of a snapshot.
+/// The provider's state at the time of a snapshot.
 pub(super) struct Moment {
-    /// The slot's position: the snapshot holds what was committed before it, the slot's stream brings what comes after.
+    /// The slot's LSN. The snapshot holds earlier commits, and the slot streams later ones.
     pub(super) start: u64,
-    /// What was committed before this time (TimestampTz) is older than the conflict horizon.
+    /// Commits before this time (TimestampTz) are older than the conflict horizon.
     pub(super) horizon: i64,
-    /// The provider knows of nodes beside itself and us.
+    /// The provider knows nodes other than itself and this one.
     pub(super) others: bool,
-    /// The provider got rows by a copy not longer ago than the conflict horizon.
+    /// The provider received rows by a table sync within the conflict horizon.
     pub(super) copied: bool,
-    /// What the provider's clock showed (TimestampTz): all rows are older.
+    /// The provider's clock (TimestampTz). All rows are older.
     pub(super) now: i64,
-    /// Up to when it has forgotten deletes although older changes may still arrive.
+    /// The times up to which it has pruned tombstones although older changes may still arrive.
     pub(super) forgotten: Vec<Forgotten>,
     /// Changes that it received are in quarantine there.
     pub(super) quarantine: bool,
-    /// Copies of its own are due.
+    /// The provider has pending table syncs of its own.
     pub(super) copying: bool,
 }
 
@@ -61,7 +61,7 @@ pub(super) fn open_snapshot(
     here: NodeId,
     provider: NodeId,
 ) -> Result<Moment, Failure> {
-    // A provider that cannot get rid of rows must notice as well, or it would keep the slot until its system gives up.
+    // The provider must also notice when it cannot send, or it would keep the slot until the kernel's TCP timeout.
     let give_up = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
                     WHERE name = 'wal_sender_timeout' AND pg_catalog.current_setting('tcp_user_timeout') IN ('0', '0ms')";
     connection.query(give_up, 1).map_err(Failure::Refused)?;
@@ -77,7 +77,7 @@ pub(super) fn open_snapshot(
     }
     let command = format!("CREATE_REPLICATION_SLOT \"{slot}\" TEMPORARY LOGICAL pg_ha USE_SNAPSHOT");
     let row = one(connection.query(&command, 4).map_err(Failure::Refused)?)?;
-    // From here on locks of tables alone are waited for, and whoever has one may wait for a table of ours.
+    // From here on only table locks are awaited, and their holder may be waiting for a table of ours.
     connection
         .command("SET LOCAL lock_timeout = '60s'")
         .map_err(Failure::Refused)?;
@@ -137,8 +137,8 @@ fn forgotten(pairs: &str) -> Result<Vec<Forgotten>, Failure> {
         .collect()
 }
 
-/// Another slot that is there before the one of a copy, and reads over the place where that begins, so that it can always
-/// be read: `sql_api::slots::Forerunner` tells why. None where the provider has no room for it.
+/// Creates a helper slot that later decodes past the start of the copy's slot, so that the latter is always readable
+/// (see `SnapshotHelperSlot`). Returns None if the provider has no free slot.
 fn forerunner(connection: &mut Connection, slot: &str) -> Result<Option<String>, Failure> {
     let name = format!("{slot}_0");
     let command = format!("CREATE_REPLICATION_SLOT \"{name}\" TEMPORARY LOGICAL pg_ha NOEXPORT_SNAPSHOT");
@@ -153,8 +153,8 @@ fn forerunner(connection: &mut Connection, slot: &str) -> Result<Option<String>,
     }
 }
 
-/// How far the provider has applied other nodes. Before a snapshot that comes later: this contains all of it, since a
-/// new slot waits for the transactions that run.
+/// The provider's progress for other nodes. A snapshot taken afterwards contains all of it, since a new slot waits for
+/// running transactions.
 pub(super) fn progress(connection: &mut Connection) -> Result<Vec<NodeProgress>, Failure> {
     let rows = connection
         .query(copied_progress::QUERY, 4)
@@ -171,14 +171,15 @@ pub(super) fn progress(connection: &mut Connection) -> Result<Vec<NodeProgress>,
         .collect()
 }
 
-/// The same for a moment ago, when the provider's WAL ended at `start`, exactly. `before`: what it was before that moment.
+/// The provider's exact progress when its WAL ended at `start`. `before` is the progress read before that point.
 pub(super) fn progress_at(
     connection: &mut Connection,
     start: u64,
     before: &[NodeProgress],
 ) -> Result<Vec<NodeProgress>, Failure> {
     let mut progress = progress(connection)?;
-    // What it has applied by now was there at that moment, or is found behind it. What is retried comes late.
+    // Whatever is applied by now was either applied at that point or is in the WAL after it. Retried transactions are
+    // out of order.
     let query = format!(
         "SELECT o.node_id::text, (o.lane = 0)::text, f.lsn::text FROM ha.applied_after('{}') f \
            JOIN ha.origin_ids o ON o.roident = f.roident AND o.ordinal >= 0 AND o.lane < {}",
@@ -204,7 +205,7 @@ pub(super) fn progress_at(
     Ok(progress)
 }
 
-/// Looks at the table in the snapshot: its columns and rows as the stream sends them.
+/// Describes the table as of the snapshot, with the columns and rows that the stream sends.
 pub(super) fn describe(
     connection: &mut Connection,
     table: &PendingTable,
@@ -224,7 +225,7 @@ pub(super) fn describe(
         return Err(Failure::NoTable);
     }
     let wanted = wanted(sets);
-    // What stands above it and carries it along.
+    // An ancestor that is published with its partitions.
     let above = format!(
         "WITH {wanted} SELECT a.relid::regclass::text FROM pg_catalog.pg_partition_ancestors({oid}) a \
            JOIN wanted w ON w.relid = a.relid WHERE a.relid <> {oid} AND w.include_partitions LIMIT 1"
@@ -246,8 +247,8 @@ pub(super) fn describe(
     })
 }
 
-/// Which rows the sets send: those that one of the table's places in them lets through, and those of its partitions
-/// that these let through by places of their own. None: all.
+/// The row filter: a row is sent if it passes the filter of any set that contains the table or the row's partition.
+/// None means all rows.
 fn condition(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Option<String>, Failure> {
     let query = format!(
         "WITH {wanted} SELECT w.relid::bigint::text, w.row_filter FROM wanted w JOIN pg_catalog.pg_class c ON c.oid = w.relid \
@@ -316,8 +317,8 @@ fn columns(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Vec<Re
 }
 
 impl Described {
-    /// Refuses where changes of the table are in quarantine on the provider, whoever made them: they count as applied there, so
-    /// that they would come neither with the copy nor, later, by a stream.
+    /// Fails if the provider has quarantined changes of the table, from any origin. They count as applied there, so
+    /// neither the copy nor a stream would deliver them.
     pub(super) fn require_applied(&self, connection: &mut Connection) -> Result<(), Failure> {
         let names = self.names();
         let mut digests = Vec::new();
@@ -340,7 +341,7 @@ impl Described {
         }
     }
 
-    /// A query for all names that its changes may come by: of the table, of those above it, and of its partitions.
+    /// A query for all names under which the table's changes may arrive: its own, its ancestors' and its partitions'.
     fn names(&self) -> String {
         let oid = self.oid;
         format!(
@@ -352,8 +353,8 @@ impl Described {
         )
     }
 
-    /// The nodes, by id and name, from which the provider has yet to copy the table itself. It leaves their changes of it out
-    /// meanwhile, and counts them as applied.
+    /// The nodes (id and name) from which the provider has yet to copy the table. Meanwhile it skips their changes to
+    /// the table and counts them as applied.
     pub(super) fn due_from(&self, connection: &mut Connection) -> Result<Vec<(i32, String)>, Failure> {
         let query = format!(
             "SELECT n.node_id::text, n.node_name::text \
@@ -368,9 +369,9 @@ impl Described {
             .collect()
     }
 
-    /// Which of the table and its partitions have been written anew since the snapshot, or were emptied: such rows bear a
-    /// transaction that the snapshot does not see, so that the copy holds none of them. With the position before which that was
-    /// committed: the server flushes such a commit before anybody can see it. To be asked with the table locked by the copy.
+    /// The table or partitions that were rewritten or truncated since the snapshot, and an LSN before which that was
+    /// committed (the server flushes such a commit before it is visible). Rewritten rows are invisible to the snapshot,
+    /// so the copy has none of them. Call this while the copy has the table locked.
     pub(super) fn rewritten(&self, connection: &mut Connection) -> Result<(HashSet<String>, u64), Failure> {
         let query = format!(
             "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), pg_catalog.pg_current_wal_flush_lsn()::text \
@@ -387,9 +388,9 @@ impl Described {
         Ok((names, before))
     }
 
-    /// The statement by which the provider sends the versions of the youngest rows that are not older than the horizon,
-    /// as rows of `ha.row_versions`; at most so many. `provider`: whose the rows are that bear no origin. Rows that
-    /// the provider itself got by a copy look older than they are: of them its entries come.
+    /// The COPY that sends up to `limit` versions of the newest rows within the horizon, as rows of `ha.row_versions`.
+    /// Rows without an origin belong to `provider`. Rows that the provider itself copied look older than they are, so
+    /// its recorded versions are sent for them.
     pub(super) fn versions_command(
         &self,
         target: &Target,
@@ -405,13 +406,13 @@ impl Described {
             format!("timestamptz '2000-01-01 00:00:00+00' + interval '1 microsecond' * {horizon}::bigint");
         let oid = self.oid;
         let (columns, digest) = (&key.columns, &key.digest);
-        // Those that an ALTER TABLE wrote anew are older than it.
+        // Rows that an ALTER TABLE rewrote are older than its transaction.
         let changed = match copied {
             true => "xmin NOT IN (SELECT holds_for FROM ha.row_versions WHERE key = '')",
             false => "true",
         };
         let written = format!(
-            // Where a row's last writer is not who wrote it, its version is noted.
+            // A version is recorded for rows whose xmin is not the transaction that made the change.
             "SELECT r.key, coalesce(v.committed_at, r.ha_at) AS at, \
                     CASE WHEN v.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE v.origin END AS node, \
                     v.null_columns, r.ha_table \
@@ -453,8 +454,7 @@ impl Described {
         )
     }
 
-    /// The statement by which the provider sends the deletes that it remembers of the table's rows, as rows of
-    /// `ha.dead_row_entries`.
+    /// The COPY that sends the table's tombstones, as rows of `ha.dead_row_entries`.
     pub(super) fn deaths_command(&self, key: &KeyExpression, provider: NodeId) -> String {
         let (oid, relation) = (self.oid, key.relation.to_u32());
         format!(
@@ -465,7 +465,7 @@ impl Described {
         )
     }
 
-    /// The last TRUNCATE that the provider remembers of the table, and of each of its partitions.
+    /// The last TRUNCATE that the provider has recorded for the table and for each of its partitions.
     pub(super) fn truncates(
         &self,
         connection: &mut Connection,
@@ -489,8 +489,7 @@ impl Described {
             .collect()
     }
 
-    /// The statement by which the provider sends the rows that are to be in the table and wait, as rows of
-    /// `ha.waiting_row_entries`.
+    /// The COPY that sends the table's parked rows, as rows of `ha.waiting_row_entries`.
     pub(super) fn waiting_command(&self, key: &KeyExpression) -> String {
         let (oid, relation) = (self.oid, key.relation.to_u32());
         format!(
@@ -501,7 +500,7 @@ impl Described {
         )
     }
 
-    /// Of those that belong into partitions: their keys as text, and the qualified names of these.
+    /// The keys (as text) of parked rows that belong to partitions, and the qualified names of those partitions.
     pub(super) fn partitions_of_waiting(
         &self,
         connection: &mut Connection,
@@ -537,10 +536,10 @@ impl Described {
     }
 }
 
-/// A table by schema and name; when it was emptied (TimestampTz), and by which node; the step of that.
+/// A TRUNCATE: the table's schema and name, the time (TimestampTz) and node, and the step.
 type Truncated = ((String, String), (i64, u16), u32);
 
-/// For a FROM: the deletes that the provider remembers, each with its version.
+/// A subquery for the provider's tombstones, each with its version.
 fn deaths(provider: NodeId) -> String {
     format!(
         "(SELECT d.relation, d.key, d.step, coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \

@@ -1,4 +1,4 @@
-//! The definitions of a provider's database, as pg_dump beside this server writes them.
+//! The schema dump of a provider's database, made with this installation's pg_dump.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -29,9 +29,8 @@ pub(crate) enum DumpError {
     Output(io::Error),
 }
 
-/// The statements that make the provider's schemas, tables, types, functions and so on: of all but this extension,
-/// with those owners, and the privileges of those roles, that are among `roles` (quoted where needed): others do not
-/// exist here.
+/// The statements that create the provider's schemas, tables, types, functions and so on, except this extension's.
+/// Ownership and privileges are kept only for `roles` (quoted where needed), since other roles do not exist here.
 pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
     let mut parameters = parse_dsn(dsn)?;
     let program = server::program("pg_dump");
@@ -74,7 +73,7 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
     Ok(dump_script::adapt(&whole(&mut output)?, roles))
 }
 
-/// A file that loses its name at once, so that it goes with those who have it open, however they end.
+/// Opens a file and unlinks it, so that it disappears with the processes that have it open, however they exit.
 fn nameless(path: &Path) -> Result<File, DumpError> {
     let file = fs::OpenOptions::new()
         .read(true)

@@ -1,5 +1,6 @@
-//! What was changed here, by this node or by third ones, must be with the provider before its table replaces ours, or it
-//! is lost here: it would not come again, neither with the copy nor by a stream.
+//! Waits before a table sync, until the provider has the changes that this node has, its own and third nodes'.
+//!
+//! Otherwise replacing the table would lose them: neither the copy nor a stream would deliver them again.
 
 use std::time::{Duration, Instant};
 
@@ -18,15 +19,15 @@ use crate::pg::slot::view;
 use crate::pg::walreceiver::Connection;
 use crate::pg::{bgworker, latch, origin, server, spi};
 
-/// Time between two questions.
+/// The interval between two queries.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// How long the provider may wait before it answers one.
+/// How long the provider may wait before it responds.
 const ASKING: Duration = Duration::from_millis(500);
 
-/// Waits until the provider has all of third nodes that this node's subscriptions to them, enabled or not, will not bring: what
-/// is before their slots, or has been passed. For as long as that takes, since the copy would be wrong for good; after
-/// `ha.connect_timeout` its tables say why. Outside of a transaction.
+/// Waits until the provider has every third-node change that this node's subscriptions, enabled or not, will not
+/// deliver: changes before their slots, or already consumed. There is no timeout, since the copy would be permanently
+/// wrong. After `ha.connect_timeout` the reason is recorded for the tables. Call outside a transaction.
 pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
     let subscriptions = || bgworker::read(|| worker_config::subscriptions(None)).map_err(Failure::Catalog);
     let mut others = subscriptions()?;
@@ -43,8 +44,8 @@ pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> 
             known.map_or(0, |known| known.lsn)
         };
         let position = Lsn(other.start_after(of(&here)));
-        // The progress of a node that writes nothing is not always recorded; the provider's stream knows. It answers at once
-        // where that node's changes do not come to it at all.
+        // The progress of an idle node is not always recorded, but the provider's stream knows it. The provider
+        // responds at once if it does not receive that node's changes at all.
         let question = format!(
             "SELECT ha.pass_sync_event({}, '{position}', '{} ms', '{{{}}}')::text",
             pgrx::spi::quote_literal(&other.provider_name),
@@ -74,13 +75,14 @@ pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> 
     Ok(())
 }
 
-/// The server keeps the rows of an answer with a transaction.
+/// The server needs a transaction to hold the rows of a result.
 fn in_transaction<R>(ask: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
     bgworker::in_transaction(ask).map_err(|caught| Failure::Lost(caught.message))?
 }
 
-/// Refuses a table that the provider has yet to copy from these nodes, by id and name. Not where nothing is replaced and their
-/// rows come here anyway: nodes that all begin with copies from each other would wait for ever.
+/// Rejects a table that the provider has yet to copy from these nodes (id and name). It is accepted if no rows are
+/// replaced and those nodes' rows arrive here anyway: nodes that all start by copying from each other would wait
+/// forever.
 pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>) -> Result<(), Failure> {
     if due.is_empty() {
         return Ok(());
@@ -99,9 +101,9 @@ pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>
     }
 }
 
-/// Waits, where rows are to be replaced, until the provider has applied of this node and of others what is here, for
-/// `ha.connect_timeout` at most: it may be stopped, or receive less of them than we do, and then never gets there. Nobody
-/// changes these tables meanwhile.
+/// If rows will be replaced, locks those tables against writers and waits until the provider has applied the local and
+/// third-node changes that are here. Gives up after `ha.connect_timeout`: the provider may be stopped, or receive fewer
+/// changes than this node, and never catch up.
 pub(super) fn wait_for_provider(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
     let of_others = |progress| of_third_nodes(work, progress);
     let mut replaced = false;
@@ -148,21 +150,21 @@ pub(super) fn wait_for_provider(work: &Work, connection: &mut Connection) -> Res
     }
 }
 
-/// But for this node and the provider.
+/// Removes this node and the provider from the list.
 pub(super) fn of_third_nodes(work: &Work, mut progress: Vec<NodeProgress>) -> Vec<NodeProgress> {
     let ours = [work.here, work.provider].map(|node| i32::from(node.get()));
     progress.retain(|known| !ours.contains(&known.node_id));
     progress
 }
 
-/// Where what this node has written so far ends; 0 if the provider does not subscribe to us. A message asks it to confirm
-/// that it has come as far.
+/// The end of this node's WAL, or 0 if the provider does not subscribe to this node. Logs a message that makes the
+/// provider confirm that position.
 fn mark_own_changes(work: &Work) -> Result<u64, Failure> {
     if slots_of_provider(work)?.is_empty() {
         return Ok(0);
     }
     let end = bgworker::with_latest_snapshot(view::end_of_wal)?;
-    // It belongs to no transaction, so that it gives ours no number which the provider would wait for.
+    // The message is non-transactional, so our transaction gets no xid that the provider would wait for.
     let asked = origin::unmarked(|| origin::log_message(spi::SYNC_MESSAGE, "before a copy", false));
     server::flush_wal(asked);
     Ok(end)

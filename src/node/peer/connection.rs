@@ -17,7 +17,7 @@ pub(crate) enum Purpose {
     Replication,
 }
 
-/// Why a peer could not be asked. `peer` is its connection string without passwords.
+/// A failed request to a peer. `peer` is its connection string without passwords.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum PeerError {
     #[error("{0}")]
@@ -29,7 +29,7 @@ pub(crate) enum PeerError {
     #[error("could not connect to {peer}: {message}")]
     Connect {
         peer: String,
-        /// Of the server's refusal; none where no server answered.
+        /// The SQLSTATE with which the server rejected the connection; None if no server responded.
         sqlstate: Option<String>,
         message: String,
     },
@@ -79,7 +79,7 @@ impl Peer {
         Peer::connect_within(dsn, purpose, patience, guc::connect_timeout())
     }
 
-    /// Connects within `timeout` (or the DSN's own `connect_timeout`, if shorter), which later questions get as well.
+    /// Connects within `timeout` (or the DSN's `connect_timeout`, if shorter). Later queries have the same timeout.
     pub(crate) fn connect_within(
         dsn: &str,
         purpose: Purpose,
@@ -146,7 +146,7 @@ impl Peer {
         self.simple_within(sql, self.timeout)
     }
 
-    /// As [`Peer::simple`], with more patience.
+    /// As [`Peer::simple`], with an explicit timeout.
     pub(crate) fn simple_within(&mut self, sql: &str, timeout: Duration) -> Result<Rows, PeerError> {
         let result = self.connection.simple(sql, timeout);
         result.map_err(|error| describe(error, self.name.clone(), &self.secrets))

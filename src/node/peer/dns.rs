@@ -1,4 +1,4 @@
-//! Host names to addresses, without waiting: the resolver's own thread waits.
+//! Non-blocking host name resolution. Each lookup runs in a thread.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use crate::pg::thread;
 
-/// How long an answer is good for.
+/// How long a result is cached.
 const FRESH: Duration = Duration::from_secs(30);
 
-/// What is known of a host.
+/// The state of a host's lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resolved {
     /// Not yet; ask again later.
@@ -21,7 +21,7 @@ pub(crate) enum Resolved {
     Failed(String),
 }
 
-/// Answers of the resolver, and the questions on their way.
+/// Cached results and lookups in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Resolver {
     known: HashMap<String, (Instant, Result<Vec<String>, String>)>,
@@ -29,7 +29,7 @@ pub(crate) struct Resolver {
 }
 
 impl Resolver {
-    /// What is known of `host`; a question is sent if there is nothing fresh.
+    /// The cached result for `host`. Starts a lookup if it is missing or expired.
     pub(crate) fn resolve(&mut self, host: &str) -> Resolved {
         if host.is_empty() || host.starts_with('/') || host.starts_with('@') || host.parse::<IpAddr>().is_ok()
         {

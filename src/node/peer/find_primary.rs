@@ -1,7 +1,7 @@
-//! Finding the primary of another group: whichever member accepts writes now.
+//! The search for another group's primary: the member that accepts writes now.
 //!
-//! Any member tells where the others are, so that one that answers is enough. A member that is no primary, or an old one
-//! that does not know yet that its reign is over, is passed over.
+//! Every member reports the addresses of the others, so one reachable member is enough. Standbys are skipped, as is a
+//! former primary that does not know yet that its epoch has ended.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -40,8 +40,8 @@ pub(crate) fn towards(own: &str, member: &str) -> Option<String> {
     Some(own.led_to(&Conninfo::parse(member).ok()?).to_conninfo())
 }
 
-/// Asks where `first` leads to, then `members` and whoever they name, each for `timeout` at most. `past`: the newest reign
-/// that is known; one that is older is over.
+/// Queries `first`, then `members` and the members that they report, each for at most `timeout`. A primary of an epoch
+/// older than `min_epoch` is skipped.
 pub(crate) fn primary(
     first: &str,
     members: &[Node],

@@ -1,5 +1,5 @@
-//! What nodes tell each other, through `ha.node_exchange`: which nodes they know, so that an id or a name never stands for
-//! two, where the members of a group are, and which of them is primary.
+//! The node handshake through `ha.node_exchange`. Nodes exchange the nodes that they know, so that ids and names stay
+//! unique, as well as the addresses of a group's members and which of them is primary.
 //!
 //! The caller first asks with an empty list, which changes nothing, checks the answer against what it knows itself,
 //! and only then sends its own list; a conflict seen by either side thus leaves both as they were. Every call is one
@@ -36,16 +36,16 @@ pub(crate) struct Request {
     pub(crate) from: Option<String>,
     #[serde(default)]
     pub(crate) nodes: Vec<Node>,
-    /// Uids of nodes that an earlier call added and that are to be forgotten, since the caller gave up.
+    /// Uids of nodes that an earlier call added and that must be removed, because the caller aborted.
     #[serde(default)]
     pub(crate) forget: Vec<String>,
 }
 
-/// Whether a server is the one to ask for its group's changes.
+/// Whether a server is the current source of its group's changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
     pub(crate) accepts_writes: bool,
-    /// The reign, as far as this server knows; zero where it is not known yet.
+    /// The generation and epoch as known to this server; zero if not known yet.
     pub(crate) generation: u32,
     pub(crate) epoch: u64,
     /// [`Lineage`] of its WAL.
@@ -53,7 +53,7 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// That of this server.
+    /// The status of this server.
     pub(crate) fn here() -> Standing {
         let timeline = wal::end().timeline;
         let file = server::data_directory().join(format!("pg_wal/{:08X}.history", timeline.0));
@@ -80,7 +80,7 @@ impl Standing {
     }
 }
 
-/// What it is answered.
+/// The callee's response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Response {
     pub(crate) format: u32,
@@ -91,7 +91,7 @@ pub(crate) struct Response {
     pub(crate) encoding: String,
     /// The answering node, if there is one.
     pub(crate) node: Option<Node>,
-    /// The node that founded its group, by whose number others know the group's changes.
+    /// The node that bootstrapped its group. Its id is the origin of the group's changes.
     #[serde(default)]
     pub(crate) origin: Option<i32>,
     #[serde(default)]
@@ -102,7 +102,7 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// The node that founded the group of the answering one.
+    /// The node that bootstrapped the responding node's group.
     pub(crate) fn founder(&self) -> Option<&Node> {
         let origin = self.origin?;
         self.nodes.iter().find(|node| node.node_id == origin)
@@ -116,13 +116,13 @@ pub(crate) fn ask(peer: &mut Peer, request: &Request) -> Answer<Response> {
     read_answer(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
 }
 
-/// The question that changes nothing, as SQL without parameters.
+/// The read-only request, as SQL without parameters.
 pub(crate) fn question() -> String {
     let text = written(&Request::default()).unwrap_or_default();
     format!("SELECT ha.node_exchange({}::jsonb)::text", literal(&text))
 }
 
-/// Reads what the function has answered.
+/// Parses the function's result.
 pub(crate) fn read_answer(text: &str) -> Answer<Response> {
     serde_json::from_str(text).map_err(|error| invalid("answer", &error))
 }
@@ -146,7 +146,7 @@ pub(crate) fn invalid(what: &str, error: &serde_json::Error) -> Report {
     .hint("This function is called by other nodes; install the same version of pg_ha on all of them.")
 }
 
-/// What to do with the nodes that another node knows.
+/// The catalog changes that merge another node's list of nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     insert: Vec<Node>,
@@ -239,7 +239,7 @@ fn duplicate(here: &Node, there: &Node, what: &str, value: &str, theirs: &str) -
     )
 }
 
-/// Takes over what another node knows; returns the uids of the nodes that were new. Locks the table.
+/// Merges another node's list of nodes, and returns the uids of the new ones. Locks the table.
 pub(crate) fn merge(
     incoming: &[Node],
     from: Option<&str>,
@@ -248,7 +248,7 @@ pub(crate) fn merge(
 ) -> Answer<Vec<String>> {
     catalog::lock()?;
     let known = catalog::all()?;
-    // Nobody knows the local node better than itself.
+    // The local node's own row is authoritative.
     let from = from.filter(|uid| *uid != local.node_uid);
     let plan = plan(&known, incoming, from, theirs)?;
     let total = known.len() + plan.insert.len();
@@ -280,7 +280,7 @@ pub(crate) fn merge(
     Ok(plan.insert.into_iter().map(|node| node.node_uid).collect())
 }
 
-/// Takes over what that message says. In a transaction.
+/// Merges the content of a [`MEMBERS_MESSAGE`]. In a transaction.
 pub(crate) fn take_members(content: &[u8]) -> Answer<()> {
     let members: Vec<Node> = serde_json::from_slice(content).map_err(|error| invalid("message", &error))?;
     let local = catalog::local(identity::on_disk()?.as_ref())?;

@@ -1,4 +1,4 @@
-//! Speaking to other nodes over their PostgreSQL port.
+//! Connections to other nodes over their PostgreSQL port.
 
 pub(crate) mod connection;
 pub(crate) mod dns;
@@ -8,7 +8,7 @@ pub(crate) mod handshake;
 use pg_ha_model::Conninfo;
 use pg_ha_model::conninfo::ConninfoError;
 
-/// Has a peer that vanished without a word noticed by the kernel, long before PostgreSQL's own time-outs.
+/// Sets TCP keepalives and timeouts, so that the kernel detects a lost peer long before PostgreSQL's own timeouts.
 pub(crate) fn notice_silence(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
     [
         ("connect_timeout", "3"),

@@ -1,4 +1,4 @@
-//! How a process without a database gets a row in `pg_stat_activity` on PostgreSQL 15 to 18.
+//! The `pg_stat_activity` row of a process without a database, on PostgreSQL 15 to 18.
 
 use pgrx::pg_sys;
 
@@ -12,8 +12,8 @@ unsafe extern "C-unwind" {
 /// # Safety
 /// Once, at the start of a background worker that never connects.
 pub(crate) unsafe fn show_this_process() {
-    // SAFETY: the caller's promise; the order is that of InitPostgres. Before 17 the row's number is that of a place among
-    // those who are told of invalidations: as for the startup process, one that never has to read them.
+    // SAFETY: the caller's promise; the order is that of InitPostgres. Before 17 the row's number is an index into the
+    // shared invalidation array. Like the startup process, this one joins it as send-only.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         pg_sys::ffi::pg_guard_ffi_boundary(|| SharedInvalBackendInit(true));

@@ -1,8 +1,8 @@
-//! How replication slots differ between PostgreSQL 15 and 18.
+//! Replication slot differences between PostgreSQL 15 and 18.
 
 use pgrx::pg_sys;
 
-/// Makes a slot that vanishes when it is let go of, unless it is made to last, and takes it.
+/// Creates and acquires an ephemeral slot, which is dropped on release unless it is persisted.
 ///
 /// # Safety
 /// In a process with access to shared memory and without a slot; `name` is zero-terminated.
@@ -29,7 +29,7 @@ pub(crate) fn slot_is_valid(data: &pg_sys::ReplicationSlotPersistentData) -> boo
     !lost && data.restart_lsn != 0
 }
 
-/// Whether the slot's owner asked for it to survive a failover; false where the server has no word for it.
+/// The slot's `failover` flag; false on versions without it.
 pub(crate) fn slot_wants_failover(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     {
@@ -55,7 +55,7 @@ pub(crate) fn slot_is_marked(data: &pg_sys::ReplicationSlotPersistentData) -> bo
     }
 }
 
-/// Marks a slot as a copy of a primary's, where the server knows such: nobody reads from it or drops it during recovery.
+/// Sets the `synced` flag on versions that have it. A synced slot cannot be read or dropped during recovery.
 pub(crate) fn mark_copied(data: &mut pg_sys::ReplicationSlotPersistentData, copied: bool, failover: bool) {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     let _ = (data, copied, failover);

@@ -1,5 +1,5 @@
-//! A libpq connection that never waits: whoever has it waits on its socket, together with other sockets, and lets it
-//! go on when that is ready.
+//! A non-blocking libpq connection. Its owner waits on the socket, together with other sockets, and steps the
+//! connection when it is ready.
 
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
@@ -9,21 +9,21 @@ use pgrx::pg_sys;
 use super::{Error, Rows};
 use crate::pg::{libpq, pinned_settings};
 
-/// What a link waits for.
+/// The socket event that a connection waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wants {
     Read,
     Write,
 }
 
-/// What a link has to tell after a step.
+/// The result of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Go on waiting.
     Waiting,
-    /// The connection is open; a question may be asked.
+    /// The connection is open and accepts a query.
     Connected,
-    /// The answer to the question; the next may be asked.
+    /// The query's result. The next query may be sent.
     Answered(Result<Rows, Error>),
     /// There is no connection (any more).
     Failed(Error),
@@ -33,19 +33,19 @@ pub(crate) enum Step {
 enum Phase {
     Connecting,
     Idle,
-    /// A question was asked; `flushing` while not all of it has left.
+    /// A query was sent; `flushing` while part of it is still buffered.
     Asked {
         flushing: bool,
     },
 }
 
-/// A connection on its way, idle, or waiting for an answer. Closed when dropped.
+/// A connection that is being opened, idle, or waiting for a result. Closed when dropped.
 pub(crate) struct Link {
     raw: NonNull<libpq::PgConn>,
     phase: Phase,
     wants: Wants,
     answer: Option<Result<Rows, Error>>,
-    /// The statement under way is the link's own, which pins settings.
+    /// The running statement is the connection's own, which pins settings.
     pinning: bool,
 }
 
@@ -99,12 +99,12 @@ impl Link {
         self.wants
     }
 
-    /// Whether a question may be asked.
+    /// Whether a query may be sent.
     pub(crate) fn is_idle(&self) -> bool {
         self.phase == Phase::Idle
     }
 
-    /// Asks: one statement with text parameters. Only while idle.
+    /// Sends one statement with text parameters. Only while idle.
     pub(crate) fn ask(&mut self, sql: &str, parameters: &[&str]) -> Result<(), Error> {
         let sql = libpq::c_string(sql)?;
         let owned = parameters
@@ -176,7 +176,7 @@ impl Link {
         }
     }
 
-    /// Nothing was asked: what comes is a notice, or the end.
+    /// Consumes input while idle: a notice, or the end of the connection.
     fn listen(&mut self) -> Result<Step, Error> {
         self.consume()?;
         // SAFETY: a live connection.
@@ -205,7 +205,7 @@ impl Link {
                 }
                 return Ok(Step::Answered(answer));
             };
-            // An error that comes after rows is the answer.
+            // An error that follows rows is the result.
             let outcome = result.outcome(|| self.message());
             if !matches!(self.answer, Some(Err(_))) {
                 self.answer = Some(outcome);

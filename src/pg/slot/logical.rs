@@ -1,9 +1,8 @@
 //! Logical slots as the controller sees them: those of a primary, and a standby's copies of them. Works in a process
 //! without a database, also during recovery.
 //!
-//! PostgreSQL makes no logical slot on a standby from what another server says, before 17. So the copy's fields are set
-//! here, as the server's own synchronisation does it (slotsync.c): the caller sees to it that everything is there that
-//! decoding from it needs.
+//! Before 17, PostgreSQL cannot synchronize a logical slot to a standby. So the copy's fields are set here, as
+//! slotsync.c does. The caller ensures that everything needed for decoding is present.
 
 use std::ffi::{CStr, CString};
 
@@ -24,20 +23,20 @@ pub(crate) struct LogicalSlot {
     pub(crate) two_phase: bool,
     pub(crate) two_phase_at: u64,
     pub(crate) failover: bool,
-    /// The server takes it for a copy of a primary's.
+    /// The server has marked it as synchronized from a primary.
     pub(crate) marked: bool,
     /// It has not lost what its reader needs.
     pub(crate) valid: bool,
 }
 
-/// All of them.
+/// All persistent logical slots.
 pub(crate) fn logical_slots() -> Vec<LogicalSlot> {
     let mut found = Vec::new();
     // SAFETY: reads a setting.
     let places = unsafe { pg_sys::max_replication_slots };
     for index in 0..places {
         let mut name = pg_sys::NameData::default();
-        // SAFETY: copies the name under the slots' lock; a slot's place in shared memory is never freed.
+        // SAFETY: copies the name under the slots' lock; a slot's entry in shared memory is never freed.
         let slot = unsafe {
             if !pg_sys::ReplicationSlotName(index, &mut name) {
                 continue;
@@ -49,12 +48,12 @@ pub(crate) fn logical_slots() -> Vec<LogicalSlot> {
     found
 }
 
-/// What one slot says; None for physical and passing ones, or where it changes too fast to be read now.
+/// Reads one slot. None for physical and non-persistent slots, or if it changes too fast to be read now.
 fn read(slot: *const pg_sys::ReplicationSlot) -> Option<LogicalSlot> {
     if slot.is_null() {
         return None;
     }
-    // Its spinlock takes an inline function. A slot changes seldom and at once: two equal readings are one that was.
+    // Its spinlock needs an inline function. A slot changes rarely and quickly, so two equal reads are consistent.
     let copied = || {
         // SAFETY: plain words in shared memory.
         unsafe { std::ptr::read_volatile(&raw const (*slot).data) }
@@ -96,12 +95,12 @@ pub(crate) fn is_lost(name: &str) -> bool {
     let Ok(name) = CString::new(name) else {
         return false;
     };
-    // SAFETY: looks the name up under the slots' lock; a slot's place is never freed.
+    // SAFETY: looks the name up under the slots' lock; a slot's entry is never freed.
     unsafe { pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true).as_ref() }
         .is_some_and(|slot| !slot::slot_is_valid(&slot.data))
 }
 
-/// Holds off a DROP DATABASE that is being replayed: the server would end if it met a slot in use there.
+/// A lock that blocks the replay of DROP DATABASE, which would stop the server if it found an active slot there.
 struct Database(pg_sys::LOCKTAG);
 
 const SHARED: i32 = pg_sys::AccessShareLock as i32;
@@ -133,8 +132,8 @@ impl Drop for Database {
     }
 }
 
-/// Makes the copy of a slot. `complete` is called once it holds WAL and snapshots, and sees to it that they are there;
-/// where it fails nothing is left. `marked`: the server is told that it is a copy.
+/// Creates the copy of a slot. `complete` is called once it retains WAL and snapshots, and must ensure that they exist;
+/// if it fails, no slot remains. `synced` marks the slot as a copy.
 pub(crate) fn make(
     slot: &LogicalSlot,
     marked: bool,
@@ -143,8 +142,8 @@ pub(crate) fn make(
     let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
     let name = CString::new(slot.name.as_str()).map_err(|error| error.to_string())?;
     let made = bgworker::catch(|| {
-        // SAFETY: a worker without a slot of its own makes one, which nobody else can take before it is let go of; one
-        // that was not made to last vanishes then.
+        // SAFETY: a worker without a slot creates one, which no other process can acquire before its release; it is
+        // dropped then unless it was persisted.
         unsafe {
             slot::create_passing_slot(name.as_ptr(), slot.two_phase);
             let own = &mut *pg_sys::MyReplicationSlot;
@@ -189,35 +188,35 @@ pub(crate) fn follow(slot: &LogicalSlot, marked: bool) -> Result<(), String> {
     })
 }
 
-/// Drops a copy that nobody reads from.
+/// Drops an inactive copy.
 pub(crate) fn discard(slot: &LogicalSlot) -> Result<(), String> {
     let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
-    // A slot that is marked as a copy is not dropped during recovery, whoever asks.
+    // A synced slot cannot be dropped during recovery.
     change(&slot.name, |own| {
         slot::mark_copied(&mut own.data, false, false);
     })?;
     wal::drop_slot(&slot.name)
 }
 
-/// Has a physical slot, which nobody reads from, keep catalog rows from this transaction on; 0: none.
+/// Sets the catalog xmin of an inactive physical slot; 0 means none.
 pub(crate) fn keep_catalog_rows(name: &str, from: u32) -> Result<(), String> {
     change(name, |own| {
         own.data.catalog_xmin = from.into();
     })
 }
 
-/// From which transaction on a slot keeps catalog rows; 0: it keeps none.
+/// A slot's effective catalog xmin; 0 means none.
 pub(crate) fn kept_catalog_rows(name: &str) -> Option<u32> {
     let name = CString::new(name).ok()?;
-    // SAFETY: looks the name up under the slots' lock; a slot's place is never freed, and this is one word of it.
+    // SAFETY: looks the name up under the slots' lock; a slot's entry is never freed, and this is one word of it.
     unsafe { pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true).as_ref() }
         .map(|slot| slot.effective_catalog_xmin.into())
 }
 
-/// Changes what a slot keeps, on disk before anything is let go of.
+/// Changes a slot, and saves it before any catalog rows are released.
 fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> Result<(), String> {
     let c_name = CString::new(name).map_err(|error| error.to_string())?;
-    // SAFETY: this process takes the slot, so that nobody else changes it, and lets go of it. Each field is one word,
+    // SAFETY: this process takes the slot, so no other process changes it, and releases it. Each field is one word,
     // which readers see whole. What is kept in effect falls back at once and moves on only when that is on disk.
     let changed = bgworker::catch(|| unsafe {
         compat::slot_acquire(c_name.as_ptr());
@@ -251,10 +250,10 @@ fn set_name(name: &mut pg_sys::NameData, text: &str) {
     }
 }
 
-/// Notes in the WAL which transactions run, so that slots whose readers are up to date can let go of older WAL.
+/// Logs the running transactions, so that slots whose clients are up to date can release older WAL.
 pub(crate) fn log_running_transactions() {
     // SAFETY: what the background writer does every fifteen seconds; needs no transaction, and is not for recovery.
     let logged = bgworker::catch(|| unsafe { pg_sys::LogStandbySnapshot() });
-    // Whoever needs it asks again.
+    // The caller retries if it still needs the record.
     drop(logged);
 }

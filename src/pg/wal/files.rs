@@ -1,5 +1,5 @@
-//! What the WAL's own files tell: the timelines of this server's history, and whether its last record is a shutdown
-//! checkpoint. Read directly, since the server shows neither to a process without a database.
+//! WAL file access: this server's timeline history, and whether its last record is a shutdown checkpoint. The files are
+//! read directly, since the server shows neither to a process without a database.
 
 pub(crate) mod archiver;
 
