@@ -538,7 +538,7 @@ impl Judge for Judging<'_> {
     }
 
     fn ask(&mut self, target: &Target, kind: ConflictType, rows: Rows) -> Result<(), ApplyError> {
-        let text = |row: Vec<u8>| String::from_utf8_lossy(&row).into_owned();
+        let text = |row: Vec<u8>| crate::pg::encoding::decode(&row);
         let local = Side {
             row: rows.local.map(text),
             version: self.here,
