@@ -1,6 +1,6 @@
 //! The hooks and callbacks that pg_ha installs in the server. Each calls the features in a fixed order.
 
-mod executor;
+pub(crate) mod executor;
 pub(crate) mod object_access;
 pub(crate) mod redact_log;
 pub(crate) mod shmem;
