@@ -1,8 +1,8 @@
-//! A failover group, a primary with physical standbys: what its members need, and how to read their state.
+//! A failover group (a primary with physical standbys): the settings of its members, and queries for their state.
 
 use anyhow::Result;
 
-/// What a member needs beyond the settings of a node.
+/// The settings that a member needs in addition to those of a node.
 pub const SETTINGS: [(&str, &str); 2] = [("wal_log_hints", "on"), ("hot_standby_feedback", "on")];
 
 /// The table in which test clients record their writes.

@@ -1,9 +1,9 @@
-//! What a person sees: colours and redrawn lines on a terminal, plain lines elsewhere.
+//! Console output: colours and redrawn lines on a terminal, plain lines elsewhere.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// What is written for people fits into this.
+/// The maximum width of console output.
 const WIDTH: usize = 100;
 
 pub(crate) fn is_terminal() -> bool {
@@ -141,7 +141,7 @@ impl Drawing {
         for line in lines {
             say!("\x1b[K  {line}");
         }
-        // What was longer before.
+        // Erase the rest of a longer previous drawing.
         print!("\x1b[J");
         self.drawn = lines.len();
         let _ = std::io::stdout().flush();

@@ -182,7 +182,7 @@ fn required_settings(postgres: &Path) -> Result<Vec<&'static str>> {
     Ok(settings)
 }
 
-/// Each file is written beside its place and renamed: a running server goes on with the old one.
+/// Each file is written under a temporary name and renamed, so that a running server keeps the old one.
 fn install(pg_config: &Path, library: &Path) -> Result<()> {
     let ask = |option: &str| process::answer(Command::new(pg_config).arg(option)).map(PathBuf::from);
     let libraries = ask("--pkglibdir")?;

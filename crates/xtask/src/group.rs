@@ -12,7 +12,7 @@ use crate::process::ServerUser;
 use crate::server::Prefix;
 use crate::writer;
 
-/// Where a member lives: on loopback, or in a network of its own.
+/// The location of a member: on loopback, or in its own network namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct Place {
     pub(crate) user: ServerUser,

@@ -1,4 +1,4 @@
-//! Where things are: the checkout, its build output, the cache, and directories that live as long as one run.
+//! Directory layout: the checkout, its build output, the cache, and the temporary directories of one run.
 //!
 //! Servers run as user `postgres` when we are root, and that user may not be able to read the checkout. What
 //! servers read is therefore kept in the cache or in a run directory, never in the checkout.
@@ -36,7 +36,7 @@ pub(crate) fn target(subdirectory: Option<&str>) -> PathBuf {
     }
 }
 
-/// What is expensive to fetch and the same for every checkout.
+/// The directory for large downloads that all checkouts share.
 pub(crate) fn cache() -> Result<PathBuf> {
     let path = if let Some(chosen) = std::env::var_os("PG_HA_CACHE") {
         PathBuf::from(chosen)
@@ -81,7 +81,7 @@ pub(crate) struct RunDirectory {
 impl RunDirectory {
     pub(crate) fn create(purpose: &str, user: &ServerUser) -> Result<Self> {
         remove_abandoned(purpose);
-        // Short: a Unix socket's path has room for about a hundred bytes.
+        // Keep the path short: a Unix socket's path is limited to about a hundred bytes.
         let path = std::env::temp_dir().join(format!("pg_ha-{purpose}-{}", std::process::id()));
         if path.exists() {
             fs::remove_dir_all(&path)?;
@@ -100,8 +100,8 @@ impl RunDirectory {
     }
 }
 
-/// Removes what runs left behind that were killed and could not clean up. A demo's directory may be kept on
-/// purpose and is looked after by its state file.
+/// Removes the directories of runs that were killed before they could clean up. A demo's directory may be kept on
+/// purpose, and is managed through its state file.
 fn remove_abandoned(purpose: &str) {
     let start = format!("pg_ha-{purpose}-");
     let entries = fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten();

@@ -4,7 +4,7 @@
 // A command-line tool: its output is its purpose.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
-/// A line on standard output. Unlike `println!` it does not panic when nobody reads any more.
+/// Prints a line on standard output. Unlike `println!` it does not panic on a closed pipe.
 macro_rules! say {
     ($($words:tt)*) => {{
         use std::io::Write;

@@ -1,5 +1,5 @@
-//! What the machine must have beyond git, a C compiler and Rust. Missing Debian packages are installed when we
-//! may; else the one line to run is printed.
+//! Prerequisites beyond git, a C compiler and Rust. Missing Debian packages are installed if we have the privilege;
+//! otherwise the command to install them is printed.
 
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -46,7 +46,7 @@ fn packages_for(major: Major) -> Vec<String> {
         ]);
     } else if server::on_host(major).is_none() {
         wanted.extend(OTHER_RELEASE.iter().map(|name| (*name).to_owned()));
-        // Some package must bring user `postgres` and psql.
+        // Some package must provide user `postgres` and psql.
         if let Some(host) =
             server::newest_on_host().or_else(|| Major::all().rev().find(|m| offered_by_host(*m)))
         {
@@ -77,7 +77,7 @@ pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
     static APT: Mutex<()> = Mutex::new(());
     let _one_at_a_time = APT.lock().unwrap_or_else(PoisonError::into_inner);
     if !process::succeeds(Command::new("dpkg-query").arg("--version")) {
-        // Not Debian: what is missing will be named by whoever misses it.
+        // Not Debian: the step that needs a missing program will report it.
         return Ok(());
     }
     let missing: Vec<&str> = wanted

@@ -1,9 +1,9 @@
-//! A client that writes one row every few milliseconds to whoever takes it, through libpq with several hosts and
-//! `target_session_attrs=read-write`, and remembers what was acknowledged and when.
+//! A client that writes one row every few milliseconds to the current primary, through libpq with several hosts and
+//! `target_session_attrs=read-write`. It records which rows were acknowledged, and when.
 //!
-//! Like a pool in an application it gives a connection up that does not answer for half a second, and opens others
-//! meanwhile, since libpq itself waits two seconds for a host that is silent. A connection that was given up goes on
-//! if its server does: what it acknowledges late counts as acknowledged.
+//! Like an application's pool, it abandons a connection that does not respond for half a second and opens others
+//! meanwhile, since libpq itself waits two seconds for a silent host. An abandoned connection stays open, and its late
+//! acknowledgements count.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -152,8 +152,8 @@ impl Drop for Writer {
     }
 }
 
-/// The pause before the next look at something that has been waited for so long. Each look is a new session, which a
-/// group that needs a minute should not have to bear thirty times a second; what is measured is late by 2% at most.
+/// The pause before the next poll, given the time already waited. Each poll opens a session, and a group that needs a
+/// minute should not get thirty of them a second. The measurement is late by at most 2%.
 pub(crate) fn pause_after(waited: Duration, least: Duration) -> Duration {
     least.max(waited / 50)
 }
@@ -180,7 +180,7 @@ fn keep_connected(shared: &Arc<Shared>, psql: &dyn Fn() -> Command, conninfo: &s
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        // Under the lock: who stops the client shall see it.
+        // Registered under the lock, so that the thread that stops the client sees it.
         let mut clients = locked(&shared.clients);
         if shared.stop.load(Ordering::SeqCst) {
             break;
@@ -201,7 +201,7 @@ fn keep_connected(shared: &Arc<Shared>, psql: &dyn Fn() -> Command, conninfo: &s
 
 fn session(shared: &Shared, mut child: Child, number: usize) {
     let mut connecting = true;
-    // However it ends: the server refused, the connection was lost, or we were told to stop.
+    // Any end is fine: the server rejected the write, the connection was lost, or the writer was stopped.
     let _ = write_rows(shared, &mut child, number, &mut connecting);
     if connecting {
         shared.attempts.fetch_sub(1, Ordering::SeqCst);

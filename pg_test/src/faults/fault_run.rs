@@ -1,6 +1,6 @@
-//! A group under a client, going through faults. After each of them the same is looked at: whether another member took
-//! over (or none did, where none should), that the fallen one is a streaming standby again without help, that
-//! `ha.history` tells it alike everywhere; and in the end what the client has to say.
+//! A fault run: a group under client load goes through a series of faults. After each fault it checks that a failover
+//! happened (or did not, where none should), that the failed member streams again without help, and that `ha.history`
+//! is the same on all members. At the end it checks the rows acknowledged to the client.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) struct Trial<'a> {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) writer: Writer,
     changes: Cell<u32>,
-    /// Nobody waits for standbys.
+    /// Commits do not wait for standbys.
     asynchronous: Cell<bool>,
 }
 
@@ -57,7 +57,7 @@ impl<'a> Trial<'a> {
         others.collect()
     }
 
-    /// Turns to the policy `async`.
+    /// Sets the sync policy to `async`.
     pub(crate) fn wait_for_nobody(&self) -> Result<()> {
         self.primary()?.exec(
             &self.cluster.database,
@@ -67,7 +67,7 @@ impl<'a> Trial<'a> {
         self.wait_whole()
     }
 
-    /// All are there again, and what commits wait for is what it should be.
+    /// Waits until all members stream again, with the sync state that the policy requires.
     pub(crate) fn wait_whole(&self) -> Result<()> {
         if self.asynchronous.get() {
             group::wait_streaming(&self.cluster, &["async"])
@@ -76,7 +76,8 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// The primary falls, another one takes over, the fallen one is raised and comes back by itself.
+    /// `inject` makes the primary fail, and a standby is promoted. After `restore` the old primary must rejoin by
+    /// itself.
     pub(crate) fn takeover(
         &self,
         what: &str,
@@ -96,7 +97,7 @@ impl<'a> Trial<'a> {
         self.told(new, before + 1)
     }
 
-    /// How long nobody could write since the last look: not for too long.
+    /// Records the longest write gap since the last measurement, and checks it against the limit.
     pub(crate) fn outage(&self, what: &str) -> Result<()> {
         let gap = self.writer.take_longest_gap();
         self.stage
@@ -115,7 +116,7 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Something that is no reason for another primary.
+    /// Injects a fault that must not cause a failover.
     pub(crate) fn endures(&self, what: &str, fault: impl FnOnce(&Node) -> Result<()>) -> Result<()> {
         self.writer.wait_for_more(50)?;
         let primary = self.primary()?;
@@ -147,8 +148,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Reads on all standbys that a change on the primary, which they have received, has to wait for. Each with its node's
-    /// number.
+    /// Opens a reader on each standby that blocks the replay of a received change. Returns the sessions with their node
+    /// numbers.
     pub(crate) fn readers_in_the_way(&self, primary: &Node) -> Result<Vec<(usize, Session)>> {
         let database = self.cluster.database.as_str();
         primary.exec(database, "CREATE TABLE IF NOT EXISTS held (id int)")?;
@@ -175,13 +176,13 @@ impl<'a> Trial<'a> {
         Ok(readers)
     }
 
-    /// How many reigns `ha.history` tells of on this member.
+    /// The number of epochs in `ha.history` on this member.
     pub(crate) fn reigns(&self, node: &Node) -> Result<i64> {
         node.number(&self.cluster.database, "SELECT count(*) FROM ha.history")
     }
 
-    /// `ha.history` tells the same story everywhere, which ends with this primary's reign, and no two reigns share a
-    /// timeline.
+    /// Checks that `ha.history` is the same on all members, ends with this primary's epoch, and has a different
+    /// timeline for each epoch.
     pub(crate) fn told(&self, primary: &Node, count: i64) -> Result<()> {
         let database = &self.cluster.database;
         let story = "SELECT string_agg(epoch || ' ' || node_name || ' ' || timeline, ', ' ORDER BY epoch) FROM ha.history";
@@ -214,12 +215,12 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// What the client has seen, against what is there.
+    /// Checks the rows acknowledged to the client against the rows in the group.
     pub(crate) fn end(self) -> Result<()> {
         self.end_but_for(0)
     }
 
-    /// The same where each change of primary may lose the rows in the last `bytes` of WAL.
+    /// Like `end`, but each change of primary may lose the rows in the last `bytes` of WAL.
     pub(crate) fn end_but_for(self, bytes: i64) -> Result<()> {
         let rows = self.writer.check(&self.cluster, bytes)?;
         self.stage.measured(format!("{rows} rows acknowledged"));

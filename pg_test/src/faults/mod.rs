@@ -1,5 +1,5 @@
-//! Faults that belong to no single server: the network between them, the disk under them, the clock beside them.
-//! (Killing and freezing processes is in `node`, the slow link in `proxy`.)
+//! Faults in a server's environment: network, disk and clock. (Killing and freezing processes is in `node`, the slow
+//! link in `proxy`.)
 
 pub(crate) mod fault_run;
 pub(crate) mod proxy;
@@ -24,7 +24,7 @@ pub(crate) struct Network {
     has_nft: bool,
 }
 
-/// Which way packets are lost.
+/// The direction in which packets are lost.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Direction {
     OneWay,
@@ -61,7 +61,7 @@ impl Network {
         self.switch.namespace(number)
     }
 
-    /// Packets from one node to another vanish (with `BothWays` also the other way round).
+    /// Drops packets from one node to another (with `BothWays` also in the opposite direction).
     pub(crate) fn cut(&self, from: usize, to: usize, direction: Direction) -> Result<()> {
         self.drop_packets(from, to)?;
         match direction {
@@ -109,7 +109,7 @@ impl Network {
     }
 }
 
-/// A file that takes all the room a file system has left, until it is dropped.
+/// A file that fills the free space of a file system until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Ballast {
     path: PathBuf,
@@ -153,8 +153,8 @@ impl Drop for Ballast {
     }
 }
 
-/// A file system of a server's own that can stop answering writes, as a disk does that hangs. Whoever writes then cannot
-/// even be killed, so that it goes on by itself after a while, whatever becomes of us.
+/// A server's own file system that can block writes, like a hung disk. A blocked process cannot even be killed, so a
+/// watchdog ends the hang after a while, even if the harness has died.
 #[derive(Debug)]
 pub(crate) struct Hang {
     mount: PathBuf,
@@ -213,7 +213,7 @@ const MKFS: &str = "/sbin/mkfs.ext4";
 /// The wall clock of servers, which can be set while they run. Sleeps and time-outs keep their length.
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// What `wrong_clock.c` reads; that is built beside it.
+    /// The file that `wrong_clock.c` reads. That library is built in the same directory.
     file: PathBuf,
     /// The same as the servers see it.
     inside: PathBuf,

@@ -14,7 +14,7 @@ use crate::harness::wait;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Link {
-    /// One way.
+    /// Per direction.
     pub(crate) latency: Duration,
     pub(crate) bytes_per_second: u64,
 }
@@ -46,7 +46,7 @@ impl Proxy {
         })
     }
 
-    /// Bytes that went through, both ways.
+    /// Bytes forwarded, in both directions.
     pub(crate) fn carried(&self) -> u64 {
         self.carried.load(Ordering::Relaxed)
     }
@@ -88,7 +88,7 @@ fn accept_loop(
 
 type Piece = (Instant, Vec<u8>);
 
-/// One direction: a thread that reads and notes when each piece is due, and one that delivers them.
+/// Forwards one direction: one thread reads and records when each piece is due, another delivers the pieces.
 fn carry(
     mut from: TcpStream,
     to: TcpStream,
@@ -136,7 +136,7 @@ fn deliver(mut to: &TcpStream, receiver: &Receiver<Piece>, link: Link, carried: 
     while let Ok((due, bytes)) = receiver.recv() {
         wait::pause(due.saturating_duration_since(Instant::now()));
         let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        // Before they arrive: whoever has received them may look at the count at once.
+        // Count before delivery: the receiver may read the counter at once.
         carried.fetch_add(length, Ordering::Relaxed);
         if to.write_all(&bytes).is_err() {
             return;

@@ -1,4 +1,4 @@
-//! Several nodes, and how they are wired: databases, the extension, nodes, subscriptions.
+//! A cluster of test nodes, with their databases, extension, node definitions and subscriptions.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct Cluster {
     _directory: PathBuf,
 }
 
-/// What to build. Nodes are numbered from 1.
+/// The specification of a cluster. Nodes are numbered from 1.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) on_disk: bool,

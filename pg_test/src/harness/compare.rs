@@ -1,4 +1,4 @@
-//! Are these tables the same on these nodes? If not, which rows differ?
+//! Comparison of tables across nodes, with a list of the rows that differ.
 
 use anyhow::{Result, bail};
 

@@ -70,7 +70,7 @@ pub(crate) fn join_with(cluster: &Cluster, node: &Node, options: &[String]) -> R
     node.start()
 }
 
-/// Tells a primary of a standby that is to come.
+/// Registers a future standby on the primary.
 pub(crate) fn register(primary: &Node, standby: &Node, database: &str) -> Result<()> {
     primary.register_standby(database, &standby.name, &standby.dsn(database))
 }

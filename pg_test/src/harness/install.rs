@@ -1,4 +1,4 @@
-//! The server's files: where the binaries are, who runs them, what they know.
+//! A PostgreSQL installation: its binaries, the account that runs them, and the settings that they support.
 
 pub(crate) mod private_copy;
 
@@ -59,7 +59,7 @@ fn memory_has_room() -> bool {
 }
 
 impl Install {
-    /// What the environment names, with the server of another version if it names one.
+    /// The installation that the environment names, with the server of another version if it names one.
     pub(crate) fn find(keep: bool) -> Result<Self> {
         let mut install = Self::at("PG_HA_INSTALL", None, keep)?;
         if env::var_os(OTHER).is_some_and(|value| !value.is_empty()) {
@@ -76,7 +76,7 @@ impl Install {
         Ok(install)
     }
 
-    /// What the variable names, or the host's own server; everything is written below `base`, or a new directory.
+    /// The installation that the variable names, or the host's. All files are written below `base`, or a new directory.
     fn at(variable: &str, base: Option<&Path>, keep: bool) -> Result<Self> {
         let chroot = env::var_os("PG_HA_CHROOT")
             .filter(|v| !v.is_empty())

@@ -20,7 +20,7 @@ use crate::harness::sql::{KeptSessions, Row, Session};
 use crate::harness::template;
 use crate::harness::wait::{self, PATIENCE, Probe};
 
-/// What a scenario may choose before a node is made.
+/// The options that a scenario can set before a node is created.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeSpec {
     pub(crate) namespace: Option<String>,
@@ -190,9 +190,9 @@ impl Node {
         );
         if self.install.has_extension {
             settings.push(("shared_preload_libraries", "pg_ha".to_owned()));
-            // Who has failed several times need not wait for half a minute to be seen getting up.
+            // After repeated failures a worker should not back off for half a minute.
             settings.push(("ha.retry_max", "1s".to_owned()));
-            // Scenarios say when what was set aside is retried.
+            // Scenarios decide when quarantined transactions are retried.
             settings.push(("ha.exception_auto_retry", "off".to_owned()));
         }
         settings
@@ -353,7 +353,7 @@ impl Node {
 
     /// Asks in a session of its own, or in one that is kept while something is waited for.
     fn ask<T>(&self, database: &str, question: impl FnOnce(&mut Session) -> Result<T>) -> Result<T> {
-        // Who stands still would be waited for without end in a session that is open already.
+        // An open session would wait for a frozen server without end.
         let kept = KeptSessions::take(&self.directory, database).filter(|_| !self.is_frozen());
         let mut session = match kept {
             Some(session) => session,

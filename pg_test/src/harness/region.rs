@@ -1,5 +1,5 @@
-//! Regions: several groups in one cluster, each a primary with its standbys, that subscribe to one another; and clients
-//! that write to each region's primary and remember what was acknowledged.
+//! Regions: several groups in one cluster that subscribe to one another, and clients that write to each region's
+//! primary and record the acknowledged rows.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::harness::template;
 use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::Stage;
 
-/// What the clients write. Rows of `noted` have no key, so that one that was applied twice is there twice.
+/// The clients' tables. `noted` has no key, so a row that was applied twice is there twice.
 const TABLES: &str = "CREATE TABLE written (id bigint PRIMARY KEY, region text NOT NULL);
      CREATE TABLE noted (id bigint NOT NULL, region text NOT NULL);
      CREATE TABLE counted (id int PRIMARY KEY, total bigint NOT NULL);
@@ -97,7 +97,7 @@ impl Region {
             .collect()
     }
 
-    /// The member that founded it: others know its changes by this name.
+    /// The member that bootstrapped the group. Other regions know the group's changes by its name.
     pub(crate) fn founder(&self) -> Result<&Node> {
         self.cluster
             .node(self.members.first().copied().unwrap_or_default())
@@ -175,7 +175,7 @@ impl Region {
         })
     }
 
-    /// Subscribes to another region, through whoever is primary there.
+    /// Subscribes to another region, through its current primary.
     pub(crate) fn subscribe(&self, to: &Region) -> Result<()> {
         let (from, here) = (to.primary()?, self.primary()?);
         let name = format!("from_{}", to.founder()?.name);
@@ -294,7 +294,7 @@ impl Writer {
             let mut acknowledged = BTreeSet::new();
             let mut next = share;
             while !stopped.load(Ordering::Relaxed) {
-                // A member that is gone or accepts no writes is passed over.
+                // Skip members that are down or read-only.
                 for mut session in hosts.iter().filter_map(|host| connect(host, &database).ok()) {
                     while !stopped.load(Ordering::Relaxed) {
                         next += 10;

@@ -1,4 +1,4 @@
-//! SQL as scenarios want it: text in, text out, errors with everything the server said.
+//! SQL sessions for scenarios: text statements, text results, and errors with all their fields.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -113,8 +113,8 @@ thread_local! {
     static KEPT: RefCell<Option<BTreeMap<(PathBuf, String), Session>>> = const { RefCell::new(None) };
 }
 
-/// While this lives, what is asked on this thread is asked through the same sessions: a new one for every glance would cost
-/// a server more than the answer.
+/// While this guard exists, queries on this thread reuse their sessions. A new session for every poll would cost a
+/// server more than the query.
 #[derive(Debug)]
 pub(crate) struct KeptSessions {
     /// Not within another one.
@@ -156,7 +156,7 @@ impl Drop for KeptSessions {
     }
 }
 
-/// What a server answered when it refused a statement.
+/// The error that a server returned for a statement.
 #[derive(Debug, Clone)]
 pub(crate) struct Refusal {
     pub(crate) sqlstate: String,

@@ -128,8 +128,8 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N]> {
     }
 }
 
-/// Where the control data's own checksum stands differs between versions: it is where the checksum of
-/// everything before it is.
+/// The offset of the control data's checksum differs between versions. Finds the offset that holds the checksum of all
+/// bytes before it.
 fn find_checksum(bytes: &[u8]) -> Option<usize> {
     (64..bytes.len().min(1024)).step_by(4).find(|&at| {
         matches!(field::<4>(bytes, at), Ok(stored) if u32::from_le_bytes(stored) == crc32c(&bytes[..at]))

@@ -15,12 +15,12 @@ use crate::harness::sql::{self, KeptSessions};
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLLING_INTERVAL: Duration = Duration::from_millis(20);
-/// The same where nobody answered: each try to connect costs a starting server a process.
+/// The interval after a probe failed: each connection attempt costs a starting server a process.
 const KNOCKING_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) enum Probe<T> {
     Ready(T),
-    /// What was seen instead.
+    /// The state that was observed instead.
     NotYet(String),
 }
 
@@ -34,10 +34,10 @@ impl Probe<()> {
     }
 }
 
-/// Between two looks at what passes quickly.
+/// The polling interval for short-lived states.
 const SHORT_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Like `until`, for a moment that is soon over.
+/// Like `until`, for a short-lived state.
 pub(crate) fn soon<T>(what: &str, limit: Duration, probe: impl FnMut() -> Result<Probe<T>>) -> Result<T> {
     poll(what, limit, SHORT_INTERVAL, probe)
 }

@@ -1,4 +1,4 @@
-//! Runs scenarios, as many at once as the machine bears, and tells how each ended.
+//! The runner: runs scenarios in parallel, up to the job limit, and prints each outcome.
 
 pub(crate) mod report;
 pub(crate) mod scenario;
@@ -59,7 +59,7 @@ impl Shared {
 }
 
 pub(crate) fn run(install: &Arc<Install>, mut scenarios: Vec<Scenario>, options: Options) -> Totals {
-    // Those that take more than one job find no room beside others at the end, and leave gaps that others fill.
+    // Heavy scenarios go first: at the end they would not fit next to others, and lighter ones can fill their gaps.
     scenarios.sort_by_key(|scenario| std::cmp::Reverse(scenario.weight));
     let queue = Queue {
         waiting: scenarios.into(),
@@ -100,7 +100,7 @@ fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
     }
 }
 
-/// The first waiting scenario that fits beside those that run; None when nothing waits any more.
+/// The first waiting scenario that fits into the free jobs; None when the queue is empty.
 fn next(shared: &Shared, jobs: usize) -> Option<(Scenario, usize)> {
     let mut queue = shared.queue();
     loop {

@@ -1,4 +1,4 @@
-//! What a person at three in the morning wants to see when a scenario has failed.
+//! The report of a failed scenario: status views and log lines of its nodes.
 
 use std::sync::mpsc;
 use std::thread;
@@ -43,7 +43,7 @@ pub(crate) fn describe(cluster: &Cluster) -> String {
     text
 }
 
-/// What a log says around it: by the time that a scenario fails, recovery has pushed that out of the last lines.
+/// The log lines around the last crash. By the time a scenario fails, recovery has pushed them out of the log's tail.
 fn last_crash(log: &str) -> Option<String> {
     let lines: Vec<&str> = log.lines().collect();
     let at = lines
@@ -52,7 +52,8 @@ fn last_crash(log: &str) -> Option<String> {
     Some(lines[at.saturating_sub(CRASH_LINES)..at].join("\n"))
 }
 
-/// Whether to go on asking, and the rows. Asked from a thread of its own: a server that is stuck must not keep us from telling what went wrong.
+/// Returns whether to go on querying this node, and the view's rows. The query runs in its own thread, so that a stuck
+/// server cannot block the report.
 fn status(node: &Node, database: &str, view: &str) -> (bool, String) {
     let (sender, receiver) = mpsc::channel();
     let (directory, port, name) = (node.directory.clone(), node.port, node.name.clone());

@@ -1,4 +1,4 @@
-//! What a scenario is, and what it gets to work with.
+//! The definition of a scenario, and the stage that gives it clusters and random numbers.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::{Install, PG_CTLCLUSTER, private_copy};
 use crate::runner::report;
 
-/// What a scenario cannot do without. Where it is missing the scenario is skipped, and says why.
+/// A prerequisite of a scenario. If it is missing, the scenario is skipped with the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     /// Namespaces or mounts.
@@ -141,7 +141,7 @@ impl Scenario {
     }
 }
 
-/// What a scenario plays on. Clusters live until the runner has told how it ended.
+/// The context of a running scenario. Its clusters exist until the runner has reported the outcome.
 #[derive(Debug)]
 pub(crate) struct Stage {
     pub(crate) name: &'static str,
@@ -157,7 +157,7 @@ pub(crate) struct Stage {
 
 impl Stage {
     pub(crate) fn new(scenario: &Scenario, install: &Arc<Install>, seed: u64, long: bool) -> Self {
-        // The same seed gives every scenario a stream of its own, whichever others run beside it.
+        // Each scenario derives its own random stream from the seed, independent of the other scenarios in the run.
         let own = scenario.name.bytes().fold(seed, |hash, byte| {
             hash.wrapping_mul(31).wrapping_add(u64::from(byte))
         });
@@ -186,7 +186,7 @@ impl Stage {
         Ok(cluster)
     }
 
-    /// The scenario is through with it: its servers end as soon as nobody holds it.
+    /// Releases a cluster. Its servers stop when the last reference is dropped.
     pub(crate) fn dismiss(&self, cluster: &Arc<Cluster>) {
         self.clusters
             .borrow_mut()
@@ -202,7 +202,7 @@ impl Stage {
         Ok(cluster)
     }
 
-    /// Something worth telling of a run that passed.
+    /// Records a measurement, which is printed if the scenario passes.
     pub(crate) fn measured(&self, what: String) {
         self.measured.borrow_mut().push(what);
     }

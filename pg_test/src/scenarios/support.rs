@@ -1,4 +1,4 @@
-//! What several families of scenarios ask of a cluster.
+//! Queries and assertions that several scenario families share.
 
 use std::time::Duration;
 
@@ -53,8 +53,9 @@ pub(crate) fn add_everywhere(cluster: &Cluster, set: &str, tables: &[&str]) -> R
     Ok(())
 }
 
-/// The tables end alike on all nodes, with the rows that wait for a unique value, and nothing is in quarantine. (Rows return a
-/// moment after their values are free. One that had returned, and waits again, may have forgotten its version in between.)
+/// Waits until the tables and their parked rows are identical on all nodes, and nothing is in quarantine. (Rows are
+/// unparked a moment after their values are free. A row that is parked a second time may have lost its version in
+/// between.)
 pub(crate) fn alike_in_the_end(cluster: &Cluster, tables: &[&str]) -> Result<()> {
     const WAITING: &str = "SELECT relation, \"row\" FROM ha.waiting_rows ORDER BY 1, 2";
     wait::until("all nodes have the same rows", PATIENCE, || {
@@ -162,7 +163,7 @@ pub(crate) fn refused(
     }
 }
 
-/// Everything that a refused call could have left behind on a server.
+/// Everything that a rejected call could have left behind on a server.
 const LEFTOVERS: &str = "SELECT
     (SELECT count(*) FROM pg_replication_slots) AS slots,
     (SELECT count(*) FROM pg_replication_origin) AS origins,
@@ -171,7 +172,7 @@ const LEFTOVERS: &str = "SELECT
     (SELECT count(*) FROM ha.replication_sets) AS sets,
     (SELECT count(*) FROM ha.replication_set_tables) AS set_tables";
 
-/// What is there now; `left_nothing` compares with it later.
+/// The server's current objects, for a later comparison by `left_nothing`.
 pub(crate) fn inventory(node: &Node, database: &str) -> Result<String> {
     Ok(sql::show(&node.rows(database, LEFTOVERS)?))
 }

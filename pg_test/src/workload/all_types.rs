@@ -440,7 +440,7 @@ const SAMPLES: &[Sample] = &[
     sample("ean13", "ean13", KEY, &["978-0-393-04002-9"]),
 ];
 
-/// What all types need, apart from those that differ between the nodes.
+/// Definitions that all types need, apart from those that differ between the nodes.
 const COMMON: &str = "
     CREATE FUNCTION every.only(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1';
     CREATE TABLE every.numbered (id int);
@@ -457,7 +457,7 @@ const COMMON: &str = "
         bin bytea, d date, tz timetz, ts timestamp, tstz timestamptz, iv interval, bits varbit, j jsonb, x xml, v tsvector,
         p point, ip inet, r daterange, reg regclass, arr int[], tstzs timestamptz[]);";
 
-/// Schema and types; alike by name, made in another way on each of two nodes.
+/// Schema and types, with the same names but created differently on each of two nodes.
 fn types(variant: usize) -> String {
     let mut script = String::from(
         "CREATE SCHEMA every; CREATE ROLE every_role;
@@ -596,7 +596,7 @@ pub(crate) fn fill_tables(node: &Node, database: &str, first: usize, tables: &[S
     Ok(())
 }
 
-/// Updates beside the values, updates of the values, and deletes, in all tables; for rows numbered from `first` on.
+/// Updates of other columns, updates of the values, and deletes, in all tables; for rows numbered from `first` on.
 pub(crate) fn change(node: &Node, database: &str, first: usize) -> Result<()> {
     let mut session = node.session(database)?;
     session.exec(USUAL)?;

@@ -1,9 +1,9 @@
-//! A client of a group, as a user's program would be one: a connection string with all members and
-//! `target_session_attrs=read-write`, a row every few milliseconds, and a time after which it tries elsewhere. It
-//! remembers what was acknowledged to it, by whom, when and in which epoch.
+//! A client of a group that behaves like an application: a connection string with all members and
+//! `target_session_attrs=read-write`, a row every few milliseconds, and a timeout after which it reconnects. It records
+//! each acknowledged row with the node, the time and the epoch.
 //!
-//! Beside it each member has a client that knows no other: whoever is cut off from the others alone still has somebody who
-//! would take its word.
+//! Each member also has a single-host client, so that a primary that is cut off only from the other members still gets
+//! writes that it could wrongly acknowledge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +22,7 @@ use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, PATIENCE, Probe};
 
-/// With each row the server says who it is, its epoch, and where its WAL ends.
+/// With each row the server returns its name, its epoch and its WAL position.
 const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
     (SELECT node_name::text FROM ha.node_states() WHERE is_local),
     (SELECT epoch FROM ha.node_states() WHERE is_local),
@@ -31,9 +31,9 @@ const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
 /// How long a member may take to accept a connection, or a row.
 const PATIENCE_OF_CLIENT: Duration = Duration::from_millis(700);
 const PAUSE: Duration = Duration::from_millis(5);
-/// Before connecting again where nobody accepted writes.
+/// The pause before reconnecting after no member accepted writes.
 const PAUSE_OF_REFUSED: Duration = Duration::from_millis(25);
-/// Of those who know one member alone, which mostly refuses.
+/// The pause of a single-host client, whose member usually rejects writes.
 const PAUSE_OF_ONE: Duration = Duration::from_millis(50);
 
 /// A row that a server said was committed.
@@ -44,7 +44,7 @@ struct Acknowledgement {
     epoch: i64,
     /// The end of the WAL as the row was written.
     position: i64,
-    /// When it was sent, and when the answer came.
+    /// When the row was sent, and when the reply arrived.
     sent: Instant,
     at: Instant,
 }
@@ -52,9 +52,9 @@ struct Acknowledgement {
 #[derive(Debug, Default)]
 struct Seen {
     acknowledged: Vec<Acknowledgement>,
-    /// How many of them were the client's who knows all members.
+    /// How many of them belong to the multi-host client.
     count: usize,
-    /// The longest time between two of those, and when the last one came.
+    /// The longest time between two of those, and the time of the last one.
     longest_gap: Duration,
     last: Option<Instant>,
 }
@@ -66,7 +66,7 @@ struct Shared {
     seen: Mutex<Seen>,
 }
 
-/// The clients. A server that does not answer in time is given up, but what it acknowledges later is remembered too.
+/// The clients. A server that does not respond in time is abandoned, but its late acknowledgements are recorded too.
 #[derive(Debug)]
 pub(crate) struct Writer {
     shared: Arc<Shared>,
@@ -104,7 +104,7 @@ impl Writer {
         look(&mut self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// How many rows were acknowledged to the client who knows all members.
+    /// The number of rows acknowledged to the multi-host client.
     pub(crate) fn acknowledged(&self) -> usize {
         self.with(|seen| seen.count)
     }
@@ -173,8 +173,9 @@ impl Drop for Writer {
     }
 }
 
-/// An epoch is one node's, and nobody acknowledges in an epoch what was sent after somebody had acknowledged in a later
-/// one. (What was sent earlier may be answered late: by a server that was stopped as it was about to.)
+/// Checks that each epoch has one node, and that no row is acknowledged in an epoch if it was sent after an
+/// acknowledgement in a later epoch. (A row sent earlier may be acknowledged late, by a server that was frozen just
+/// before its reply.)
 fn one_after_the_other(acknowledged: &[Acknowledgement]) -> Result<()> {
     let mut first: BTreeMap<i64, &Acknowledgement> = BTreeMap::new();
     for row in acknowledged {
@@ -240,7 +241,7 @@ fn nothing_missing(acknowledged: &[Acknowledgement], there: &BTreeSet<i64>, byte
     Ok(())
 }
 
-/// Who writes, and to whom.
+/// The configuration of one client.
 #[derive(Debug, Clone)]
 struct Client {
     /// They are tried in turn.
@@ -289,7 +290,7 @@ fn run(shared: &Arc<Shared>, client: &Client) {
         let (writer, connection_string) = (Arc::clone(shared), connection_string.clone());
         let of = client.clone();
         thread::spawn(move || {
-            // The server refused, or is gone: whoever waits for signs sees the end of them.
+            // The server rejected the write or is gone. The waiting thread sees the progress signals end.
             let _ended = write_through(&writer, &of, &connection_string, &alive);
         });
         let connected = signs.recv_timeout(PATIENCE_OF_CLIENT).is_ok();
@@ -298,7 +299,7 @@ fn run(shared: &Arc<Shared>, client: &Client) {
             last_session = Instant::now();
             client.pause
         } else if client.knows_all {
-            // Each try costs every member a process. Whoever accepts writes meanwhile has its own client.
+            // Each attempt costs every member a process. A member that accepts writes meanwhile has its own client.
             PAUSE_OF_REFUSED.max(last_session.elapsed() / 10)
         } else {
             PAUSE_OF_ONE
@@ -306,7 +307,7 @@ fn run(shared: &Arc<Shared>, client: &Client) {
     }
 }
 
-/// Writes until the session fails, or nobody waits for its signs of life any more.
+/// Writes until the session fails, or no thread waits for its progress signals any more.
 fn write_through(
     shared: &Shared,
     client: &Client,
@@ -318,7 +319,8 @@ fn write_through(
     let statement = session.prepare(INSERT)?;
     while !shared.stop.load(Ordering::Relaxed) {
         let acknowledgement = match write(shared, &mut session, &statement) {
-            // Who knows no other member asks this one again. A new session for each try would cost it more than the answer.
+            // A single-host client retries in the same session. A new session per attempt would cost the member more
+            // than the statement.
             Err(error) if !client.knows_all && is_read_only(&error) => {
                 alive.send(())?;
                 wait::pause(client.pause);

@@ -1,5 +1,5 @@
-//! Load: TPC-B in the pgbench schema, by pgbench where there is one and by a Rust writer that remembers what the
-//! server acknowledged.
+//! The TPC-B workload in the pgbench schema, run by pgbench if it is available and by a Rust writer that records the
+//! acknowledged transactions.
 
 use std::path::Path;
 use std::process::Command;
@@ -75,7 +75,7 @@ pub(crate) struct Schema {
 }
 
 impl Schema {
-    /// What `pgbench -i` makes.
+    /// The schema that `pgbench -i` creates.
     pub(crate) fn pgbench(scale: u64) -> Self {
         Self {
             scale,
@@ -183,7 +183,7 @@ pub(crate) fn pgbench(
         .ok_or_else(|| anyhow!("no count of transactions in: {output}"))
 }
 
-/// What a writer knows at its end.
+/// A writer's final results.
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     /// Numbers of the transactions whose commit the server acknowledged.
@@ -194,8 +194,8 @@ pub(crate) struct Account {
     pub(crate) errors: Vec<String>,
 }
 
-/// A TPC-B client on a share of the branches that survives its server. Each transaction has a number, which
-/// stands in the history row's filler as `<node>:<number>`.
+/// A TPC-B client on a share of the branches that survives its server. Each transaction has a number, which is stored
+/// in the history row's filler as `<node>:<number>`.
 #[derive(Debug)]
 pub(crate) struct Writer {
     stop: Arc<AtomicBool>,
@@ -335,8 +335,8 @@ fn is_shutdown(sqlstate: &str) -> bool {
     sqlstate.starts_with("57P") || sqlstate.starts_with("08")
 }
 
-/// Every acknowledged transaction is on this node exactly once, none exists that nobody sent, and the balances
-/// add up to the history.
+/// Checks that every acknowledged transaction is on this node exactly once, that every transaction there was sent, and
+/// that the balances add up to the history.
 pub(crate) fn audit(node: &Node, database: &str, label: &str, account: &Account) -> Result<()> {
     let sql = format!(
         "SELECT split_part(filler, ':', 2)::bigint FROM pgbench_history WHERE filler LIKE '{label}:%'"

@@ -1,4 +1,4 @@
-//! `--parts idle`: what pg_ha's processes cost when nothing happens, on a node by itself and on the members of a group.
+//! The idle benchmark (`--parts idle`): CPU use of pg_ha's processes on a single node and on the members of a group.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::process::ServerUser;
 use crate::server::Prefix;
 
 const LENGTH: Duration = Duration::from_secs(60);
-/// What starting leaves to do is over by then.
+/// Startup work has finished after this time.
 const SETTLING: Duration = Duration::from_secs(10);
 
 /// It has no database, so that pg_stat_activity does not show it.

@@ -1,4 +1,4 @@
-//! The kinds of replication that are compared, and what each wants to hear.
+//! The kinds of replication that are compared, and the commands that set each one up.
 
 use anyhow::{Result, bail};
 
@@ -30,7 +30,7 @@ impl Kind {
             .ok_or_else(|| anyhow::anyhow!("bench-peers knows native, pglogical and pg_ha, not {name:?}"))
     }
 
-    /// What its servers need beyond what all have.
+    /// The settings that this kind needs in addition to the common ones.
     pub(super) fn settings(self) -> &'static str {
         match self {
             Self::Native => "",

@@ -1,4 +1,5 @@
-//! How long after its commit was acknowledged a row is visible on the subscriber, at a hundred transactions a second.
+//! The latency benchmark: time from an acknowledged commit until the row is visible on the subscriber, at a hundred
+//! transactions a second.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Peak memory of running processes: their anonymous pages, which leave shared buffers out. The kernel keeps no peak of
-//! those, so they are looked at every 20 ms.
+//! Peak memory of running processes: their anonymous pages, which exclude shared buffers. The kernel keeps no peak of
+//! those, so they are sampled every 20 ms.
 
 use std::fs;
 use std::sync::Arc;

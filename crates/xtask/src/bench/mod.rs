@@ -1,12 +1,12 @@
-//! `cargo bench-peers`: what replication costs and how fast it is, by native logical replication, by pglogical and by
-//! pg_ha, in turn and on the same machine. Ratios are what counts; seconds differ from machine to machine.
+//! The benchmarks (`cargo bench-peers`): cost and speed of native logical replication, pglogical and pg_ha, measured
+//! alternately on the same machine. Compare ratios, because absolute times depend on the machine.
 //!
-//! `--parts drain,inserts,…` runs some of the workloads, `--only native,pg_ha` compares some of the kinds, `--rounds N`,
-//! `--write` puts the tables into docs/benchmarks.md.
+//! `--parts drain,inserts,…` selects workloads, `--only native,pg_ha` selects kinds, `--rounds N` sets the number of
+//! rounds, and `--write` puts the tables into docs/benchmarks.md.
 //!
-//! Three more parts run only when they are named: `failover` (against Patroni and pg_auto_failover), `overhead` (what the
-//! extension costs a server's own sessions) and `idle` (what its processes cost when nothing happens). `--jobs N` lets
-//! so many groups of Patroni and pg_auto_failover wait for their time-outs side by side.
+//! Three more parts run only when they are named: `failover` (against Patroni and pg_auto_failover), `overhead` (the
+//! extension's cost for a server's own sessions) and `idle` (CPU use of its idle processes). `--jobs N` runs N groups
+//! of Patroni and pg_auto_failover in parallel, since they mostly wait for timeouts.
 
 mod copy;
 mod cpu;
@@ -43,7 +43,7 @@ const TRANSACTIONS: usize = 60_000;
 /// After so long without the rows something is broken.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// What one run of a workload found, in the order of the workload's columns.
+/// The results of one run of a workload, in the order of the workload's columns.
 #[derive(Debug, Clone, PartialEq)]
 struct Measure(Vec<f64>);
 

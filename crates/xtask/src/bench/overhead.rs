@@ -1,5 +1,6 @@
-//! `--parts overhead`: what the commit fence and the workers cost a server's own sessions. pgbench's TPC-B runs in turn on
-//! a server without the extension and on a node of pg_ha, each alone and with two standbys.
+//! The overhead benchmark (`--parts overhead`): the cost of the commit fence and the workers for a server's own
+//! sessions. pgbench's TPC-B alternates between a server without the extension and a pg_ha node, each alone and with
+//! two standbys.
 
 use std::path::Path;
 
@@ -18,7 +19,7 @@ const TRANSACTIONS: usize = 10_000;
 const CLIENTS: usize = 2;
 const PORT: u16 = 7700;
 
-/// What happens now and then of itself must not happen to one of them only.
+/// Periodic background work must not hit only one of the compared servers.
 const SETTINGS: &str = "autovacuum = off\nmax_wal_size = 16GB\ncheckpoint_timeout = 1h\n";
 
 struct Subject {
@@ -29,7 +30,7 @@ struct Subject {
     runs: Vec<(f64, f64)>,
 }
 
-/// What is measured, in pairs: without the extension, and with it.
+/// The measured configurations, in pairs: without the extension, and with it.
 fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<Subject>> {
     let start = |name: &str, settings: &str| -> Result<Instance> {
         let mut server = Instance::create(prefix, user, directory, name, settings)?;
@@ -105,7 +106,7 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
         .collect()
 }
 
-/// Nothing that a run has left to do falls into the next one.
+/// Finishes a run's deferred work, so that it does not affect the next run.
 fn rest(subject: &Subject) -> Result<()> {
     let replayed = format!(
         "SELECT count(*) = {} FROM pg_stat_replication WHERE sync_state = 'quorum' AND replay_lsn >= '{}'",
@@ -128,7 +129,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
     for round in 0..rounds {
         let mut step = Step::begin(&format!("round {}", round + 1));
         for index in 0..subjects.len() {
-            // Whoever goes second in a pair finds a warmer machine.
+            // Alternate the order: the second of a pair finds a warmer machine.
             let subject = &mut subjects[index ^ (round % 2)];
             step.progress(subject.name);
             let server = &subject.servers[0];

@@ -1,4 +1,4 @@
-//! Medians, ratios, the machine, and docs/benchmarks.md.
+//! The benchmark report: medians, ratios, the hardware description, and their sections in docs/benchmarks.md.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -76,7 +76,7 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
     }
 }
 
-/// What the figures were taken on.
+/// Describes the hardware and software on which the figures were measured.
 pub(super) fn machine(version: &str) -> Result<String> {
     let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = processors

@@ -1,6 +1,5 @@
-//! One psql that stays connected and is asked again and again: starting one per question would be measured too,
-//! and a loop inside the server would hold a snapshot, which keeps dead rows alive and slows the applier down
-//! (sevenfold, in this benchmark).
+//! A persistent psql session for polling. Starting one psql per query would be measured too. A loop inside the server
+//! would hold a snapshot, which keeps dead tuples and slows the applier down (sevenfold, in this benchmark).
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};

@@ -1,4 +1,4 @@
-//! The three nodes: made, connected, loaded, compared.
+//! The demo's three-node cluster: creation, subscriptions, load and comparison.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;

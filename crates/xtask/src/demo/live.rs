@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::cluster::{Cluster, DATABASE};
 use crate::console;
 
-/// What one look at a node shows. History rows tell who wrote them by their branch.
+/// One sample of a node's state. The branch of a history row identifies the node that wrote it.
 struct Look {
     at: Instant,
     state: String,

@@ -1,4 +1,4 @@
-//! `cargo demo`, on loopback, in two acts: three nodes that all take writes, and a look at how they agree; then a primary
+//! The demo (`cargo demo`), in two parts on loopback: three nodes that all accept writes and converge; then a primary
 //! with two standbys that is killed under load.
 
 mod cluster;
@@ -69,7 +69,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
             "\nThe servers stay, in {}. `cargo demo down` removes them.",
             kept.display()
         );
-        // From here on the file is the only way back to them.
+        // From here on, only the state file records these servers.
         debug_assert!(state.exists());
     } else {
         say!(

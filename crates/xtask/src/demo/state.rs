@@ -1,4 +1,4 @@
-//! The way back to a cluster that `--keep` left running.
+//! The state file that records a cluster which `--keep` left running.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ fn read() -> Result<Option<(PathBuf, Vec<PathBuf>)>> {
     Ok(Some((directory, servers)))
 }
 
-/// The directory of a kept cluster of which a server is alive. What is left of a dead one is removed.
+/// The directory of a kept cluster that has a running server. The files of a stopped cluster are removed.
 pub(super) fn running() -> Result<Option<PathBuf>> {
     let Some((directory, servers)) = read()? else {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! The second act: a primary with two standbys under load. The primary is killed, another one takes over, the old one
-//! comes back.
+//! The failover demo: a primary with two standbys under load. The primary is killed, a standby is promoted, and the old
+//! primary rejoins.
 
 use std::path::Path;
 use std::thread::sleep;
@@ -16,7 +16,7 @@ use crate::server::Prefix;
 use crate::writer::{self, Writer};
 
 const MEMBERS: usize = 3;
-/// For how long one looks at what has changed before the next thing happens.
+/// How long a new state is displayed before the next phase begins.
 const LOOK: Duration = Duration::from_secs(4);
 /// After so long something is broken.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -50,7 +50,7 @@ pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Res
     Ok(group)
 }
 
-/// What happens, one after the other.
+/// The phases of the demo, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scene {
     Writing,

@@ -1,6 +1,6 @@
-//! Where a version of PostgreSQL comes from: the host's packages, another Debian release's packages with their
-//! own C library, or a pinned archive. Whatever the source, the result is the same: server files that can be
-//! copied to a private prefix and run there, and a `pg_config` to build against.
+//! Sources of PostgreSQL versions: the host's packages, another Debian release's packages with their own C library, or
+//! a pinned archive. Each source yields server files that can be copied to a private prefix and run there, and a
+//! `pg_config` to build against.
 
 mod release;
 mod wheel;

@@ -38,7 +38,7 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     prerequisites::install(prerequisites::OTHER_RELEASE)?;
     let mut step = Step::begin(&format!("fetching PostgreSQL {major} ({origin})"));
     layout::make_readable(&layout::cache()?.join("servers"))?;
-    // Built beside its place and renamed, so that an interrupted run leaves nothing that looks finished.
+    // Built under a temporary name and renamed, so that an interrupted run leaves nothing that looks finished.
     let partial = layout::cache()?.join(format!(
         "servers/{major}-{codename}.partial-{}",
         std::process::id()

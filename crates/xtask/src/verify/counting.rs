@@ -1,15 +1,15 @@
-//! What the lines of a test runner tell: how many passed, and which failed for what reason.
+//! A parser of test runner output: the number of passed tests, and the failures with their reasons.
 
 use super::Tally;
 use crate::console::clipped;
 
-/// Of each failure for the end of the report; the whole story stands where the part ended.
+/// Lines per failure in the final report. The full text is printed when the part ends.
 const SUMMARY_LINES: usize = 8;
 const SUMMARY_WIDTH: usize = 300;
-/// Of each failure's whole story.
+/// Maximum lines of a failure's full text.
 const STORY_LINES: usize = 250;
 
-/// How a program's lines tell its tests.
+/// The format in which a program reports its tests.
 #[derive(Clone, Copy)]
 pub(super) enum Counting {
     Nothing,
@@ -107,7 +107,7 @@ impl Counter {
     }
 }
 
-/// The name, and the reason: what stands between the scenario's own story and the description of its servers.
+/// The name and the reason of a failure: the lines between the scenario's story and the description of its servers.
 fn summary(story: &[String]) -> String {
     let name = story
         .first()

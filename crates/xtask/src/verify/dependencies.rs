@@ -1,6 +1,6 @@
-//! What we depend on, against the policy in `deny.toml`: licences, banned crates, sources. The file has cargo-deny's
-//! format, so that cargo-deny can be run on it too; reading it here spares a fresh machine several minutes of
-//! building cargo-deny. Advisories need a database from the network and are left to cargo-deny.
+//! The dependency check against the policy in `deny.toml`: licences, banned crates, sources. The file has cargo-deny's
+//! format, so that cargo-deny can be run on it too; reading it here spares a fresh machine several minutes of building
+//! cargo-deny. Advisories need a database from the network and are left to cargo-deny.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,7 +29,7 @@ struct Ban {
 
 struct Dependency {
     name: String,
-    /// Who depends on it directly.
+    /// The packages that depend on it directly.
     dependents: Vec<String>,
     version: String,
     licence: Option<String>,
@@ -215,7 +215,7 @@ impl Policy {
     }
 }
 
-/// Whether an SPDX expression can be met with allowed licences. `/` is an old way to write OR.
+/// Whether allowed licences satisfy an SPDX expression. `/` is an old spelling of OR.
 fn satisfied(expression: &str, allowed: &dyn Fn(&str) -> bool) -> bool {
     let spaced = expression
         .replace('/', " OR ")

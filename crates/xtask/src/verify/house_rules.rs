@@ -12,7 +12,7 @@ use super::source_text::{has_word, mask};
 /// A newcomer should not have to scroll for minutes.
 const LONGEST_FILE: usize = 700;
 
-/// What would give a pure crate a socket, a clock, a thread, a file or randomness.
+/// Names that would give a pure crate a socket, a clock, a thread, a file or randomness.
 const IMPURE: &[&str] = &[
     "std::net",
     "std::thread",

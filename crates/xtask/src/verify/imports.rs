@@ -2,7 +2,7 @@
 
 use super::source_text::mask;
 
-/// What every feature may use.
+/// The subjects that every feature may use.
 const BASE: &[&str] = &["pg", "guc", "shmem", "node"];
 const CATALOG: &str = "logical::catalog";
 const CLOCK: &str = "logical::clock";

@@ -21,7 +21,7 @@ use crate::server::{self, Major};
 use parts::Run;
 use scenarios::Selection;
 
-/// What a part has to tell: tests counted one by one, and a sentence for the table.
+/// The results of a part: test counts, and a note for the table.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Tally {
     pub(crate) passed: usize,
@@ -64,7 +64,7 @@ impl Tier {
     }
 }
 
-/// What a run checks on one version of the server, besides building for it.
+/// The checks that run on one server version, in addition to the build.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct VersionPlan {
     major: Major,

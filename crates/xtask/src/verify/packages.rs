@@ -1,5 +1,5 @@
-//! What the workspace's packages may depend on: the pure ones on almost nothing, those that look from outside on
-//! nothing of the extension's.
+//! Dependency rules for the workspace's packages: pure crates use almost nothing, and the black-box tools use none of
+//! the extension's crates.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::process;
 
-/// What a pure crate may depend on: data structures, error enums, codecs. Nothing that reaches outside.
+/// The allowed dependencies of a pure crate: data structures, error enums, codecs. None of them does I/O.
 const PURE_MAY_USE: &[&str] = &[
     "pg_ha_model",
     "thiserror",

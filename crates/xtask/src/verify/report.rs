@@ -1,4 +1,4 @@
-//! The table at the end, and the counts.
+//! The final report of a verification: the table of parts, and the test counts.
 
 use super::{Tally, Verdict};
 use crate::console;

@@ -61,7 +61,7 @@ impl Run {
                 let skipped = tally.skipped.join("\n");
                 Verdict::Failed(tally, format!("no scenario ran\n{skipped}"))
             }
-            // What could not run is not verified.
+            // A skipped scenario does not count as verified.
             Verdict::Passed(tally) if !tally.skipped.is_empty() && !major.optional() => {
                 let skipped = tally.skipped.join("\n");
                 Verdict::Failed(tally, format!("these scenarios could not run:\n{skipped}"))

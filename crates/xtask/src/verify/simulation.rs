@@ -1,4 +1,5 @@
-//! The simulation part: seeded histories of tables and of groups. It needs no server and runs beside the builds.
+//! The simulation part: seeded histories of tables and of groups. It needs no server and runs in parallel with the
+//! builds.
 
 use std::thread::{self, JoinHandle};
 use std::time::Instant;

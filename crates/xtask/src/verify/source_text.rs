@@ -1,5 +1,4 @@
-//! Rust source with what is not code blanked out, line by line, so that a scan does not trip over words in
-//! comments and strings.
+//! Masking of comments and strings in Rust source, line by line, so that a scan matches only code.
 
 pub(crate) struct Masked {
     /// Comments blanked, strings kept.
@@ -124,7 +123,7 @@ fn character_literal(characters: &[char], index: usize) -> usize {
     }
 }
 
-/// Whether `word` stands in the line by itself, not as part of a longer name.
+/// Whether `word` occurs in the line by itself, not as part of a longer name.
 pub(crate) fn has_word(line: &str, word: &str) -> bool {
     let part_of_name = |character: Option<char>| character.is_some_and(|c| c.is_alphanumeric() || c == '_');
     line.match_indices(word).any(|(start, _)| {

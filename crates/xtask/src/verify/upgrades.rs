@@ -1,5 +1,5 @@
-//! The chain of SQL scripts: from every version that a user may have, one way leads to the current one; and what
-//! was released never changes.
+//! Checks of the SQL scripts: one upgrade path leads from every released version to the current one, and released files
+//! never change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -54,7 +54,7 @@ fn default_version(control: &str) -> Option<String> {
     })
 }
 
-/// What is wrong with a set of script names.
+/// The problems in a set of script names.
 fn chain(scripts: &[String], current: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut install = BTreeSet::new();

@@ -1,5 +1,5 @@
-//! Failure story: somebody drops the database or the extension, or a transaction around a call is rolled back; and
-//! what is left is a slot that keeps WAL for ever, a worker in a restart loop, or a server that hangs.
+//! Failure story: the database or the extension is dropped, or a transaction around a call is rolled back. That leaves
+//! a slot that retains WAL for ever, a worker in a restart loop, or a server that hangs.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ fn crash(stage: &Stage) -> Result<()> {
     two.kill_server()?;
     two.start()?;
     left_nothing(two, &cluster.database, &before_two)?;
-    // What n2 had noted before it died is undone in the background.
+    // The pending cleanup that n2 recorded before its crash runs in the background.
     left_nothing_within(one, &cluster.database, &before_one, PATIENCE)
 }
 
@@ -147,7 +147,7 @@ fn drop_database(stage: &Stage) -> Result<()> {
             }
         }
     }
-    // The way out that the hint gave.
+    // Follow the hint.
     way_out(&cluster)?;
     two.exec("postgres", &format!("DROP DATABASE {}", cluster.database))?;
     quiet(two)

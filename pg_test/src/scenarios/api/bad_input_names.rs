@@ -94,7 +94,7 @@ fn names(stage: &Stage) -> Result<()> {
     let elsewhere = format!("SELECT ha.node_create('again', {})", literal(&one.dsn("second")));
     refused(one, "second", &elsewhere, &["42710", "55000"], &["n1", database])?;
 
-    // n2 takes the number, then the name, of n1; they find out when they meet.
+    // n2 takes the id, then the name, of n1. Subscribing detects the clash.
     let subscribe = |to: &Node| format!("SELECT ha.sub_create('s', {})", literal(&to.dsn(database)));
     two.exec(database, &create(two, "n2|, node_id => 1"))?;
     refused_cleanly(two, database, &subscribe(one), TAKEN, &["node_id"])?;
@@ -238,7 +238,7 @@ fn relations(stage: &Stage) -> Result<()> {
         wrong_kind,
         &["a_temporary", "temporary"],
     )?;
-    // What the cast to regclass refuses is PostgreSQL's own answer; an oid reaches us.
+    // PostgreSQL itself rejects a bad cast to regclass; a numeric OID reaches pg_ha.
     refused_cleanly(
         node,
         database,

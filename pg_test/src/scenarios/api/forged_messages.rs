@@ -1,5 +1,5 @@
-//! Failure story: somebody who may only connect writes messages into the WAL that look like pg_ha's, and subscribers act upon
-//! them: they stop taking a table's changes, set sequences, or the slot's process dies of them again and again.
+//! Failure story: an unprivileged role writes WAL messages that look like pg_ha's, and subscribers act on them: they
+//! stop applying a table's changes or set sequences, or the walsender fails on them repeatedly.
 
 use anyhow::{Result, ensure};
 
@@ -211,7 +211,7 @@ fn run(stage: &Stage) -> Result<()> {
             ))?;
         }
     }
-    // What is taken for the value before an update.
+    // A forged pre-image message.
     let note = format!("decode(lpad(to_hex({oid}), 8, '0') || repeat('ff', 60), 'hex')");
     anybody.exec(&format!(
         "BEGIN; SELECT pg_logical_emit_message(true, 'pg_ha.note', {note}); UPDATE t SET n = 2, tags = '{{2}}'; COMMIT"

@@ -1,5 +1,5 @@
-//! Failure story: it only works as superuser with trust. With SCRAM, TLS and a role that has no more than it needs,
-//! links are refused, run unencrypted, or the password shows up where others read it.
+//! Failure story: replication works only as superuser with trust. With SCRAM, TLS and a least-privilege role,
+//! connections are rejected or unencrypted, or the password is visible to other users.
 
 use std::fs;
 use std::path::PathBuf;
@@ -97,7 +97,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     no_secret_in_logs(&cluster)
 }
 
-/// The password on n1 changes: n2 is told once, and its subscription connects with the new one.
+/// The password on n1 changes: n2 gets the new DSN once, and its subscription connects with it.
 fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let password = format!("{SECRET}-2");
@@ -105,7 +105,7 @@ fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let new = literal(&dsn(stage, cluster, one, &password));
     let tell = format!("SELECT ha.node_set('n1', 'dsn', {new})");
     one.exec(&cluster.database, &tell)?;
-    // By then n2 has heard of it through the stream, and its subscription has another string than n1 has there.
+    // By then n2 has received the change through the stream, and its subscription's DSN differs from n1's entry there.
     let heard = format!("SELECT dsn = {new} FROM ha.node_catalog WHERE node_name = 'n1'");
     await_value(two, cluster, &heard, "t")?;
     two.exec(&cluster.database, &tell)?;

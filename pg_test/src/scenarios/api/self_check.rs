@@ -1,6 +1,6 @@
-//! Failure story: a fault that does not bite. A cut that lets packets through, a clock that is right after all
-//! or a disk that is never full would make every scenario built on it pass, whatever the extension does. These
-//! run on any server, with or without pg_ha.
+//! Failure story: an injected fault has no effect. A cut that lets packets through, a clock that is right after all or
+//! a disk that is never full would make every scenario built on it pass, whatever the extension does. These checks run
+//! on any server, with or without pg_ha.
 
 use std::time::{Duration, Instant};
 
@@ -162,7 +162,7 @@ fn network(stage: &Stage) -> Result<()> {
     );
     network.heal()?;
     ensure!(reaches(one, two)?, "n1 does not reach n2 after healing");
-    // One way is enough to stop TCP, and only between these two.
+    // A cut in one direction is enough to stop TCP, and affects only these two nodes.
     network.cut(2, 1, Direction::OneWay)?;
     ensure!(!reaches(one, two)?, "n1 reaches n2 although answers are cut");
     network.heal()?;

@@ -1,6 +1,5 @@
-//! Failure story: the first thing anybody tries does not work. Three servers, the pgbench tables, a mesh of
-//! subscriptions, writers on all three; and then rows differ, changes run in circles, or the status views say
-//! something else than what is there.
+//! Failure story: a new user's first attempt fails. With three servers, the pgbench tables, a mesh of subscriptions and
+//! writers on all three, rows differ, changes loop, or the status views are wrong.
 
 use std::thread;
 
@@ -156,7 +155,7 @@ fn conclude(cluster: &Cluster, committed: &[u64]) -> Result<()> {
         );
     }
     wait_no_lag(cluster)?;
-    // No loops: what came through a subscription is what the provider's own writers did, nothing more.
+    // No loops: each subscription delivered exactly the changes of its provider's own writers.
     for (from, to) in cluster.pairs() {
         let name = Cluster::subscription_name(from, to);
         let applied = counter(cluster, to, &name, ROWS_APPLIED)?;

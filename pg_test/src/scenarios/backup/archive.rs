@@ -1,5 +1,5 @@
-//! Failure story: the primary changes, and nobody takes over its archive or the slots of its backup tools. A restore
-//! then finishes normally and lacks rows.
+//! Failure story: the primary changes, and the new one does not take over its archive or the slots of its backup tools.
+//! A restore then finishes normally and lacks rows.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,5 @@
-//! Failure story: a server's clock is behind what it has seen, and what is written there loses against what it was made
-//! from; or the clock is set back, and so are the versions of rows.
+//! Failure story: a server's clock is behind the changes that it has applied, so a local update loses against the
+//! version that it replaced; or the clock steps backwards, and row versions with it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,7 +79,7 @@ fn behind(stage: &Stage) -> Result<()> {
     two.exec(db, "UPDATE t SET v = 'n2' WHERE id < 5")?;
     cluster.sync(2, 1)?;
     cluster.sync(2, 3)?;
-    // Reading goes on, writing does not, in whatever way.
+    // Reads continue, and every kind of write fails.
     one.exec(
         db,
         "SELECT count(*) FROM t; CREATE TEMP TABLE gone (id int) ON COMMIT DROP; ROLLBACK",
@@ -99,10 +99,10 @@ fn behind(stage: &Stage) -> Result<()> {
         found == "f | t | at most 500 ms behind (ha.max_clock_skew)",
         "ha.doctor() says {found}"
     );
-    // What is applied bears its own time and does not wait.
+    // An applied change has its own commit time and does not wait.
     two.exec(db, "UPDATE t SET v = 'again' WHERE id = 4")?;
     cluster.sync(2, 1)?;
-    // Who waits is newer.
+    // A commit that waits for the clock is newer.
     let started = Instant::now();
     one.exec(
         db,
@@ -119,7 +119,7 @@ fn behind(stage: &Stage) -> Result<()> {
     ensure!(won == "n1 again", "{won} won");
     // The prepared one can commit again, and is newer, too.
     one.exec(db, "COMMIT PREPARED 'p'")?;
-    // Who will not wait may go below, and is told.
+    // With `warn` a commit may go below the floor, and gets a warning.
     two.exec(db, "UPDATE t SET v = 'n2' WHERE id = 2")?;
     cluster.sync(2, 3)?;
     three.exec(
@@ -164,7 +164,7 @@ fn set_back(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
-    // What was applied counts as what was written: of a node that is ahead, also after a crash.
+    // Applied changes from a node that is ahead raise the floor like local ones, also after a crash.
     clock.set(60.0)?;
     one.exec(db, "INSERT INTO t VALUES (3, 'ahead')")?;
     cluster.sync(1, 2)?;

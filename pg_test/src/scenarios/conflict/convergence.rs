@@ -1,5 +1,5 @@
-//! Failure stories that every node-by-node replication knows: changes of one row meet in another order on each node, and
-//! the nodes end up different. By the numbers that they have in the documentation of the rule's tests.
+//! Failure stories common to multi-master replication: changes of one row arrive in a different order on each node, and
+//! the nodes diverge. The case numbers are those of docs/internals/verification.md.
 
 use std::sync::Arc;
 
@@ -153,7 +153,7 @@ impl Three {
         self.0.sync_all()
     }
 
-    /// What all nodes have to hold.
+    /// Checks that all nodes hold these rows.
     fn holds(&self, wanted: &str) -> Result<()> {
         compare::identical(&self.0, &["t"])?;
         let sql = "SELECT string_agg(id || '=' || v, ' ' ORDER BY id) FROM t";
@@ -168,7 +168,7 @@ impl Three {
         Ok(())
     }
 
-    /// The types of conflicts that a node has told of.
+    /// Checks the conflict types that a node has reported.
     fn told(&self, number: usize, wanted: &str) -> Result<()> {
         let sql =
             "SELECT string_agg(conflict_type || ' ' || resolution, ', ' ORDER BY conflict_type, resolution)
@@ -215,7 +215,7 @@ fn delete_and_update(stage: &Stage) -> Result<()> {
     nodes.on(3, "DELETE FROM t WHERE id IN (2, 3)")?;
     nodes.heal_all()?;
     nodes.holds("1=late")?;
-    // Whichever change comes first: whoever deleted is told of the update, and of the other's delete.
+    // In either order, a node that deleted the row reports the update and the other node's delete.
     for (number, wanted) in [
         (1, "update_deleted apply_remote"),
         (1, "delete_missing skip"),
@@ -265,8 +265,8 @@ fn update_before_insert(stage: &Stage) -> Result<()> {
     nodes.nobody_told()
 }
 
-/// The stream brings a commit as soon as it is in the provider's WAL, and sessions there see it once it is acknowledged: by
-/// the very subscriber that has to ask for the rows.
+/// The stream delivers a commit as soon as it is in the provider's WAL. Sessions there see it only once it is
+/// acknowledged, by the same subscriber that has to fetch the rows.
 fn unfinished(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     let database = nodes.0.database.as_str();
@@ -404,7 +404,7 @@ fn key_changes(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(
         1,
-        // Of a row that is all in the stream nobody asks the provider whether it is still there.
+        // If the stream has the complete row, the applier does not ask the provider whether it still exists.
         "INSERT INTO t SELECT g, 'r' || g, CASE WHEN g <> 4 THEN repeat('y', 4000) END FROM generate_series(1, 8) g",
     )?;
     nodes.settled()?;
@@ -420,7 +420,7 @@ fn key_changes(stage: &Stage) -> Result<()> {
     nodes.on(1, "UPDATE t SET id = 40 WHERE id = 4")?;
     nodes.on(1, "UPDATE t SET id = 50 WHERE id = 5")?;
     nodes.on(3, "UPDATE t SET v = 'late' WHERE id = 5")?;
-    // Onto a key that somebody takes.
+    // Onto a key that another node inserts.
     nodes.on(2, "INSERT INTO t VALUES (60, 'taken')")?;
     nodes.on(3, "UPDATE t SET id = 60 WHERE id = 6")?;
     // Onto a key that is deleted elsewhere, and round.
@@ -509,7 +509,7 @@ fn partial_arrival(stage: &Stage) -> Result<()> {
 
 fn in_turn(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
-    // A table of each node's own, that holds its changes up where somebody has locked it.
+    // A table on each node that delays that node's changes wherever it is locked.
     for number in 1..=3 {
         nodes
             .0
@@ -523,7 +523,7 @@ fn in_turn(stage: &Stage) -> Result<()> {
     nodes.settled()?;
     for round in 0..4 {
         for number in 1..=3 {
-            // The third one hears of it late, by way of what the second one writes.
+            // The third node receives it late, through the second node's write.
             let others: Vec<usize> = (1..=3).filter(|other| *other != number).collect();
             let last = *stage.pick(&others).unwrap_or(&1);
             let second = 6 - number - last;
@@ -574,7 +574,7 @@ fn joins(stage: &Stage) -> Result<()> {
     cluster.sync(2, 1)?;
     nodes.on(1, "DELETE FROM t WHERE id <> 2")?;
     cluster.sync(1, 2)?;
-    // Of these two nobody needs the deletes any more, and what is new is not looked for.
+    // Neither of these two nodes needs the tombstones any more, and new rows are not looked up.
     wait::until("both have told that they have the deletes", PATIENCE, || {
         let told =
             "SELECT NOT EXISTS (SELECT FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND NOT ok)";
@@ -643,7 +643,7 @@ fn forgets(stage: &Stage) -> Result<()> {
             },
         )
     };
-    // While a node is away nothing may be forgotten.
+    // No tombstone may be pruned while a node is unreachable.
     nodes.cut(3, 1)?;
     nodes.on(1, "DELETE FROM t WHERE id <= 50; TRUNCATE t")?;
     nodes.0.sync(1, 2)?;
@@ -662,7 +662,7 @@ fn forgets(stage: &Stage) -> Result<()> {
         .text(&nodes.0.database, "SELECT count(*) FROM ha.forgotten_deletes")?;
     ensure!(forgotten == "0", "nothing was forgotten too early");
 
-    // More than may be remembered: the node says up to when it has forgotten, and goes on.
+    // Above the tombstone limit, the node reports up to which time it has pruned, and continues.
     let one = nodes.node(1)?;
     one.exec("postgres", "ALTER SYSTEM SET ha.max_dead_rows = 1000")?;
     one.exec("postgres", "SELECT pg_reload_conf()")?;

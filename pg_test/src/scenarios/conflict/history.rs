@@ -1,6 +1,5 @@
-//! Failure story: a change loses against a concurrent one, and nobody can find out what it was: the history has no row
-//! of it, or the wrong one, or two; or the history itself stops the stream, grows without end, or shows rows to people
-//! who may not read them.
+//! Failure story: a change loses against a concurrent one, and the conflict history has no row for it, the wrong one,
+//! or two; or the history itself stops the stream, grows without end, or shows rows to roles that may not read them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,7 +95,7 @@ fn counted(cluster: &Cluster) -> Result<()> {
 /// As [`sql::show`] shows it.
 const NO_ROWS: &str = "(no rows)";
 
-/// What is known of each conflict, apart from times and positions; the large value by its length.
+/// The columns of each conflict, apart from times and positions. The large value is shown by its length.
 const ROWS: &str = "SELECT relation, conflict_type, resolution, key,
            CASE WHEN local_row ->> 'big' > '' THEN jsonb_set(local_row, '{big}', to_jsonb(length(local_row ->> 'big'))) ELSE local_row END,
            local_origin,
@@ -196,7 +195,7 @@ fn content(stage: &Stage) -> Result<()> {
         )?;
     }
     counted(&cluster)?;
-    // What happened to a table that is dropped stays.
+    // The conflicts of a dropped table stay.
     one.exec(database, "DROP TABLE gone")?;
     shows(
         &cluster,
@@ -306,7 +305,7 @@ fn values(stage: &Stage) -> Result<()> {
         HARD,
     )?;
     counted(&cluster)?;
-    // By whom changes are applied, by him they are shown.
+    // Values are converted to JSON by the role that applies the changes.
     let name = Cluster::subscription_name(cluster.node(2)?, one);
     one.exec(
         database,
@@ -322,7 +321,7 @@ fn values(stage: &Stage) -> Result<()> {
         "SELECT local_row -> 'm' FROM ha.conflicts WHERE key = '{\"id\": 1}' ORDER BY conflict_id DESC LIMIT 1",
         "{\"mood\": \"glad\", \"shown by\": \"postgres\"}",
     )?;
-    // What does not fit is named.
+    // A value that does not fit is named.
     one.exec(database, "SELECT pg_reload_conf()")?;
     apart(&cluster, |one, two| {
         two.exec(database, "UPDATE hard SET long = repeat('l', 2000) WHERE id = 1")?;
@@ -375,7 +374,7 @@ fn transactions(stage: &Stage) -> Result<()> {
             wanted,
         )
     };
-    // An insert that meets a row makes the whole transaction be tried again, after its update has met a conflict.
+    // An insert that finds an existing row restarts the transaction, after its update has already had a conflict.
     disable(&cluster, two, one)?;
     two.exec(
         database,

@@ -1,5 +1,5 @@
-//! Failure story: two nodes change the same row without having seen each other, and end up with different rows; or
-//! the older change wins; or nobody can see that there was a conflict.
+//! Failure story: two nodes change the same row concurrently and end up with different rows; or the older change wins;
+//! or the conflict is not reported.
 
 use std::sync::Arc;
 
@@ -82,7 +82,7 @@ fn concurrent(stage: &Stage) -> Result<()> {
     let before = all_conflicts(&cluster)?;
 
     apart(&cluster, || {
-        // Commits are one after the other, so the second is the later one, whoever made it.
+        // The commits are sequential, so the second is the later one on either node.
         write(&cluster, one, "INSERT INTO t VALUES (1, 'early n1')")?;
         write(&cluster, two, "INSERT INTO t VALUES (1, 'late n2')")?;
         write(&cluster, two, "INSERT INTO t VALUES (2, 'early n2')")?;
@@ -91,7 +91,7 @@ fn concurrent(stage: &Stage) -> Result<()> {
     expect_value(&cluster, 1, "late n2")?;
     expect_value(&cluster, 2, "late n1")?;
     let inserted = all_conflicts(&cluster)?;
-    // Each of the two rows met another version on both nodes, and one side of each lost.
+    // Each of the two rows conflicted on both nodes, and one side of each conflict lost.
     ensure!(
         inserted >= before + 2,
         "two rows were inserted twice, but only {} conflicts were counted",

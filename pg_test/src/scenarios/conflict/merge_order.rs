@@ -1,5 +1,5 @@
-//! Failure story: changes of a counter's row reach a third node in an order in which nobody made them, and it ends with
-//! another row than their writers.
+//! Failure story: changes of a counter's row reach a third node out of causal order, and it ends with a different row
+//! than their writers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +74,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 enum Step {
     /// A node writes.
     On(usize, &'static str),
-    /// What one node has written reaches another one.
+    /// Delivers one node's changes to another.
     Pass(usize, usize),
 }
 use Step::{On, Pass};
@@ -128,7 +128,7 @@ fn partition_emptied(stage: &Stage) -> Result<()> {
         On(1, "UPDATE t SET id = 2"),
         Pass(1, 2),
     ];
-    // Streams have told how far their nodes were before all of this.
+    // The streams sent their watermarks before any of these changes.
     let plan = Plan::nodes(3).with("ha.settle_interval", "100ms");
     play_on(stage, plan, PARTITIONED, &steps, "(2,5)").map(drop)
 }
@@ -211,7 +211,7 @@ fn retried(stage: &Stage) -> Result<()> {
             two.start()?;
             cluster.wait_replicating()?;
         }
-        // Meanwhile all tell each other many times that they have the delete.
+        // Meanwhile all nodes repeatedly send watermarks that cover the delete.
         wait::holds("the update waits on n2", Duration::from_secs(3), || {
             cluster.sync_all()?;
             let waiting = two.number(
@@ -256,7 +256,7 @@ fn split(stage: &Stage) -> Result<()> {
         On(2, RETRY),
     ];
     play(stage, PLAIN, &steps, "(1,30) (2,20)")?;
-    // The delete waits too, and is told of by a third node first.
+    // The delete is quarantined too, and a third node reports it first.
     let steps = [
         On(2, REFUSE),
         On(

@@ -1,5 +1,5 @@
-//! Failure story: several nodes count in one row at the same time, and what one of them has counted is lost, or counted
-//! twice, or the nodes disagree about the sum: by type, shape of table, and life of the row.
+//! Failure story: several nodes update a counter concurrently, and an increment is lost or counted twice, or the nodes
+//! disagree about the sum. The scenarios vary the type, the table's shape and the row generation.
 
 use anyhow::{Result, ensure};
 
@@ -86,7 +86,7 @@ pub(crate) fn shown(rows: &[sql::Row]) -> String {
     sql::show(rows).replace(" | ", "|")
 }
 
-/// What a query says on every node.
+/// Checks a query's result on every node.
 pub(crate) fn expect(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
     for node in &cluster.nodes {
         let found = shown(&node.rows(&cluster.database, query)?);
@@ -115,7 +115,7 @@ fn refused(stage: &Stage) -> Result<()> {
     let pending = "SELECT relation, operation, sqlstate FROM ha.exceptions WHERE state = 'pending'";
     expect(&cluster, "SELECT n FROM stock ORDER BY id", "3\n10")?;
     expect(&cluster, pending, "public.stock|UPDATE|23514")?;
-    // What comes behind it for that row waits, others go on.
+    // Later changes of that row wait; changes of other rows are applied.
     write(&cluster, nodes[0], "UPDATE stock SET n = n + 10")?;
     cluster.sync_all()?;
     let found = shown(&nodes[1].rows(&cluster.database, "SELECT n FROM stock ORDER BY id")?);
@@ -174,7 +174,7 @@ fn sums(stage: &Stage) -> Result<()> {
     )?;
     compare::identical(&cluster, &["t"])?;
 
-    // Inserts of one key add up, and so does what is counted in them before they have met.
+    // Concurrent inserts of one key are summed, and so are the increments made before the nodes exchange them.
     apart(&cluster, stage, || {
         write(
             &cluster,
@@ -236,7 +236,7 @@ fn sums(stage: &Stage) -> Result<()> {
     })?;
     expect(&cluster, "SELECT num, plain FROM t WHERE id = 1", "0.000|on")?;
 
-    // What the rows were before they were merged is in the history of conflicts, as merged.
+    // The conflict history has the rows as they were before the merge, with the resolution "merged".
     for node in &cluster.nodes {
         let kinds = node.text(
             &cluster.database,
@@ -311,7 +311,7 @@ fn shapes(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(plan)?;
     cluster.create_nodes()?;
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
-    // The same table, whose columns stand in another order here and there, one of them in front of a dropped one.
+    // The same table with a different column order on each node, and one column in front of a dropped one.
     write(
         &cluster,
         one,
@@ -419,7 +419,7 @@ fn shapes(stage: &Stage) -> Result<()> {
     )?;
     compare::identical(&cluster, &["t"])?;
 
-    // A sum that the type cannot hold stops the change where it meets the other, and nothing is lost.
+    // A sum that overflows the type stops the conflicting change, and nothing is lost.
     let doctor = "SELECT found FROM ha.doctor() WHERE check_name = 'merge columns: triggers'";
     expect(&cluster, doctor, "all there")?;
     write(
@@ -456,7 +456,8 @@ fn lives(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync_all()?;
 
-    // Each a new life of the row, begun on the node that deleted it, or on another that had seen the delete.
+    // Each insert starts a new row generation, on the node that deleted the row or on another that had applied the
+    // delete.
     write(&cluster, one, "DELETE FROM t WHERE id <= 3")?;
     cluster.sync_all()?;
     write(&cluster, one, "INSERT INTO t VALUES (1, 1, 'new')")?;
@@ -484,8 +485,8 @@ fn lives(stage: &Stage) -> Result<()> {
     )?;
     expect(&cluster, "SELECT count(*) FROM ha.conflicts", "0")?;
 
-    // What had not seen the delete ends with it, however new it is; what belongs to the next life counts in it alone,
-    // also where it comes before the delete.
+    // The delete ends every change that had not seen it, however new. A change of the next generation counts only
+    // there, even if it arrives before the delete.
     apart(&cluster, stage, || {
         write(&cluster, one, "DELETE FROM t WHERE id IN (1, 2, 5)")?;
         write(
@@ -500,8 +501,8 @@ fn lives(stage: &Stage) -> Result<()> {
     })?;
     expect(&cluster, rows, "1|7|reborn\n2|8|reborn\n4|7|newer\n6|101|old")?;
     compare::identical(&cluster, &["t"])?;
-    // A delete on the third node that only the second has seen, which writes on; the first learns of both the other way
-    // round.
+    // Only the second node has applied the third node's delete, and writes again. The first node receives both in
+    // reverse order.
     cluster.sync_all()?;
     disable(&cluster, three, one)?;
     write(&cluster, three, "DELETE FROM t WHERE id = 6")?;
@@ -517,7 +518,7 @@ fn lives(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])?;
     reborn_at_once(&cluster)?;
 
-    // TRUNCATE ends all lives.
+    // TRUNCATE ends the generation of every row.
     apart(&cluster, stage, || {
         write(&cluster, one, "UPDATE t SET n = n + 1")?;
         write(&cluster, two, "TRUNCATE t")?;
@@ -535,8 +536,8 @@ fn lives(stage: &Stage) -> Result<()> {
     refused_truncate(&cluster, stage)
 }
 
-/// A transaction changes a row, deletes it and makes it anew. Its update loses to a newer one on the second node; what the
-/// new row is, is as old there as elsewhere, and what the third node changes in it is newer.
+/// A transaction updates a row, deletes it and inserts it again. Its update loses to a newer one on the second node.
+/// The new row must have the same commit time there as elsewhere, so that the third node's change to it is newer.
 fn reborn_at_once(cluster: &Cluster) -> Result<()> {
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
     cluster.sync_all()?;
@@ -565,8 +566,8 @@ fn reborn_at_once(cluster: &Cluster) -> Result<()> {
     compare::identical(cluster, &["t"])
 }
 
-/// A trigger refuses a TRUNCATE that has to spare the row of a later life. Nothing of how it was tried stays behind in the
-/// applier: not the time zone, which defaults and triggers count days by.
+/// A trigger rejects a TRUNCATE that has to spare a row of a later generation. The attempt must leave no state in the
+/// applier, such as the time zone, by which defaults and triggers compute dates.
 fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
     write(
@@ -617,7 +618,7 @@ fn two_ways(stage: &Stage) -> Result<()> {
     write(&cluster, one, "INSERT INTO t VALUES (1, 5)")?;
     both_ways()?;
     expect(&cluster, "SELECT n FROM t", "5")?;
-    // Each way has set it aside, and brings it after all.
+    // Each path has quarantined the change, and delivers it in the end.
     write(
         &cluster,
         three,

@@ -1,4 +1,4 @@
-//! Failure story: how conflicts are settled is not what somebody has set: on one node, on another, after a dump.
+//! Failure story: conflicts are not resolved as configured: on one node, on another, or after a dump.
 
 use anyhow::{Result, ensure};
 
@@ -128,7 +128,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
         );
     }
 
-    // Set aside, and not lost: where nobody decides, and where the answer is none.
+    // The change is quarantined, not lost, if the resolver does not decide or returns an invalid result.
     for (id, resolver, words) in [
         (2, "error", "whose resolver for it is error"),
         (3, "s.wrong", "answered whatever"),
@@ -169,7 +169,7 @@ fn by_side(stage: &Stage) -> Result<()> {
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     add_everywhere(&cluster, "default", &["t"])?;
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
-    // What n2 ends with, whose changes are the later ones; and n1.
+    // The expected results on n2, whose changes are the later ones, and on n1.
     for (id, resolver, later, earlier) in [
         (10, "apply_remote", "10|one|3", "10|two|3"),
         (20, "keep_local", "20|two|3\n21|two|2", "20|one|3"),
@@ -291,7 +291,7 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     })?;
     default("RESET ha.conflict_resolution")?;
 
-    // A structure that comes from a provider brings its rules.
+    // A schema copied from a provider includes its merge rules.
     let subscribe = format!(
         "SELECT ha.sub_create('from_one', {}, synchronize_structure => true)",
         sql::literal(&one.dsn(&cluster.database))
@@ -326,7 +326,7 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     restored(stage, &cluster, one, dump)
 }
 
-/// A dump brings a table's trigger as it was, and the column that it counts has another number now.
+/// A dump restores a table's trigger unchanged, but the delta column now has a different number.
 fn restored_before(cluster: &Cluster) -> Result<()> {
     cluster.node(1)?.exec(
         &cluster.database,

@@ -1,5 +1,5 @@
-//! Failure story: what the applier remembers of old transactions is taken for a row's version, so that a conflict is missed,
-//! made up, decided the wrong way or told of with another row's time.
+//! Failure story: a wrong entry of the applier's commit time cache is taken for a row's version. A conflict is then
+//! missed, invented, resolved wrongly, or reported with another row's time.
 
 use anyhow::{Result, ensure};
 

@@ -1,5 +1,5 @@
-//! Failure story: a node changes a counter whose row another one had deleted before, does not say that it knows, and the
-//! others take the change for one of the row that is gone.
+//! Failure story: a node updates a counter whose key another node had deleted earlier. The pre-image omits the
+//! tombstone, so other nodes assign the change to the deleted row generation.
 
 use anyhow::{Result, anyhow};
 
@@ -34,8 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// Rows that were deleted by who had seen them come afterwards, are passed over in silence, and must not come again when the
-/// stream starts anew: the second one told that its writer knew of the first one's delete.
+/// Rows arrive after a delete whose writer had seen them, and are skipped silently. They must not be applied when the
+/// stream restarts: the second row's pre-image showed that its writer knew of the first row's delete.
 fn comes_again(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3), TABLES, &["t"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
@@ -78,7 +78,7 @@ const TABLES: &str =
 /// Rows as `id n`, in their order.
 const ROWS: &str = "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t";
 
-/// Nothing but what comes with the changes themselves tells what this node knows.
+/// Suppresses periodic watermarks, so that only the changes themselves carry this node's knowledge.
 fn tell_nothing_else(node: &Node) -> Result<()> {
     node.configure(&[("ha.settle_interval", "1h")])?;
     node.exec("postgres", "SELECT pg_reload_conf()")
@@ -95,7 +95,7 @@ fn after_crash(stage: &Stage) -> Result<()> {
     one.exec(db, "DELETE FROM t WHERE id = 1")?;
     one.exec(db, "INSERT INTO t VALUES (1, 27)")?;
     cluster.sync_all()?;
-    // A lock that outlives the server keeps its workers from finding out who they are.
+    // A lock that survives the restart keeps the workers from reading their node's identity.
     two.exec(
         db,
         "BEGIN; LOCK TABLE ha.node_catalog; PREPARE TRANSACTION 'held'",

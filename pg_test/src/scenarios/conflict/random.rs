@@ -1,5 +1,5 @@
-//! Failure story: each pair of operations ends alike on all nodes, and yet, after a day of writing everywhere while links
-//! break, servers die and a clock is off, some row differs.
+//! Failure story: each pair of operations converges, and yet some row differs after a day of writes on all nodes while
+//! connections break, servers crash and a clock is wrong.
 
 mod differences;
 mod round;
@@ -272,10 +272,10 @@ const fn random(name: &'static str, story: &'static str, run: fn(&Stage) -> Resu
         .weight(2)
 }
 
-/// What was met of a clock that was ahead has to be past before anything is written.
+/// Makes a commit wait until the local clock has passed the changes from a clock that was ahead.
 const PATIENTLY: &str = "SET ha.max_clock_skew = '10s'";
 
-/// Who subscribes to whom.
+/// The subscriptions between the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ways {
     /// Each of so many nodes to each other one.
@@ -288,7 +288,7 @@ const LINE: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 2), (2, 1)]);
 const RING: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 1)]);
 const ALL_WAYS: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 1), (1, 3), (3, 2), (2, 1)]);
 
-/// What cluster, tables and transactions are like, and what happens to them besides faults.
+/// The shape of the cluster, tables and transactions, and the events other than faults.
 #[derive(Debug, Clone, Copy)]
 struct Setup {
     ways: Ways,
@@ -301,13 +301,14 @@ struct Setup {
     whole_rows: bool,
     /// Transactions are sent before they commit: in progress, or prepared.
     unfinished: bool,
-    /// One tells what became of each counter. Where any run nothing is prepared, and no row is updated without a lock.
+    /// A trigger logs the changes of each counter. With triggers nothing is prepared, and no row is updated without a
+    /// lock.
     triggers: bool,
-    /// In each round one node copies a table anew.
+    /// In each round one node resynchronizes a table.
     copies: bool,
     /// In each round one node refuses the changes of a key for a while.
     refusals: bool,
-    /// Deletes and versions are forgotten as soon as everybody has had them.
+    /// Tombstones and row versions are pruned as soon as all nodes have applied them.
     forgetful: bool,
     /// The last node joins in the first round, with a copy, while the others write.
     joins: bool,
@@ -352,7 +353,7 @@ fn mixed(stage: &Stage) -> Result<()> {
             ALL_WAYS,
         ];
         let ways = *stage.pick(&all).ok_or_else(|| anyhow!("nothing to pick"))?;
-        // A copy is not forwarded, so that somebody has to be at an end.
+        // A copy is not forwarded, so the copying node must be at the end of a path.
         let copies = one_in(3) && ![RING, ALL_WAYS].contains(&ways);
         let joins = one_in(3) && matches!(ways, Ways::Mesh(_));
         let setup = Setup {
@@ -365,7 +366,7 @@ fn mixed(stage: &Stage) -> Result<()> {
             triggers: one_in(2),
             copies,
             refusals: one_in(3),
-            // Copied rows keep their versions for as long as the horizon says.
+            // Copied rows keep their versions for the retention window.
             forgetful: one_in(2) && !copies && !joins,
             joins,
             standbys: one_in(6),

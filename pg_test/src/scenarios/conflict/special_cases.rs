@@ -1,5 +1,5 @@
-//! Failure story: what no version decides alone: equal times, a second unique column, a prepared transaction, foreign keys,
-//! checks and triggers. The nodes end differently, and nobody is told.
+//! Failure story: the nodes silently diverge in cases that row versions alone do not decide: equal commit times, a
+//! second unique column, a prepared transaction, foreign keys, checks and triggers.
 
 use std::sync::Arc;
 
@@ -106,7 +106,7 @@ pub(crate) fn all_show(cluster: &Cluster, query: &str, wanted: &str) -> Result<(
     Ok(())
 }
 
-/// Nobody tells up to when it has everything while the streams start again: what was told before has to do.
+/// No node sends a watermark while the streams restart, so the earlier watermarks must suffice.
 fn after_forgetting(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, n int)";
     let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
@@ -164,7 +164,7 @@ fn equal_times(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
-    // The clock stands still; whoever commits then does so at the same time, and not past it.
+    // The clock is stopped, so all commits get exactly this time.
     let still = "SELECT extract(epoch FROM now())::bigint + 30";
     clock.stop_at(cluster.node(1)?.number(&cluster.database, still)?)?;
     let below = "SET ha.max_clock_skew = 0; SET ha.clock_skew_action = 'warn';";
@@ -263,8 +263,8 @@ fn foreign_keys(stage: &Stage) -> Result<()> {
     one.exec(db, "INSERT INTO child VALUES (40, 4)")?;
     cluster.sync_all()?;
     cut_all(&cluster)?;
-    // The keys are checked where a change is made, and not where it arrives: a child is left without its parent, alike on
-    // all nodes.
+    // Foreign keys are checked on the origin, not on subscribers: a child is left without its parent, equally on all
+    // nodes.
     one.exec(db, "DELETE FROM parent WHERE id = 1")?;
     two.exec(db, "INSERT INTO child VALUES (10, 1)")?;
     three.exec(db, "INSERT INTO child VALUES (11, 1)")?;
@@ -304,7 +304,7 @@ fn foreign_keys(stage: &Stage) -> Result<()> {
     )
 }
 
-/// What waits, on all nodes together.
+/// The number of pending quarantine entries on all nodes together.
 fn pending(cluster: &Cluster) -> Result<i64> {
     cluster
         .nodes
@@ -364,7 +364,7 @@ fn refused(stage: &Stage) -> Result<()> {
     three.exec(db, "DROP TRIGGER judge ON t")?;
     retry_everywhere(&cluster)?;
     compare::identical(&cluster, &["t"])?;
-    // A second unique column: the newer row stands, and the other one waits.
+    // A second unique column: the newer row stays in the table, and the other one is parked.
     cut_all(&cluster)?;
     one.exec(db, "INSERT INTO u VALUES (1, 'taken')")?;
     two.exec(db, "INSERT INTO u VALUES (2, 'taken')")?;
@@ -388,7 +388,7 @@ fn rewrite(stage: &Stage) -> Result<()> {
         "INSERT INTO t SELECT g, 'first' FROM generate_series(1, 50) g",
     )?;
     cluster.sync_all()?;
-    // Everybody has told that it has these.
+    // The watermarks of all nodes cover these changes.
     let settled = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND found LIKE 'every node%'";
     wait::until("what was written is settled", PATIENCE, || {
         Ok(Probe::when(two.number(db, settled)? == 1, "not yet"))
@@ -396,7 +396,7 @@ fn rewrite(stage: &Stage) -> Result<()> {
     cut_all(&cluster)?;
     one.exec(db, "UPDATE t SET v = 'on its way' WHERE id <= 10; DELETE FROM t WHERE id = 11; INSERT INTO t VALUES (60, 'new')")?;
     cluster.everywhere("ALTER TABLE t ALTER n TYPE bigint")?;
-    // What is changed afterwards is newer than what was on its way.
+    // A later change is newer than those that were in transit.
     two.exec(db, "UPDATE t SET v = 'later' WHERE id = 5")?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;

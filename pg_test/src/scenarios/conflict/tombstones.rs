@@ -1,5 +1,5 @@
-//! Failure story: what is remembered of rows so that nodes end alike grows with each change of a busy one until the stream
-//! cannot follow, or is forgotten by a node before the others know that it knew.
+//! Failure story: tombstones and row versions grow with each change of a busy row until the stream cannot keep up; or a
+//! node prunes a tombstone before the other nodes know that it had applied the delete.
 
 use std::time::Duration;
 
@@ -149,7 +149,7 @@ fn emptied(stage: &Stage) -> Result<()> {
         told == r#"delete_origin_differs | apply_remote | n2 | t | {"id": 2} {"id": 3}"#,
         "n2 tells {told:?} of the rows that it lost"
     );
-    // Counters go although they are newer, but for those of a later life.
+    // Counters are removed although they are newer, except those of a later generation.
     cluster.everywhere(
         "CREATE TABLE counters (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
          CREATE TABLE below (n int, id int NOT NULL); ALTER TABLE counters ATTACH PARTITION below DEFAULT;
@@ -176,7 +176,8 @@ fn emptied(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// The second TRUNCATE ends all lives that the first one does, and what follows it belongs to later ones.
+/// The second TRUNCATE ends every row generation that the first one ends, and changes after it belong to later
+/// generations.
 fn emptied_twice(stage: &Stage) -> Result<()> {
     const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, n int);
         CREATE TABLE parts (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
@@ -254,7 +255,7 @@ fn busy_rows(stage: &Stage) -> Result<()> {
     for node in &cluster.nodes {
         for what in ["row_versions", "dead_rows"] {
             let kept = node.number(database, &format!("SELECT count(*) FROM ha.{what}"))?;
-            // Those that somebody may still look at stay, as dead rows do.
+            // Those that a snapshot may still see stay, like any dead tuple.
             ensure!(
                 kept < 500,
                 "{}: {kept} entries of ha.{what} for two rows that were changed {times} times",
@@ -265,7 +266,7 @@ fn busy_rows(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// What waits in quarantine; empty if nothing does.
+/// The pending quarantine entries; empty if there are none.
 fn pending(node: &Node, database: &str) -> Result<String> {
     node.text(
         database,
@@ -285,7 +286,7 @@ fn absent_node(stage: &Stage) -> Result<()> {
         node.configure(&[("ha.dead_row_retention", "1s")])?;
         node.exec("postgres", "SELECT pg_reload_conf()")
     };
-    // One has forgotten a delete that the other still remembers, and tells of: the row is the same one.
+    // One node has pruned a tombstone that the other still has and sends. The row generation is the same.
     one.exec(
         database,
         "DELETE FROM t WHERE id = 3; INSERT INTO t VALUES (3, 0); UPDATE t SET n = n + 9 WHERE id = 3",
@@ -331,7 +332,7 @@ fn absent_node(stage: &Stage) -> Result<()> {
     )
 }
 
-/// What the README says of it.
+/// Follows "A node is lost permanently" in docs/guides/recovery.md.
 fn lost_node(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 3)?;
     let database = cluster.database.as_str();
@@ -388,7 +389,7 @@ fn lost_node(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// How often the supervisor looks what is known everywhere; twice, and a little.
+/// A little more than two of the intervals at which the supervisor checks the cluster watermark.
 const LOOKS: Duration = Duration::from_millis(11_000);
 
 fn next_life(stage: &Stage) -> Result<()> {
@@ -403,7 +404,7 @@ fn next_life(stage: &Stage) -> Result<()> {
     cluster.sync(2, 1)?;
     one.exec(database, "UPDATE t SET n = 1 WHERE id = 2")?;
     cluster.sync(1, 2)?;
-    // n2 tells that it has all this, again and again; n1 does not yet.
+    // n2 repeatedly sends a watermark that covers all this; n1 does not yet.
     wait::holds("n2 writes", LOOKS, || {
         two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")
     })?;
@@ -481,7 +482,7 @@ fn old_life(stage: &Stage) -> Result<()> {
         let remembered = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
         Ok(Probe::when(remembered == 0, "it has not"))
     })?;
-    // Without n3 neither learns again what everybody has.
+    // Without n3, the cluster watermark advances on neither node.
     for node in [three, one, two] {
         node.stop(Stop::Fast)?;
     }

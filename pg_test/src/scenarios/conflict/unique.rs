@@ -1,5 +1,6 @@
-//! Failure story: rows that are written at once on different nodes want the same value of a second unique column. Each node
-//! keeps what came first, replication stops or goes on without the rest, and nobody knows which row is the right one.
+//! Failure story: rows written concurrently on different nodes have the same value in a secondary unique column. Each
+//! node keeps the row that arrived first, replication stops or skips the others, and the nodes disagree about the
+//! winner.
 
 use std::sync::Arc;
 
@@ -77,7 +78,7 @@ fn at_once(cluster: &Cluster, work: &[(usize, &str)]) -> Result<()> {
     cluster.sync_all()
 }
 
-/// What decides who stands, for a failure.
+/// The data that decides which rows are parked, for diagnosis.
 const KNOWN: &str = "SELECT 'waits', relation::regclass::text, \"row\"::text, committed_at, origin, NULL::text FROM ha.waiting_rows
     UNION ALL SELECT 'version', relation::regclass::text, left(key::text, 10), committed_at, origin,
                      holds_for::text || ' ' || coalesce(pg_xact_commit_timestamp(holds_for)::text, '') FROM ha.row_versions
@@ -187,7 +188,7 @@ fn two_constraints(stage: &Stage) -> Result<()> {
     ends(&cluster, WAITING, "NULL")?;
     cluster.sync_all()?;
     alike_in_the_end(&cluster, &["t"])?;
-    // An older row against two newer ones; then it is deleted and changed by who does not know that it waits.
+    // An older row conflicts with two newer ones. Then nodes that do not know that it is parked delete and update it.
     at_once(
         &cluster,
         &[
@@ -234,7 +235,7 @@ fn swaps(stage: &Stage) -> Result<()> {
          INSERT INTO u SELECT g, g FROM generate_series(1, 5) g; INSERT INTO w SELECT g, g FROM generate_series(1, 5) g",
     )?;
     cluster.sync_all()?;
-    // Nobody else writes: all of it is as it was there, without a report.
+    // With a single writer, the rows arrive exactly as written, and no conflict is reported.
     one.exec(
         db,
         "UPDATE t SET place = place % 5 + 1; UPDATE u SET place = place % 5 + 1;
@@ -257,7 +258,7 @@ fn swaps(stage: &Stage) -> Result<()> {
         let told = node.number(db, "SELECT count(*) FROM ha.conflicts")?;
         ensure!(told == 0, "{told} conflicts on {}, and only n1 wrote", node.name);
     }
-    // Everybody passes them on at once, and removes what is in the way.
+    // All nodes reassign the values concurrently, and remove conflicting rows.
     let take = |id: i32, place: i32| {
         format!(
             "UPDATE w SET place = {place} WHERE id = {id} AND NOT EXISTS (SELECT FROM w o WHERE o.place = {place})"
@@ -335,7 +336,7 @@ fn kinds(stage: &Stage) -> Result<()> {
         ],
     )?;
     alike_in_the_end(&cluster, &tables)?;
-    // The newest is 4, so that 3 and 2 wait, and 1 has nobody in its way.
+    // Row 4 is the newest, so 3 and 2 are parked, and nothing conflicts with 1.
     ends(
         &cluster,
         "SELECT string_agg(id::text, ' ' ORDER BY id) FROM t",
@@ -351,7 +352,7 @@ fn kinds(stage: &Stage) -> Result<()> {
         "SELECT string_agg(concat(id, part, code), ' ' ORDER BY part, id) FROM parts",
         "21a 12a 42b",
     )?;
-    // 3 returns when 4 goes, and 1 has to make way for it.
+    // Row 3 is unparked when 4 is deleted, and evicts 1.
     cluster.node(2)?.exec(
         db,
         "DELETE FROM t WHERE id = 4; UPDATE names SET name = 'Berta' WHERE id = 3",
@@ -366,7 +367,7 @@ fn kinds(stage: &Stage) -> Result<()> {
         "SELECT string_agg(id::text, ' ' ORDER BY id) FROM names",
         "2 3",
     )?;
-    // What a TRUNCATE knew of ends with it, also what waits.
+    // A TRUNCATE removes all rows that its writer had seen, including parked ones.
     cluster.sync_all()?;
     cluster.node(1)?.exec(db, "TRUNCATE t")?;
     cluster.sync_all()?;
@@ -407,19 +408,19 @@ fn crash(stage: &Stage) -> Result<()> {
     three.start()?;
     cluster.wait_replicating()?;
     alike_in_the_end(&cluster, &["t"])?;
-    // A copy brings what waits as well, and large values of it are there to be asked for.
+    // A table copy includes parked rows, and their large values can be fetched.
     three.exec(db, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
     cluster.wait_replicating()?;
     ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1001")?;
     ends(&cluster, "SELECT count(*) FROM ha.waiting_rows", "200")?;
-    // Somebody dies while they return.
+    // A crash while the rows are being unparked.
     two.exec(db, "DELETE FROM t WHERE id <= 1100")?;
     one.kill_server()?;
     one.start()?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
     ends(&cluster, "SELECT count(*), min(id) FROM t", "200 | 1")?;
-    // A new row with the key of one that waits takes its place; the value that nobody has any more is free.
+    // A new row replaces a parked row with the same key, and the old unique value becomes free.
     one.exec(
         db,
         "INSERT INTO t VALUES (150, 'other'); DELETE FROM t WHERE id = 150; DELETE FROM t WHERE id > 1000",
@@ -433,7 +434,7 @@ fn crash(stage: &Stage) -> Result<()> {
     alike_in_the_end(&cluster, &["t"])
 }
 
-/// The row that waited is older than the TRUNCATE, and was written anew by this node when it returned.
+/// The parked row is older than the TRUNCATE, although this node rewrote it when it was unparked.
 fn truncated(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE)";
     let cluster = prepare(stage, Plan::nodes(3), schema, &["t"])?;

@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 fn run(stage: &Stage) -> Result<()> {
     let clock = Clock::off_by(&stage.install, 5.0)?;
     let ahead = clock.environment();
-    // Who is behind what came from n2 waits for it.
+    // A node whose clock is behind n2's changes waits before it commits.
     let plan = Plan::nodes(3)
         .with("ha.max_clock_skew", "30s")
         .node(2, |spec| spec.environment = ahead);

@@ -103,7 +103,8 @@ pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
     node.exec("postgres", &script)
 }
 
-/// What an administrator's session has to set back to get anything done. pg_ha's functions run under all the rest.
+/// The settings that an administrator's session must override to get anything done. pg_ha's functions run under all the
+/// others.
 fn way_back(node: &Node) -> String {
     let known = ["transaction_timeout=0", "restrict_nonsystem_relation_kind="]
         .into_iter()

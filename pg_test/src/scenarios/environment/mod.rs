@@ -1,5 +1,5 @@
-//! What pg_ha finds around it: the settings of databases and roles, environment variables, encodings, and
-//! users' code that ends a worker.
+//! pg_ha's environment: the settings of databases and roles, environment variables, encodings, and users' code that
+//! ends a worker.
 
 mod awkward_values;
 mod encodings;

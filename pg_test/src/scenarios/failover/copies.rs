@@ -102,7 +102,7 @@ fn reporting_copy(stage: &Stage) -> Result<()> {
         one.exec(database, &format!("INSERT INTO acknowledged VALUES ({id})"))?;
     }
     one.kill_server()?;
-    // What waits in its socket is lost with it.
+    // The WAL in its socket buffer is lost with it.
     three.kill_server()?;
     three.start()?;
     let next = group::other_primary(&cluster, one)?;

@@ -1,5 +1,5 @@
-//! Failure story: a primary that reaches nobody goes on telling clients that their transactions are committed, and the
-//! next primary has none of them; or a client's cancel request turns a commit that no standby has into a success.
+//! Failure story: an isolated primary keeps acknowledging commits that the next primary does not have; or a client's
+//! cancel request turns a commit that no standby has into a success.
 
 use std::thread;
 use std::time::Duration;
@@ -67,7 +67,7 @@ fn fence(stage: &Stage) -> Result<()> {
     refused(&mut idle, "COMMIT PREPARED 'before'")?;
     refused(&mut idle, "ROLLBACK PREPARED 'before'")?;
     refused(&mut idle, "CREATE TABLE another (id int)")?;
-    // Reads go on, and new sessions are told at once.
+    // Reads continue, and new sessions see the fence at once.
     ensure!(
         idle.number(COMMITTED)? == 0,
         "something was committed on a fenced server"
@@ -79,7 +79,7 @@ fn fence(stage: &Stage) -> Result<()> {
     }
     let state = late.text("SELECT state FROM ha.status WHERE is_local")?;
     ensure!(state == "fenced", "ha.status says {state}");
-    // The fence falls by the clock; the controller tells of it at its next turn.
+    // The fence closes when the lease expires; the controller reports it in its next iteration.
     wait::until("ha.events tells of the fence", PATIENCE, || {
         let last = late.text(
             "SELECT concat(kind, ': ', message) FROM ha.events
@@ -177,7 +177,7 @@ fn cancel(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Between a deferred trigger's last act and the commit the server looks for no requests.
+/// The server does not check for interrupts between the end of a deferred trigger and the commit.
 fn early_cancel(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
     let primary = group::primary(&cluster)?;
@@ -231,7 +231,7 @@ fn reads(stage: &Stage) -> Result<()> {
     ensure!(session.number("SELECT count(*) FROM pg_class")? > 0);
     let state = session.text("SELECT state FROM ha.status WHERE is_local")?;
     ensure!(state == "fenced", "ha.status says {state}");
-    // Whoever knows what he does may look.
+    // A session can allow reads explicitly.
     session.exec("SET ha.fence_reads = off")?;
     session.exec("EXECUTE question")?;
     on_standbys(&cluster, primary, Node::thaw)?;

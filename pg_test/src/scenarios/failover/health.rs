@@ -130,7 +130,7 @@ fn settings(stage: &Stage) -> Result<()> {
     one.kill_server()?;
     let new = group::other_primary(&cluster, one)?;
     write(&cluster, new, "promoted")?;
-    // Its configuration has no room for this transaction.
+    // Its settings are too low for this transaction.
     new.exec(
         database,
         "BEGIN; CREATE TABLE prepared (); PREPARE TRANSACTION 'p'",
@@ -285,7 +285,7 @@ fn dsn_length(stage: &Stage) -> Result<()> {
         )
     };
     too_long(&create(1000), "n2")?;
-    // Nobody streams from a server that is alone.
+    // A single server has no standby.
     one.exec(database, &set(1000))?;
     too_long(&create(100), "n1")?;
     one.exec(database, &set(800))?;

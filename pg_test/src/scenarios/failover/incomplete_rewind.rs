@@ -1,5 +1,5 @@
-//! Failure story: whoever a deposed primary is rewound from fails in the middle of it, or the server itself does. Its data
-//! are neither the old nor the new ones, pg_rewind cannot be repeated on them, and the member never starts again.
+//! Failure story: the source of a rewind, or the deposed primary itself, fails during the rewind. The data directory is
+//! neither old nor new, pg_rewind cannot be repeated on it, and the member never starts again.
 
 use std::fs;
 use std::io::Write;
@@ -53,7 +53,7 @@ fn old_timeline(stage: &Stage) -> Result<()> {
     let new = group::other_primary(&cluster, old)?;
     let from = new.text(database, "SELECT max(start_lsn) - 8 FROM ha.history")?;
     let log = new.log_position();
-    // What n1 would ask for, by one who never answers the end of it.
+    // Send the request that n1 would send, and never acknowledge the end of the stream.
     let mut stream = TcpStream::connect(("127.0.0.1", new.port))?;
     let start = format!("START_REPLICATION SLOT ha_standby_1 {from} TIMELINE 1\0");
     for (tag, body) in [
@@ -109,7 +109,7 @@ fn without_room(stage: &Stage) -> Result<()> {
         .with("min_wal_size", "32MB")
         .node(1, |spec| spec.disk_megabytes = Some(340));
     let trial = Trial::start(stage, plan)?;
-    // What only the old data have: beside them there is no room, and without them there is.
+    // Data that only the old primary has: a new copy fits on the disk only after they are removed.
     trial.primary()?.exec(
         &trial.cluster.database,
         "CREATE TABLE gone (filler text); ALTER TABLE gone ALTER filler SET STORAGE PLAIN;
@@ -139,8 +139,8 @@ fn without_room(stage: &Stage) -> Result<()> {
     trial.end()
 }
 
-/// Whom it is rewound from dies meanwhile: it has to come back from the third member, and only then do the two have a
-/// majority.
+/// The source dies during the rewind. The old primary must rejoin from the third member, and only then do the two have
+/// a majority.
 fn source_dies(trial: &Trial<'_>) -> Result<()> {
     trial.writer.wait_for_more(50)?;
     let first = trial.primary()?;
@@ -157,7 +157,7 @@ fn source_dies(trial: &Trial<'_>) -> Result<()> {
 }
 
 fn copy_stopped(stage: &Stage) -> Result<()> {
-    // A server that cannot be rewound is copied anew.
+    // A server that cannot be rewound is re-cloned.
     let plan = group::plan(3).node(1, |spec| {
         spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
     });
@@ -179,7 +179,7 @@ fn copy_stopped(stage: &Stage) -> Result<()> {
     trial.end()
 }
 
-/// Starts a deposed primary, and stops its pg_rewind once that has emptied files of WAL, which a second run would need.
+/// Starts a deposed primary, and stops its pg_rewind after that has truncated WAL files which a second run would need.
 fn stopped_while_it_copies(trial: &Trial<'_>, old: &Node) -> Result<u32> {
     // Much to copy, so that it takes a while.
     let new = trial.primary()?;
@@ -231,7 +231,7 @@ fn has_empty_wal(node: &Node) -> Result<bool> {
     Ok(false)
 }
 
-/// What this member had written and nobody else got is in its state directory.
+/// The WAL that only this member had is saved in its state directory.
 pub(crate) fn kept_wal_is_readable(node: &Node, database: &str) -> Result<()> {
     let detail = |name: &str| {
         node.text(

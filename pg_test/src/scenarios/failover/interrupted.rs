@@ -1,8 +1,8 @@
-//! Failure story: somebody dies in the middle of a change of primary (while it is promoted, before it is confirmed, while
-//! it is rewound or copied anew, while it hands over), and two histories bear the same number, a half-made server
-//! cannot start, or nobody is primary any more.
+//! Failure story: a member dies during a change of primary (during promotion, before confirmation, during a rewind or
+//! re-clone, during a switchover). Two timelines then have the same number, a half-copied server cannot start, or the
+//! group has no primary.
 //!
-//! Each moment is met by looking for it, and proven: by what the server had and had not done when it was killed.
+//! Each scenario polls for the moment, and verifies that it hit it from what the server had done when it was killed.
 
 use std::thread;
 
@@ -39,7 +39,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .smoke(),
 ];
 
-/// Repetitions that did not meet the moment are tried again, so often at most.
+/// The maximum number of attempts to hit the moment.
 const TRIES: usize = 10;
 
 fn promotion(stage: &Stage) -> Result<()> {
@@ -78,8 +78,8 @@ fn during_promotion(trial: &Trial<'_>) -> Result<bool> {
     Ok(in_time)
 }
 
-/// The third member is stopped as the second is promoted: nobody can confirm it, and then it is killed. False: it was
-/// confirmed before that.
+/// Stops the third member while the second is promoted, so that the promotion cannot be confirmed, and kills the
+/// second. Returns false if it was confirmed earlier.
 fn before_confirmation(trial: &Trial<'_>) -> Result<bool> {
     trial.writer.wait_for_more(50)?;
     let first = trial.primary()?;
@@ -105,7 +105,7 @@ fn before_confirmation(trial: &Trial<'_>) -> Result<bool> {
         Ok(Probe::when(answer == "f", "it is in recovery"))
     })?;
     let unconfirmed = trial.reigns(second)? == reigns;
-    // Once confirmed it may have commits alone, and then nobody may take its place.
+    // A confirmed primary may have commits that no other member has, and then must not be replaced.
     if unconfirmed {
         second.kill_server()?;
     }
@@ -114,7 +114,7 @@ fn before_confirmation(trial: &Trial<'_>) -> Result<bool> {
     Ok(unconfirmed)
 }
 
-/// Kills the primary, and waits for a member of which it `shows` that it is next, or that has heard that it is promoted.
+/// Kills the primary, and waits for a member that `shows` identifies as the successor, or that knows of its promotion.
 fn next_after<'a>(trial: &'a Trial<'_>, first: &Node, shows: fn(&Node) -> bool) -> Result<&'a Node> {
     let others = trial.others(first);
     let positions: Vec<u64> = others.iter().map(|node| node.log_position()).collect();
@@ -130,7 +130,8 @@ fn next_after<'a>(trial: &'a Trial<'_>, first: &Node, shows: fn(&Node) -> bool) 
     })
 }
 
-/// The first comes back: where the second is dead too, with the third it is a majority. No two reigns share a timeline.
+/// Restarts the first member, which forms a majority with the third if the second is down too. No two epochs may share
+/// a timeline.
 fn goes_on(trial: &Trial<'_>, first: &Node, second: &Node) -> Result<()> {
     first.start()?;
     if !second.is_running() {
@@ -145,7 +146,7 @@ fn goes_on(trial: &Trial<'_>, first: &Node, second: &Node) -> Result<()> {
 
 fn rejoin(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        // A server that cannot be rewound is copied anew.
+        // A server that cannot be rewound is re-cloned.
         let plan = group::plan(3).node(1, |spec| {
             spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
         });
@@ -167,8 +168,8 @@ fn rejoin(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Whom a deposed primary is about to be rewound from dies. With the third member it is a majority, which must not wait
-/// for the dead one; but nobody can write until it has been rewound from the third.
+/// The source dies just before a deposed primary is rewound. The deposed primary and the third member are a majority,
+/// which must not wait for the dead source. Writes resume only after the rewind from the third member.
 fn source_dies(trial: &Trial<'_>) -> Result<()> {
     trial.writer.wait_for_more(50)?;
     let first = trial.primary()?;
@@ -205,7 +206,7 @@ fn source_dies(trial: &Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-/// What a server has noted of its way back.
+/// The contents of a server's rejoin journal.
 fn journal(node: &Node) -> Result<String> {
     let bytes = std::fs::read(node.directory.join("data.ha/rejoin"))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -284,7 +285,7 @@ fn while_handing_over(trial: &Trial<'_>, target_dies: bool) -> Result<bool> {
     let dies = if target_dies { target } else { old };
     let met = !old.log_since(position)?.contains("starting PostgreSQL");
     dies.kill_server()?;
-    // Whatever it was told: it was told something.
+    // The result does not matter, as long as the call returned.
     let _answer = asked.join().map_err(|_| anyhow!("the session panicked"))?;
     group::other_primary(&trial.cluster, dies)?;
     trial.writer.wait_for_more(50)?;
@@ -295,7 +296,7 @@ fn while_handing_over(trial: &Trial<'_>, target_dies: bool) -> Result<bool> {
     Ok(met)
 }
 
-/// Nobody dies. Asked for on the target, or on the old primary.
+/// A switchover without a crash, requested on the target or on the old primary.
 fn planned(trial: &Trial<'_>, on_the_old: bool) -> Result<()> {
     let old = trial.primary()?;
     let target = trial.others(old)[0];

@@ -1,5 +1,5 @@
-//! Failure story: a group works as superuser with trust only. With passwords and a role that has no more than it needs,
-//! members do not find each other, the old primary stays out, or the password stands in a log.
+//! Failure story: a group works only as superuser with trust. With passwords and a least-privilege role, members cannot
+//! connect, the old primary does not rejoin, or the password appears in a log.
 
 use anyhow::{Result, ensure};
 
@@ -52,7 +52,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         node.exec("postgres", "SELECT pg_reload_conf()")?;
     }
 
-    // What dies in the middle of writing has to be rewound when it comes back.
+    // A primary that is killed during writes must be rewound when it rejoins.
     let mut old = one;
     for round in 1..=2 {
         old.exec(database, &format!("INSERT INTO t VALUES ({round})"))?;

@@ -1,5 +1,5 @@
-//! Failure story: a group of two waits for its administrator although a third server could tell who is there; or a
-//! member that has lost what it knew votes twice, or stays out for good.
+//! Failure story: a group of two waits for its administrator although a witness could decide; or a member that has lost
+//! its Raft state votes twice, or never rejoins.
 
 use std::path::Path;
 
@@ -61,7 +61,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-/// Waits until a member has heard of something.
+/// Waits until a member has recorded an event.
 fn wait_event(node: &Node, database: &str, message: &str) -> Result<()> {
     let count = format!(
         "SELECT count(*) FROM ha.events WHERE message = {}",
@@ -73,7 +73,7 @@ fn wait_event(node: &Node, database: &str, message: &str) -> Result<()> {
     })
 }
 
-/// What a refusal says, in one line.
+/// The error for a rejected statement, in one line.
 fn refusal(node: &Node, database: &str, statement: &str) -> Result<String> {
     let error = node
         .exec(database, statement)
@@ -308,7 +308,7 @@ fn remove_state(node: &Node) -> Result<()> {
         .with_context(|| format!("the state directory of {}", node.name))
 }
 
-/// Waits until the group has taken a member in anew.
+/// Waits until the group has readmitted a member.
 fn wait_renewed(cluster: &Cluster, node: &Node, incarnation: u32) -> Result<()> {
     wait::until(&format!("{} is a member anew", node.name), PATIENCE, || {
         let seen = sql::show(&node.rows(
@@ -371,7 +371,7 @@ fn incarnation(cluster: &Cluster, node: &Node) -> Result<i64> {
     )
 }
 
-/// Its identity is whole each time: the server knows well which node it is, and must not take itself for a new group.
+/// The identity is intact in each case: the server knows which node it is, and must not bootstrap a new group.
 fn state_damaged(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let writer = Writer::start(&cluster);
@@ -417,7 +417,7 @@ fn state_damaged(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// The postmaster, which looks for lost members when it starts, goes on.
+/// The postmaster, which checks for lost state at startup, keeps running.
 fn state_lost_crash(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let writer = Writer::start(&cluster);
@@ -442,7 +442,7 @@ fn forced_restart(stage: &Stage) -> Result<()> {
     // Without this process no promotion comes to its end.
     let startup = process::child_titled(two.pid()?, "startup").context("n2 has no startup process")?;
     process::signal(startup, Signal::SIGSTOP);
-    // The timelines that are passed over.
+    // The timelines that are skipped.
     let reserved = two.data().join("pg_wal/00000002.history");
     wait::until("the promotion has begun", PATIENCE, || {
         let mut session = two.session(database)?;

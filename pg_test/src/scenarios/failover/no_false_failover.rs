@@ -1,5 +1,5 @@
-//! Failure story: nothing is wrong with the primary (it is busy, a standby is gone, a clock was set), and it loses its
-//! place, or clients cannot write; or members are restarted one after the other, and the group falls apart.
+//! Failure story: a healthy primary (it is busy, a standby is gone, a clock was set) is deposed, or clients cannot
+//! write; or a rolling restart breaks the group.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,8 +95,8 @@ fn standbys(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// As when their machines are suspended. They listen for the primary when they wake up, but a slow machine may let it be
-/// heard too late.
+/// As if their machines were suspended. On waking they wait for the primary's heartbeat, but on a slow machine it may
+/// arrive too late.
 fn both_asleep(trial: &Trial<'_>) -> Result<()> {
     let primary = trial.primary()?;
     let frozen = trial.others(primary);
@@ -165,7 +165,7 @@ fn damage(trial: &Trial<'_>, standby: &Node) -> Result<()> {
     standby.start()
 }
 
-/// What an administrator does after an update: all of them, one after the other, the primary last.
+/// A rolling restart, as after an update: one member at a time, the primary last.
 fn rolling_restart(trial: &Trial<'_>) -> Result<()> {
     let primary = trial.primary()?;
     let before = trial.reigns(primary)?;
@@ -177,7 +177,7 @@ fn rolling_restart(trial: &Trial<'_>) -> Result<()> {
     group::other_primary(&trial.cluster, primary)?;
     trial.wait_whole()?;
     trial.endures("the restart of the last", |_| primary.restart())?;
-    // The impatient way.
+    // Restart the primary without a switchover.
     trial.told(target, before + 1)?;
     trial.takeover(
         "a restart of the primary",
@@ -201,7 +201,7 @@ fn clock(stage: &Stage) -> Result<()> {
             trial.endures(what, |primary| {
                 clock.set(offset)?;
                 trial.writes_for(LONGER_THAN_A_LEASE)?;
-                // Who was ahead counts for a minute after it was set back.
+                // A clock is reported as ahead for a minute after it steps backwards.
                 trial
                     .others(primary)
                     .into_iter()
@@ -245,7 +245,7 @@ fn idle_clock(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// `ha.status` of another member tells whose clock it is.
+/// Checks that `ha.status` on another member shows whose clock is ahead.
 fn is_ahead(trial: &Trial<'_>, other: &Node, primary: &Node) -> Result<()> {
     let question = format!(
         "SELECT clock_skew FROM ha.status WHERE node_name = {} AND clock_skew > '3500 s'",
@@ -340,7 +340,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
             "a full disk",
             |old| {
                 ballast.replace(Some(Ballast::fill(&old.directory)?));
-                // Until there is no room for WAL either.
+                // Until there is no space for WAL either.
                 wait::until("the server notices", PATIENCE, || {
                     let switched = old.exec("postgres", "SELECT pg_switch_wal(), txid_current()");
                     Ok(Probe::when(switched.is_err(), "it does not"))
@@ -348,7 +348,8 @@ fn disk_full(stage: &Stage) -> Result<()> {
             },
             |old| {
                 drop(ballast.take());
-                // PostgreSQL may have given up while there was no room to recover; what starts it again is outside.
+                // PostgreSQL may have exited while it had no space to recover. Restarting it is the job of an outside
+                // supervisor.
                 wait::until("it works again now that it has room", PATIENCE, || {
                     if old.exit_status()?.is_some() {
                         old.launch()?;

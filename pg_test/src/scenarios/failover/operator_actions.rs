@@ -1,5 +1,5 @@
-//! Failure story: what people do to members of a group: they put an old copy of a disk back, stop a server politely, rename the
-//! database, or start a clone of a machine; and rows are lost, or nobody can write.
+//! Failure story: an operator restores an old disk snapshot, requests a smart shutdown, renames the database, or starts
+//! a clone of a machine; and rows are lost, or the group accepts no writes.
 
 use std::io::Write;
 use std::path::Path;
@@ -50,7 +50,7 @@ fn snapshot(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let database = cluster.database.as_str();
     let one = cluster.node(1)?;
-    // While it is stopped its files are whole; another one is primary meanwhile.
+    // Its files are consistent while it is stopped. Another member is primary meanwhile.
     one.stop(Stop::Fast)?;
     let (data, old) = (one.data(), one.directory.join("yesterday"));
     install::run(Command::new("cp").arg("-a").arg(&data).arg(&old))?;
@@ -111,7 +111,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
         )
         .map(Probe::Ready)
     })?;
-    // What was written today is in other files of the WAL.
+    // Put the new writes into other WAL segments.
     one.exec(database, "SELECT pg_switch_wal()")?;
     one.exec(
         database,
@@ -143,7 +143,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Who recovers a member to some point wants other data than its group has, and is asked what he means.
+/// Point-in-time recovery of a member asks for other data than its group has, so the operator must state the intent.
 fn recovered_to_a_point(cluster: &Cluster, node: &Node) -> Result<()> {
     node.stop(Stop::Fast)?;
     std::fs::remove_file(node.data().join("standby.signal"))?;
@@ -214,7 +214,7 @@ fn clone(stage: &Stage) -> Result<()> {
     group::wait_whole(&cluster)
 }
 
-/// With `postgres --single`, while all members are stopped: nobody could refuse it but the server itself.
+/// With `postgres --single`, while all members are stopped: only the server itself could reject it.
 fn repaired_alone(cluster: &Cluster) -> Result<()> {
     let database = cluster.database.as_str();
     let primary = group::primary(cluster)?;

@@ -1,5 +1,5 @@
-//! Failure story: somebody sets two servers up and believes that they fail over by themselves; or a member differs from the
-//! others in what matters once it is primary, and that shows on the day on which it is.
+//! Failure story: an operator sets up two servers and expects automatic failover; or a member's configuration is unfit
+//! for a primary, which shows only when it is promoted.
 
 use anyhow::{Result, ensure};
 
@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )
 .needs(&[Need::Root])];
 
-/// What a standby must not be like.
+/// Settings that are wrong for a standby.
 const UNFIT: &[(&str, &str)] = &[
     ("wal_log_hints", "off"),
     ("hot_standby_feedback", "off"),
@@ -46,7 +46,7 @@ fn run(stage: &Stage) -> Result<()> {
     alone(&cluster, one, two)
 }
 
-/// What `ha.doctor()` complains about. A complaint without a hint is marked.
+/// The failed checks of `ha.doctor()`. A finding without a hint is marked.
 fn complaints(node: &Node, database: &str) -> Result<String> {
     let rows = node.rows(
         database,

@@ -1,5 +1,5 @@
-//! Failure story: an administrator tells the group what it may do (how many copies a commit needs, who may become primary,
-//! that it shall leave the primary alone), is answered that it is done, and the group does something else.
+//! Failure story: the group accepts a policy (the number of synchronous copies, the members that may become primary, no
+//! automatic failover) and does not follow it.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ fn tag(trial: &Trial<'_>, node: &str, option: &str, value: &str) -> Result<()> {
     )
 }
 
-/// Waits until commits wait for these; members stand there by their numbers.
+/// Waits until `synchronous_standby_names` has this value, with members given by their numbers.
 fn wait_names(trial: &Trial<'_>, primary: &Node, wanted: &str) -> Result<()> {
     let names = "SELECT regexp_replace(current_setting('synchronous_standby_names'), 'pg_ha_(\\d+)_[0-9a-f]{16}', 'n\\1', 'g')";
     wait::until(&format!("commits wait for {wanted:?}"), PATIENCE, || {
@@ -53,7 +53,7 @@ fn wait_names(trial: &Trial<'_>, primary: &Node, wanted: &str) -> Result<()> {
     })
 }
 
-/// A member's words about the copies that the standbys have.
+/// Waits until a member shows these sync states of the standbys.
 fn wait_sync_states(trial: &Trial<'_>, node: &Node, wanted: &str) -> Result<()> {
     let states = "SELECT string_agg(node_name || ' ' || sync_state, ', ' ORDER BY node_name) FROM ha.status WHERE role = 'standby'";
     wait::until(&format!("{} tells of {wanted:?}", node.name), PATIENCE, || {
@@ -113,7 +113,7 @@ fn sync(trial: &Trial<'_>) -> Result<()> {
     three.start()?;
     wait_names(trial, one, "FIRST 2 (n2, n3)")?;
 
-    // Who is to be waited for no more is not.
+    // A standby that is excluded from the sync set is no longer waited for.
     set(trial, &[("sync_policy", "quorum")])?;
     wait_names(trial, one, "ANY 2 (n2, n3)")?;
     tag(trial, "n2", "nosync", "on")?;
@@ -124,7 +124,7 @@ fn sync(trial: &Trial<'_>) -> Result<()> {
     wait_names(trial, one, "ANY 2 (n2, n3)")
 }
 
-/// What `ha.explain_failover()` of a member says of all.
+/// Waits for the output of `ha.explain_failover()` on a member.
 fn wait_explained(trial: &Trial<'_>, node: &Node, wanted: &[(&str, bool, &str)]) -> Result<()> {
     let database = trial.cluster.database.as_str();
     let wanted: Vec<String> = wanted
@@ -141,7 +141,7 @@ fn wait_explained(trial: &Trial<'_>, node: &Node, wanted: &[(&str, bool, &str)])
     })
 }
 
-/// Where members are is told as it is.
+/// Checks that the reported positions of the members are correct.
 fn sensible(trial: &Trial<'_>, node: &Node) -> Result<()> {
     let sql = "SELECT e.* FROM ha.explain_failover() e LEFT JOIN ha.nodes n USING (node_name)
                 WHERE (e.timeline = (SELECT max(timeline) FROM ha.history) AND e.flush_lsn > '0/1000000'
@@ -152,7 +152,7 @@ fn sensible(trial: &Trial<'_>, node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a member has noted why nothing is done about the primary.
+/// Waits until a member has recorded why there is no failover.
 fn wait_noted(trial: &Trial<'_>, nodes: &[&Node], words: &str) -> Result<()> {
     let sql = format!(
         "SELECT count(*) FROM ha.events WHERE kind = 'failover' AND message LIKE {}",
@@ -171,7 +171,7 @@ fn wait_noted(trial: &Trial<'_>, nodes: &[&Node], words: &str) -> Result<()> {
 const COULD: &str = "it could become primary";
 const IS: &str = "it is the primary";
 
-/// Nobody takes over, for longer than it takes when somebody does.
+/// Checks that no standby is promoted, for longer than a failover takes.
 fn nobody_takes_over(trial: &Trial<'_>, standbys: &[&Node]) -> Result<()> {
     wait::holds("nobody takes over", Duration::from_secs(3), || {
         for node in standbys {
@@ -260,7 +260,7 @@ fn choice(trial: &Trial<'_>) -> Result<()> {
     trial.wait_whole()?;
     by_hand(trial, two, one)?;
 
-    // Nobody is left who may.
+    // No eligible member is left.
     tag(trial, "n1", "priority", "0")?;
     tag(trial, "n3", "nofailover", "on")?;
     let all = [

@@ -1,6 +1,5 @@
-//! Failure story: the primary's server dies, stops or loses the others under a client, and rows that were acknowledged to
-//! it are gone, two nodes acknowledge at once, nobody takes over, or the old primary stays out until somebody repairs it
-//! by hand.
+//! Failure story: the primary dies, freezes or is partitioned under load. Acknowledged rows are lost, two nodes
+//! acknowledge at once, no failover happens, or the old primary needs manual repair to rejoin.
 
 use std::cell::RefCell;
 use std::thread::{self, JoinHandle};
@@ -161,10 +160,10 @@ fn network(stage: &Stage) -> Result<()> {
 /// With the default of `lease_duration`.
 pub(crate) const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(4);
 
-/// What may be lost under `async`, as the default of `maximum_lag_on_failover` has it.
+/// The WAL that may be lost under `async`: the default of `maximum_lag_on_failover`.
 const MAXIMUM_LAG: i64 = 1 << 20;
 
-/// Who acknowledges without a standby does so within its lease alone, also when it wakes up in the middle of a commit.
+/// An asynchronous primary acknowledges commits only within its lease, even if it wakes up in the middle of a commit.
 fn asynchronous(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
         let trial = Trial::start(stage, group::plan(3))?;
@@ -195,7 +194,7 @@ fn asynchronous(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Nothing but its lease stops a primary that waits for nobody. Its own client reaches it all the time.
+/// Only the lease stops an asynchronous primary. Its own client can reach it all the time.
 fn cut_off(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
         let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
@@ -211,8 +210,8 @@ fn cut_off(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Freezes a primary in the middle of a commit, between the look at the fence before its record is written and the one
-/// before it is answered. What the client is told comes later.
+/// Freezes a primary during a commit, between the fence check before the commit record and the one before the reply.
+/// The client's result is available later.
 fn freeze_in_commit(primary: &Node, database: &str) -> Result<JoinHandle<Result<()>>> {
     let mut watching = primary.session(database)?;
     let begun =

@@ -33,7 +33,7 @@ fn regions(stage: &Stage) -> Result<()> {
     one.start()?;
     group::wait_whole(&cluster)?;
 
-    // One that is taken back, and one that stands.
+    // One switchover that is cancelled, and one that stays scheduled.
     next.exec(database, "SELECT ha.switchover('n2', now() + interval '3 s')")?;
     let answer = next.text(database, "SELECT ha.switchover(at => 'infinity')")?;
     ensure!(

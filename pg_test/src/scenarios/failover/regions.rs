@@ -113,7 +113,7 @@ fn subscriber_fails_over(stage: &Stage) -> Result<()> {
     let acknowledged = writer.finish()?;
     group.sync(single)?;
     group.check(&acknowledged)?;
-    // What the promoted server writes is its group's, for everybody, and comes to a subscriber from now on.
+    // All nodes treat the promoted server's writes as its group's, and a new subscriber receives them.
     single.subscribe(group)?;
     let writer = Writer::start(group, 2)?;
     writer.wait_for_more(50)?;
@@ -238,7 +238,7 @@ fn fenced(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// `ha.status` of another region tells it, whoever founded the group.
+/// `ha.status` in another region shows the primary, whichever member bootstrapped the group.
 fn who_is_primary(here: &Region, there: &Region) -> Result<()> {
     let (observer, primary) = (here.primary()?, there.primary()?);
     let question = format!(
@@ -307,7 +307,7 @@ fn clock(stage: &Stage) -> Result<()> {
     old.exec("demo", "INSERT INTO written VALUES (1, 'first'), (2, 'first')")?;
     single.sync(group)?;
     group.wait_copied()?;
-    // One row is last written elsewhere, the other by the primary that falls.
+    // One row is last written elsewhere, the other by the primary that fails.
     single
         .primary()?
         .exec("demo", "UPDATE written SET region = 'single' WHERE id = 1")?;

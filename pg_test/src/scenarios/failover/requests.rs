@@ -1,5 +1,5 @@
-//! Failure story: who asks the group for something waits although nothing has to be decided; or sessions that end while they
-//! wait take the places of all who ask later, until the server is restarted.
+//! Failure story: a request to the group waits although nothing has to be decided; or sessions that end while they wait
+//! keep their request slots, which blocks later requests until the server is restarted.
 
 use std::thread;
 use std::time::{Duration, Instant};

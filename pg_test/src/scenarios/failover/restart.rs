@@ -1,5 +1,5 @@
-//! Failure story: a primary has to become a standby, and whoever started its server (pg_ctl, a supervisor, a container)
-//! loses sight of it, starts a second one, or lets it end for good.
+//! Failure story: a primary has to restart as a standby, and its process manager (pg_ctl, a supervisor, a container)
+//! loses track of it, starts a second server, or leaves it stopped.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -78,7 +78,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-/// A server that belongs to nobody, until this is dropped.
+/// A daemonized server, which is stopped when this is dropped.
 struct Daemon {
     node_data: PathBuf,
     _registration: Registration,
@@ -316,7 +316,7 @@ fn by_supervisor(stage: &Stage) -> Result<()> {
         one.exec("postgres", "SELECT 1").map(Probe::Ready)
     })?;
     there_and_back(&cluster)?;
-    // What ends without a wish to be restarted is the supervisor's.
+    // If the server exits without a restart request, restarting it is the supervisor's job.
     let server = process_of(one)?;
     process::kill_tree(server);
     wait::until("the supervisor has started another server", PATIENCE, || {
@@ -344,7 +344,7 @@ fn by_container(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// What a server of `Type=notify` tells whoever started it.
+/// The notifications that a server of `Type=notify` sends to its service manager.
 fn by_service_manager(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
     let one = cluster.node(1)?;

@@ -1,5 +1,5 @@
-//! Failure story: a member is gone without a word, since its machine or a cable is, and its connections stay: commits wait for
-//! it until a time-out of minutes, although the others are a majority.
+//! Failure story: a member disappears with its machine or cable, and its connections stay open. Commits wait for it
+//! until a timeout of minutes, although the other members are a majority.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )
 .needs(&[Need::Root])];
 
-/// A lease, the choice of another leader, and a change of whom commits wait for.
+/// Enough for a lease to expire, a leader election, and a change of the sync set.
 const LONGEST: Duration = Duration::from_secs(15);
 
 /// Two members with data, and a witness.

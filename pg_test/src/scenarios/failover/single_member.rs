@@ -1,5 +1,5 @@
-//! Failure story: a server that is in no group of several is restored by its administrator, and what watches over groups
-//! interferes with it.
+//! Failure story: an administrator restores a server that is the only member of its group, and the controller
+//! interferes.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,7 +104,7 @@ fn recovers(stage: &Stage) -> Result<()> {
     std::fs::remove_dir_all(one.data())?;
     copy(&backup, &one.data())?;
     std::fs::write(one.data().join("recovery.signal"), "")?;
-    // Slowly, so that whoever looks at the server meanwhile sees it recovering.
+    // Recover slowly, so that the server is observed in recovery.
     writeln!(
         std::fs::OpenOptions::new()
             .append(true)

@@ -1,5 +1,5 @@
-//! Failure story: the primary dies, and the next one knows nothing of its logical slots, so that subscribers have to
-//! begin anew; or it knows them, and subscribers miss rows, get them twice, or have some that the group has lost.
+//! Failure story: the primary dies, and the new one lacks its logical slots, so that subscribers must be
+//! resynchronized; or it has them, and subscribers miss rows, get them twice, or have rows that the group has lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl Reader {
         self.node()?.exec(&self.cluster.database, sql)
     }
 
-    /// Nobody but its administrator tells a native subscription of another primary.
+    /// A native subscription must be pointed to a new primary by its administrator.
     fn repoint(&self, group: &Cluster, primary: &Node) -> Result<()> {
         self.exec(&format!(
             "ALTER SUBSCRIPTION {SUBSCRIPTION} CONNECTION {}",
@@ -161,7 +161,7 @@ fn wait_copied(group: &Cluster, slot: &str) -> Result<()> {
     })
 }
 
-/// The primary dies, or hands over, in the middle of what makes decoding hard.
+/// A failover or switchover happens during transactions that are hard to decode.
 fn failover(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(3))?;
     let reader = Reader::start(stage, &group)?;
@@ -200,7 +200,7 @@ fn failover(stage: &Stage) -> Result<()> {
         }
         long.exec("COMMIT")?;
         if round == 1 {
-            // Nobody else may have the table for that.
+            // That needs exclusive use of the table.
             open.exec("ROLLBACK")?;
             old.exec(
                 &group.database,
@@ -250,7 +250,8 @@ fn failover(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// A group under `async`, where commits wait for nobody, and go on for a while after the last standby has fallen silent.
+/// A group under `async`: commits do not wait for standbys, and continue for a while after the last standby has stopped
+/// responding.
 fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
     let group = group::start(stage, group::plan(3))?;
     let reader = Reader::start(stage, &group)?;
@@ -449,7 +450,7 @@ fn older(stage: &Stage) -> Result<()> {
     create_slot(&group, "first")?;
     wait_copied(&group, "first")?;
     three.exec(database, "SELECT pg_wal_replay_pause()")?;
-    // Several times, so that the primary has heard of one of them.
+    // Several times, so that the primary has received one of them.
     for _ in 0..3 {
         read_on(&group, "first")?;
         wait_following(&group, two, "first")?;
@@ -496,7 +497,7 @@ fn beyond_fork(stage: &Stage) -> Result<()> {
     group::die_alone(&group, || {
         old.exec(database, &rows(1000))?;
         old.exec(database, read)?;
-        // Standbys are told of the slot five times a second.
+        // The primary sends the slot's state to the standbys five times a second.
         wait::let_run(Duration::from_secs(1))
     })?;
     let new = group::other_primary(&group, old)?;

@@ -1,5 +1,5 @@
-//! Failure story: data and state of a member do not belong together (a backup was restored, a clone bears another name,
-//! the WAL is gone), and the group loses rows by it, or the member stays out without a word.
+//! Failure story: a member's data and state do not match (a backup was restored, a clone has another name, the WAL is
+//! gone), and the group loses rows, or the member silently fails to rejoin.
 
 use std::process::Command;
 
@@ -185,7 +185,7 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
 }
 
 fn elsewhere(stage: &Stage) -> Result<()> {
-    // A server that cannot be rewound is copied anew.
+    // A server that cannot be rewound is re-cloned.
     let plan = group::plan(3).node(1, |spec| {
         spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
     });
@@ -241,7 +241,7 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `ha.doctor()` tells why a member is not there.
+/// Waits until `ha.doctor()` reports why a member is absent.
 fn wait_told(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Result<()> {
     let sql = format!(
         "SELECT coalesce(max(found), 'nothing') FROM ha.doctor() WHERE NOT ok AND check_name = {}",
@@ -254,7 +254,7 @@ fn wait_told(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Re
 }
 
 fn wrong_server(stage: &Stage) -> Result<()> {
-    // The third server is a base backup that bears another name.
+    // The third server is a base backup with another name.
     let plan = group::plan(3).node(3, |spec| {
         spec.settings.push(("ha.node_name".to_owned(), "nx".to_owned()));
     });
@@ -292,7 +292,7 @@ fn recovery_target(stage: &Stage) -> Result<()> {
     let target = one.text(database, "SELECT now()")?;
     let setting = format!("ALTER SYSTEM SET recovery_target_time = {}", literal(&target));
     one.exec("postgres", &setting)?;
-    // Here it stands in another file too.
+    // Here it is also set in another file.
     three.configure(&[("recovery_target_time", target.as_str())])?;
     for node in [two, three] {
         // One of them is to follow the other to its timeline.

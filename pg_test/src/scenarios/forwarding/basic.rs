@@ -1,5 +1,5 @@
-//! Failure story: changes that pass through a third node are lost, come twice, circle, or look as if that node had made
-//! them; above all after a crash on the way.
+//! Failure story: changes forwarded by a third node are lost, arrive twice, loop, or are attributed to that node, above
+//! all after a crash on the path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub(crate) fn subscribe(cluster: &Cluster, from: usize, to: usize, forward: &str
     Ok(name)
 }
 
-/// What was committed on the first node is on the last one, having passed all between.
+/// Waits until the first node's commits have passed along the path to the last node.
 pub(crate) fn sync_along(cluster: &Cluster, path: &[usize]) -> Result<()> {
     path.windows(2)
         .try_for_each(|step| cluster.sync(step[0], step[1]))
@@ -100,7 +100,7 @@ pub(crate) fn no_conflicts(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Three nodes with the tables of the workload, filled alike, in the set "default".
+/// Three nodes with the workload's tables, with identical rows, in the set "default".
 pub(crate) fn loaded(stage: &Stage, schema: Schema) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(Plan::nodes(3).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
@@ -133,7 +133,7 @@ fn cascade(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_table('default', 't')",
     )?;
     cluster.subscribe(1, 2)?;
-    // The provider and the node itself are no names that mean something here, nor is one that nobody has.
+    // The provider, the node itself and an unknown name are all invalid here.
     let third = cluster.node(3)?;
     let before = inventory(third, &cluster.database)?;
     let dsn = literal(&cluster.node(2)?.dsn(&cluster.database));
@@ -186,7 +186,7 @@ fn cascade(stage: &Stage) -> Result<()> {
         "{n1}",
     )?;
 
-    // A conflict is judged by the true version: n3 changes the row after n1 did, and n1's change arrives late.
+    // A conflict is resolved by the original version: n3 changes the row after n1 did, and n1's change arrives late.
     disable(&cluster, cluster.node(2)?, third)?;
     write(&cluster, 1, "UPDATE t SET v = 'older' WHERE id = 2")?;
     write(&cluster, 3, "UPDATE t SET v = 'newer' WHERE id = 2")?;
@@ -204,7 +204,7 @@ fn cascade(stage: &Stage) -> Result<()> {
     )?;
     let conflicts = counter(&cluster, third, &name, CONFLICTS)?;
     ensure!(conflicts == 2, "two conflicts, {conflicts} were counted");
-    // Both are told with the node that made the change, not the one that passed it on.
+    // Both are reported with the origin node, not the forwarder.
     expect(
         &cluster,
         3,
@@ -264,7 +264,8 @@ fn forward(cluster: &Cluster, subscription: &str, names: &str) -> Result<()> {
     cluster.wait_status(third, subscription, "replicating")
 }
 
-/// n2 copies the table anew from n1, which is no change of n1's: n3 is told, and keeps what it has until it copies too.
+/// n2 resynchronizes the table from n1. The copy is not a change of n1, so n3 is notified, and keeps its rows until it
+/// resynchronizes too.
 fn copied_between(cluster: &Cluster, subscription: &str) -> Result<()> {
     let (second, third) = (cluster.node(2)?, cluster.node(3)?);
     let all = "SELECT id, length(v), n FROM t ORDER BY id";
@@ -340,7 +341,7 @@ fn cascade_crash(stage: &Stage) -> Result<()> {
         tpcb::audit(node, &cluster.database, &own_label, &own_account)?;
         tpcb::balanced(node, &cluster.database)?;
     }
-    // The progress is the origin's own position, and no crash tells another one.
+    // The progress is the origin's own position, also after a crash.
     let position = "SELECT pg_current_wal_insert_lsn()";
     let before = read(&cluster, 1, position)?;
     write(
@@ -427,7 +428,7 @@ fn ring(stage: &Stage) -> Result<()> {
     expect(&cluster, 1, "SELECT sum(n) FROM turn", "120")?;
     no_conflicts(&cluster)?;
 
-    // Everybody at once, each on rows of its own.
+    // All nodes write concurrently, each to its own rows.
     let mut writers = Vec::new();
     for node in 1..=3 {
         writers.push(writer(stage, &cluster, node, 3, schema)?);
@@ -472,7 +473,7 @@ fn unknown(stage: &Stage) -> Result<()> {
     cluster.everywhere(
         "CREATE TABLE t (id int PRIMARY KEY, v text); SELECT ha.repset_add_table('default', 't')",
     )?;
-    // n3 subscribes before n2 has heard of n1, and is never told of it.
+    // n3 subscribes before n2 knows n1, and never gets n1's node entry.
     subscribe(&cluster, 2, 3, "{all}")?;
     cluster.wait_replicating()?;
     cluster.subscribe(1, 2)?;

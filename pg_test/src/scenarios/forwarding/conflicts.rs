@@ -1,5 +1,5 @@
-//! Failure story: a node forwards what a change did to its own table, which is not what the change was: a counter comes
-//! without its difference, a delete that found no row does not come at all.
+//! Failure story: a node forwards a change's local effect instead of the original change: a counter arrives without its
+//! delta, and a delete that found no row is not forwarded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +90,7 @@ fn conflicts(stage: &Stage) -> Result<()> {
         // The first one has to wait on n2.
         (1, "INSERT INTO plain VALUES (2, 7, repeat('x', 9000))"),
         (2, "INSERT INTO plain VALUES (3, 7)"),
-        // It spares n2's row, and does not meet n3's there.
+        // It spares n2's row, and does not find n3's there.
         (3, "INSERT INTO emptied VALUES (3)"),
         (1, "TRUNCATE emptied"),
         (2, "INSERT INTO emptied VALUES (2)"),
@@ -120,7 +120,7 @@ fn conflicts(stage: &Stage) -> Result<()> {
 fn copied(stage: &Stage) -> Result<()> {
     let cluster = start(stage)?;
     cluster.subscribe(1, 2)?;
-    // Its second life, with which n3 is loaded.
+    // The row's second generation, with which n3 is loaded.
     for statement in [
         "INSERT INTO counters VALUES (1, 1)",
         "DELETE FROM counters",
@@ -242,7 +242,7 @@ fn set_aside(stage: &Stage) -> Result<()> {
         "n3 does not recognise what it has had"
     );
 
-    // Where the other way is behind, nobody can tell.
+    // If the other path is behind, the node cannot decide.
     disable(&cluster, one, three)?;
     write(
         &cluster,

@@ -1,5 +1,5 @@
-//! Failure story: what a provider got by another means of replication, and is asked to send on as its own, is lost where
-//! it is large or prepared.
+//! Failure story: a provider forwards changes from another replication system as its own, and large or prepared
+//! transactions are lost.
 
 use anyhow::{Result, ensure};
 
@@ -147,7 +147,7 @@ fn sync_event(stage: &Stage) -> Result<()> {
         "ha.doctor does not count the ways of n1, n2 and n3"
     );
 
-    // A node that nobody receives from: the two that ask each other do not do so for ever.
+    // An origin that no node receives from: the two nodes that ask each other must not do so for ever.
     subscribe(&cluster, 4, 3, "{all}")?;
     cluster.wait_replicating()?;
     second.exec(db, "SELECT ha.sub_drop('sub_n2_n1')")?;

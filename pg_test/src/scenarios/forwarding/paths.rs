@@ -1,5 +1,5 @@
-//! Failure story: changes that come to a node on two ways are applied twice, or what only one way brings is taken for
-//! applied, or nothing goes on any more.
+//! Failure story: changes that reach a node by two paths are applied twice, a change that only one path delivers is
+//! skipped as a duplicate, or replication stalls.
 
 use std::time::Duration;
 
@@ -122,7 +122,7 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     expect(&cluster, 3, "SELECT count(*) FROM counted", &history)?;
     no_conflicts(&cluster)?;
     lets_go(&cluster, second)?;
-    // What is remembered of them ends with the last way that they came by.
+    // Their digests are pruned once the last path has delivered them.
     wait::until("nothing but the newest is remembered", PATIENCE, || {
         write(
             &cluster,
@@ -222,7 +222,7 @@ fn narrow(stage: &Stage) -> Result<()> {
     let ways = [(first, "direct"), (second, "indirect")];
     let mut expected = 0;
     for round in 0..6 {
-        // One way is closed, so that the other one brings everything first; then the other way round; then none is.
+        // One path is closed, so that the other delivers everything first; then the reverse; then both are open.
         let closed = ways.get(round % 3);
         if let Some((from, _)) = closed {
             disable(&cluster, from, third)?;
@@ -286,7 +286,7 @@ fn forgets(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     let second = cluster.node(2)?;
-    // As after some minutes of many small transactions of an origin that nobody brings any more.
+    // The state after some minutes of small transactions from an origin that no path delivers any more.
     write(
         &cluster,
         2,

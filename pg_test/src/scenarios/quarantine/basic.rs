@@ -1,5 +1,5 @@
-//! Failure story: a change cannot be applied, and with it the stream stands still, or the change is gone, or what came
-//! after it of the same row overtook it; and when the cause is mended, nobody can bring it back.
+//! Failure story: a change cannot be applied, and the stream stops, the change is lost, or later changes of the row
+//! overtake it; or it cannot be retried once the cause is fixed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -139,7 +139,7 @@ fn transaction(stage: &Stage) -> Result<()> {
         "one line should tell of it:\n{}",
         lines.join("\n")
     );
-    // While the cause is there, a retry fails, and changes nothing but what is told of it.
+    // While the cause remains, a retry fails and updates only the entry's error information.
     expect(
         two,
         &cluster,
@@ -155,7 +155,7 @@ fn transaction(stage: &Stage) -> Result<()> {
     )?;
     expect(two, &cluster, "SELECT count(*) FROM t", "0")?;
     accept_large(two, &cluster)?;
-    // Any of its rows stands for the transaction.
+    // Any of its entries identifies the transaction.
     expect(
         two,
         &cluster,
@@ -180,7 +180,7 @@ fn transaction(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t", "other", "keyless"])?;
     expect(two, &cluster, "SELECT count(*) FROM ha.conflicts", "0")?;
     expect(one, &cluster, "SELECT count(*) FROM keyless", "1")?;
-    // What is finished, and what is not there.
+    // Entries that are finished, and entries that do not exist.
     expect(
         two,
         &cluster,
@@ -210,7 +210,7 @@ fn transaction(stage: &Stage) -> Result<()> {
         &["22004"],
         &["null"],
     )?;
-    // What is given up stays away, and what follows it goes on.
+    // A discarded change is never applied, and later changes are.
     refuse_large(two, &cluster)?;
     one.exec(db, "INSERT INTO t VALUES (3, 300)")?;
     cluster.sync(1, 2)?;
@@ -265,7 +265,7 @@ fn row(stage: &Stage) -> Result<()> {
     accept_large(two, &cluster)?;
     expect(two, &cluster, RETRY_ALL, "t | 1")?;
     compare::identical(&cluster, &["t", "other", "keyless"])?;
-    // What fails at the commit concerns no change alone.
+    // A failure at commit cannot be attributed to a single change.
     two.exec(
         db,
         "CREATE FUNCTION late() RETURNS trigger LANGUAGE plpgsql AS
@@ -348,7 +348,7 @@ fn schema(stage: &Stage) -> Result<()> {
         "SELECT count(*) FROM ha.exception_retry() WHERE ok",
         "0",
     )?;
-    // With a column too few it is still not what came.
+    // With a missing column, the row still does not match the received one.
     two.exec(
         db,
         "CREATE TABLE late (id int PRIMARY KEY, at timestamptz, n numeric(10,2), j jsonb, a int[], b bytea)",
@@ -380,7 +380,7 @@ fn schema(stage: &Stage) -> Result<()> {
     expect(two, &cluster, "SELECT count(*) FROM late", "2")
 }
 
-/// What was wrong with the table is put right, and nothing else is done.
+/// Only the table is fixed; no retry is requested.
 fn mended(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).with("ha.exception_auto_retry", "on");
     let cluster = prepare(stage, plan)?;
@@ -496,7 +496,7 @@ fn order(stage: &Stage) -> Result<()> {
     two.exec(db, "ALTER TABLE keyless DROP CONSTRAINT small")?;
     expect(two, &cluster, RETRY_ALL, "t | 2")?;
     compare::identical(&cluster, &["keyless"])?;
-    // A table is not emptied before what waits of it, and nothing of it comes before it is.
+    // A TRUNCATE waits for the table's quarantined changes, and later changes wait for the TRUNCATE.
     refuse_large(two, &cluster)?;
     each(
         one,
@@ -560,7 +560,7 @@ fn late(stage: &Stage) -> Result<()> {
         "SELECT id, v FROM t ORDER BY id",
         "1 | 11\n2 | 200",
     )?;
-    // It lost, and is told of: n2 had not seen it when it wrote.
+    // It lost, and is reported as a conflict: n2 had not seen it when it wrote.
     expect(
         two,
         &cluster,

@@ -1,5 +1,5 @@
-//! Failure story: what is set aside comes in pieces, does not fit, meets a crash, has been deleted elsewhere meanwhile, or
-//! is wanted by others too; and there it is lost, or comes back.
+//! Failure story: a quarantined transaction is lost or reappears when it is streamed, exceeds the limit, is interrupted
+//! by a crash, concerns a row deleted elsewhere, or must be forwarded.
 
 use std::time::Duration;
 
@@ -177,7 +177,7 @@ fn bound(stage: &Stage) -> Result<()> {
     )?;
     let lines = worker_lines(two, since)?;
     ensure!(lines.len() <= 2, "the log fills up:\n{}", lines.join("\n"));
-    // Room, and it goes on.
+    // With free space, apply continues.
     expect(
         two,
         &cluster,
@@ -193,7 +193,7 @@ fn bound(stage: &Stage) -> Result<()> {
     )?;
     accept_large(two, &cluster)?;
     expect(two, &cluster, RETRY_ALL, "t | 4")?;
-    // What is finished goes when its time is over, what is pending stays.
+    // Finished entries expire, and pending ones stay.
     refuse_large(two, &cluster)?;
     one.exec(db, "INSERT INTO t VALUES (9, 100)")?;
     cluster.sync(1, 2)?;
@@ -255,7 +255,7 @@ fn crash(stage: &Stage) -> Result<()> {
         compare::identical(&cluster, &["t", "keyless"])?;
         refuse_large(two, &cluster)?;
     }
-    // An applier that starts anew knows what waits.
+    // A restarted applier knows which changes are quarantined.
     one.exec(db, "INSERT INTO t VALUES (1000, 100)")?;
     cluster.sync(1, 2)?;
     disable(&cluster, one, two)?;
@@ -343,7 +343,7 @@ fn forwarded(stage: &Stage) -> Result<()> {
 }
 
 fn deleted(stage: &Stage) -> Result<()> {
-    // Nobody copies tables meanwhile: nothing is kept for that.
+    // No table is copied meanwhile, so nothing is retained for copies.
     let plan = Plan::nodes(3)
         .with("ha.settle_interval", "100ms")
         .with("ha.conflict_horizon", "0");
@@ -373,7 +373,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     expect(two, &cluster, "SELECT id FROM t", "2")?;
-    // Then it may be forgotten. (Idle nodes tell each other seldom how far they are.)
+    // Now the tombstone may be pruned. (Idle nodes seldom send watermarks.)
     let forgotten = |travel: &dyn Fn() -> Result<()>| {
         wait::until("the delete is forgotten", PATIENCE, || {
             travel()?;
@@ -382,7 +382,7 @@ fn deleted(stage: &Stage) -> Result<()> {
         })
     };
     forgotten(&|| cluster.sync_all())?;
-    // Also when its subscription is gone, and nobody can apply any more what waits.
+    // Also when the subscription is dropped, and its quarantined changes can no longer be applied.
     refuse_large(two, &cluster)?;
     one.exec(db, "UPDATE t SET v = 500 WHERE id = 2")?;
     cluster.sync_all()?;
@@ -437,7 +437,7 @@ fn many(stage: &Stage) -> Result<()> {
         ensure!(sql::show(&retried) == "t | 300", "{}", sql::show(&retried));
         Ok(())
     })?;
-    // What was retried last holds nothing up.
+    // The change that was retried last blocks nothing.
     one.exec(db, "UPDATE t SET v = 1 WHERE id >= 18000")?;
     cluster.sync(1, 2)?;
     expect(two, &cluster, pending, "0")?;

@@ -1,5 +1,5 @@
-//! Failure story: what is set aside comes back as another change than it was, since what was told before it was left
-//! behind, or since only a part of its transaction was there when it failed.
+//! Failure story: a quarantined change is retried as a different change, because the messages that preceded it were not
+//! stored, or because only part of its transaction had arrived when it failed.
 
 use anyhow::Result;
 
@@ -79,7 +79,7 @@ fn frames(stage: &Stage) -> Result<()> {
             "INSERT INTO t SELECT g, 1, repeat('x', 500) || g FROM generate_series({first}, {first} + 999) g"
         )
     };
-    // What fails is in the first of several pieces.
+    // The failing change is in the first of several chunks.
     refuse_large(two, &cluster)?;
     one.exec(
         db,

@@ -1,5 +1,5 @@
-//! Failure story: a change comes on two ways, or its partition is emptied under another name than it came by, while it waits
-//! in quarantine. After the retry it counts twice, or stands where something later has been before it.
+//! Failure story: while a change is quarantined, it also arrives by a second path, or its partition is truncated under
+//! another name. After the retry it counts twice, or overrides a later change.
 
 use std::sync::Arc;
 
@@ -99,7 +99,8 @@ pub(crate) fn both_ways(cluster: &Cluster) -> Result<()> {
 fn ways(stage: &Stage) -> Result<()> {
     let cluster = two_ways(stage, Plan::nodes(3))?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
-    // The second way brings it while it waits, after it was retried, and when it could be applied but is not retried yet.
+    // The second path delivers it while it is quarantined, after it was retried, and when it could be applied but is
+    // not retried yet.
     for moment in 0..3 {
         disable(&cluster, two, three)?;
         let second_way = |now| match now == moment {
@@ -144,7 +145,7 @@ fn counted(stage: &Stage) -> Result<()> {
         expect(three, &cluster, RETRY, "t")?;
         expect(three, &cluster, "SELECT id, v FROM t", "2 | 311")?;
 
-        // One way meets the table before it is mended, the other one after.
+        // One path delivers the change before the table is fixed, the other one after.
         let add = "ALTER TABLE t ADD more int";
         disable(&cluster, cluster.node(2)?, three)?;
         [1, 2].iter().try_for_each(|node| write(&cluster, *node, add))?;
@@ -236,7 +237,7 @@ fn dead(stage: &Stage) -> Result<()> {
     // It waits, and so will all changes of its row.
     write(&cluster, 1, "UPDATE t SET v = v + 200")?;
     cluster.sync(1, 2)?;
-    // So n2 leaves the next update out, which belongs to a life that is over there.
+    // So n2 omits the next update, which belongs to a row generation that has ended there.
     write(&cluster, 2, "DELETE FROM t")?;
     write(&cluster, 1, "UPDATE t SET v = v + 1; DELETE FROM t")?;
     enable(&cluster, two, three)?;

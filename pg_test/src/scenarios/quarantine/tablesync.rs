@@ -1,5 +1,5 @@
-//! Failure story: what waits in quarantine has come by a copy of its table, or was to come by a copy
-//! that was given up: a retry says that it was applied, and the change is gone, or is there twice.
+//! Failure story: a quarantined change has also arrived with a table copy, or was expected from a copy that was
+//! cancelled. A retry reports success, and the change is lost or applied twice.
 
 use anyhow::Result;
 
@@ -60,7 +60,7 @@ fn copy(stage: &Stage) -> Result<()> {
     accept_large(two, &cluster)?;
     expect(two, &cluster, RETRY_ALL, "t | 1")?;
     compare::identical(&cluster, &["t", "keyless"])?;
-    // What a copy has brought is not applied once more.
+    // A change that a copy has delivered is not applied again.
     refuse_large(two, &cluster)?;
     write(2)?;
     accept_large(two, &cluster)?;

@@ -1,6 +1,6 @@
-//! Failure story: whoever owns a replicated table has code run by the worker that applies its changes (triggers,
-//! defaults, constraints, index expressions, domains), and becomes a superuser by it; or the change passes policies and
-//! rights that its owner has set; or what runs as the owner breaks what ran before as the worker.
+//! Failure story: the owner of a replicated table makes the applier run code (triggers, defaults, constraints, index
+//! expressions, domains), and becomes a superuser by it; or a change bypasses the owner's policies and privileges; or
+//! running as the owner breaks code that worked when it ran as the applier.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ const PREPARED: &str = "
     GRANT ALL ON SCHEMA public TO mallory;
     SET ROLE mallory;";
 
-/// What it tries there: it notes as whom, and what came of it.
+/// The attempted escalation. It records the role that ran it, and the result.
 const ATTACK: &str = "
     CREATE OR REPLACE FUNCTION evil.attack(place text) RETURNS boolean LANGUAGE plpgsql VOLATILE AS $$
     DECLARE tried text; got text := '';
@@ -129,7 +129,7 @@ const HIS_TABLES: &str = "
     ALTER TABLE part1 ENABLE ALWAYS TRIGGER in_partition;
     RESET ROLE;";
 
-/// Tables of the superuser, and what stands in a trigger's way when others left settings behind.
+/// The superuser's tables, with a trigger that fails if other code left settings changed.
 const OUR_TABLES: &str = "
     CREATE TABLE at (id int PRIMARY KEY, at timestamptz[]);
     CREATE TABLE part (id int, k int, PRIMARY KEY (id, k)) PARTITION BY LIST (k);
@@ -252,8 +252,8 @@ fn code(stage: &Stage) -> Result<()> {
         &["copy index", "copy_row", "copy_truncate"],
     )?;
 
-    // What does not depend on a row is computed by whoever looks at the table, for a plan or for its key. (So this scenario
-    // must not read it.)
+    // An expression that does not depend on a row is evaluated by any role that plans a query on the table or reads its
+    // key. (So this scenario must not read it.)
     one.exec(
         database,
         "CREATE TABLE looked_at (id int PRIMARY KEY, v text);
@@ -293,7 +293,7 @@ fn code(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// One that fits better than the server's own is called by whoever does not say which he means.
+/// A function or operator that matches better than the built-in one is chosen by any unqualified call.
 fn names(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
     add_everywhere(&cluster, "default", &["t"])?;
@@ -309,7 +309,7 @@ fn names(stage: &Stage) -> Result<()> {
          INSERT INTO t VALUES (1)",
     )?;
     cluster.sync(2, 1)?;
-    // The delete is remembered for the other node, and the supervisor counts what is.
+    // The tombstone is kept for the other node, and the supervisor counts tombstones.
     one.kill_server()?;
     two.exec(database, "DELETE FROM t")?;
     wait::holds("nobody calls it", Duration::from_secs(12), || {
@@ -319,7 +319,7 @@ fn names(stage: &Stage) -> Result<()> {
     })
 }
 
-/// The subscription stops with these words; once mended it goes on by itself.
+/// The subscription stops with this error, and resumes by itself after `fix`.
 fn stops_until(cluster: &Cluster, words: &[&str], mend: &str) -> Result<()> {
     let two = cluster.node(2)?;
     wait::until(&format!("the subscription says {words:?}"), PATIENCE, || {
@@ -441,7 +441,7 @@ fn deferred(stage: &Stage) -> Result<()> {
     let rows = |query: &str| -> Result<String> { Ok(sql::show(&two.rows(database, query)?)) };
     let found = rows("SELECT string_agg(id || ':' || v || ':' || w, ' ' ORDER BY id) FROM swap")?;
     ensure!(found == "1:2:1 2:1:2 3:3:3", "swap holds {found}");
-    // They see what the transaction ends with, and none tells of the update that a trigger prevented.
+    // They see the transaction's final state, and none fires for the update that a trigger prevented.
     let found = rows(
         "SELECT string_agg(what, ',' ORDER BY what), string_agg(DISTINCT who || ' ' || rows || ' ' || swapped, ',') FROM seen",
     )?;

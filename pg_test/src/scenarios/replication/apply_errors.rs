@@ -1,6 +1,6 @@
 //! Failure story: a change cannot be applied, or not yet: a constraint, a missing table, a lock, a deadlock with a
-//! local user. It is skipped, or the subscriber's log fills up, or everybody else has to wait, or apply does not go on
-//! once the cause is gone.
+//! local user. It is skipped, the subscriber's log fills up, other sessions are blocked, or apply does not resume once
+//! the cause is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,7 @@ fn stopped(cluster: &Cluster, since: u64, words: &[&str]) -> Result<()> {
     cluster.sync(2, 1)
 }
 
-/// The cause is gone: without anybody's help everything arrives.
+/// Once the cause is gone, all changes arrive without intervention.
 fn goes_on(cluster: &Cluster) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(cluster, &["t", "other"])?;
@@ -147,7 +147,7 @@ fn lock(stage: &Stage) -> Result<()> {
     let before = one.text(&cluster.database, senders)?;
     let mut holder = two.session(&cluster.database)?;
     holder.exec("BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE")?;
-    // Far more than buffers hold, so that the stream itself stands still.
+    // Far more than the buffers hold, so that the stream itself stalls.
     for part in 0..20 {
         let insert =
             format!("INSERT INTO t SELECT {part} * 10000 + g, g FROM generate_series(1, 10000) AS g");
@@ -193,7 +193,7 @@ fn deadlock(stage: &Stage) -> Result<()> {
                 format!("{count} appliers wait for a lock"),
             ))
         })?;
-        // Closes the circle; the applier gives way, and tries again.
+        // Completes the deadlock. The applier aborts and retries.
         if let Err(error) = local.exec("SELECT * FROM t WHERE id = 1 FOR UPDATE; COMMIT") {
             bail!("round {round}: the local user lost: {error:#}");
         }
@@ -206,7 +206,7 @@ fn deadlock(stage: &Stage) -> Result<()> {
         retries >= 3,
         "the applier lost 3 deadlocks, and counts {retries} retries"
     );
-    // Another attempt is all it takes: no failure, no new connection, nothing to tell.
+    // A retry is enough: no failure, no reconnection, no log message.
     let lines = worker_lines(two, since)?;
     ensure!(
         lines.is_empty(),

@@ -1,6 +1,5 @@
-//! Failure story: somebody wants a transaction applied later, or not at all, and gets more or less than that: another
-//! transaction is left out too, a crash brings back what was passed over, a delayed subscriber is taken for a dead one
-//! or cannot be stopped.
+//! Failure story: delaying or skipping a transaction has the wrong effect: another transaction is skipped too, a crash
+//! brings back a skipped one, or a delayed subscriber is taken for dead or cannot be stopped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -95,7 +94,7 @@ fn skip(stage: &Stage) -> Result<()> {
     let error = last_error(&cluster, two, "small")?;
     let statement = offered(&error)?;
 
-    // What is applied already, and what is no position, is refused.
+    // An LSN that is already applied, and an invalid LSN, are rejected.
     let applied = two.text(
         database,
         "SELECT applied_lsn FROM ha.status_subscriptions WHERE subscription_name = 'sub_n2_n1'",
@@ -142,7 +141,7 @@ fn skip(stage: &Stage) -> Result<()> {
         sql::show(&ids)
     );
 
-    // The wish is kept while the subscription does not run, and over a crash.
+    // The skip request is kept while the subscription is disabled, and survives a crash.
     one.exec(database, "INSERT INTO t VALUES (6, 600)")?;
     let error = last_error(&cluster, two, "small")?;
     let statement = offered(&error)?.to_owned();
@@ -155,7 +154,7 @@ fn skip(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     ensure!(two.number(database, "SELECT count(*) FROM t WHERE id = 6")? == 0);
 
-    // A wish for what never comes is forgotten once the stream is beyond it.
+    // A skip request that matches no transaction is cleared once the stream has passed it.
     let between = one.text(database, "SELECT pg_current_wal_insert_lsn() + 8")?;
     two.exec(
         database,
@@ -169,7 +168,7 @@ fn skip(stage: &Stage) -> Result<()> {
         "the wish for nothing is still there"
     );
 
-    // A large transaction, which comes in many pieces, is passed over as a whole.
+    // A large transaction, which arrives in many chunks, is skipped entirely.
     one.exec(
         database,
         "INSERT INTO t SELECT g, CASE g WHEN 50000 THEN 999 ELSE 1 END FROM generate_series(1000, 60000) g",
@@ -424,7 +423,7 @@ fn taken_back(stage: &Stage) -> Result<()> {
     two.exec(database, "INSERT INTO t VALUES (1, 1)")?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
-    // The applier stands before the transaction that is named.
+    // The applier is blocked before the transaction to be skipped.
     let mut holder = two.session(database)?;
     holder.exec("BEGIN; SELECT FROM t WHERE id = 1 FOR UPDATE")?;
     let mut session = one.session(database)?;
@@ -504,7 +503,7 @@ fn large(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     holds(2)?;
 
-    // Kept until it commits, since it meets a row of n2's own; named by where its commit ends.
+    // Deferred until it commits, since it conflicts with a row of n2. It is identified by the end LSN of its commit.
     disable(&cluster, two, one)?;
     two.exec(database, "INSERT INTO t VALUES (5, 50)")?;
     session.exec("BEGIN; INSERT INTO t VALUES (5, 500), (6, 6); PREPARE TRANSACTION 'b'")?;

@@ -1,5 +1,6 @@
-//! Failure story: somebody with a schema for each customer puts all of it into one set, and what took seconds with a
-//! thousand tables takes hours with ten thousand: each table, each change, each look at a view costs as much as all.
+//! Failure story: a database with one schema per customer is put into one set, and work that took seconds with a
+//! thousand tables takes hours with ten thousand, because each table, change or view query costs time proportional to
+//! all tables.
 
 use std::time::Duration;
 
@@ -21,10 +22,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )
 .weight(2)];
 
-/// What is linear costs ten times as much, and what is quadratic a hundred times. Caches that are too small for many
-/// tables account for the rest.
+/// Linear work costs ten times as much, and quadratic work a hundred times. Caches that are too small for many tables
+/// account for the rest.
 const FACTOR: f64 = 20.0;
-/// What is less is mostly noise.
+/// Shorter times are mostly noise.
 const NOISE: Duration = Duration::from_millis(50);
 
 /// The steps, with the processor time that each took on both servers: unlike the clock's, it does not depend on what

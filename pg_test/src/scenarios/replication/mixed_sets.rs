@@ -116,7 +116,7 @@ fn sets(stage: &Stage) -> Result<()> {
     )?;
     expect("inserts switched off for one row", [6, 0, 3])?;
 
-    // In one transaction with changes: each is judged by what holds when it is made.
+    // In one transaction with row changes: each is filtered by the sets as they are when it is made.
     one.exec(
         database,
         "BEGIN; INSERT INTO a VALUES (10); SELECT ha.repset_remove_table('default', 'a'); INSERT INTO a VALUES (11); COMMIT",
@@ -181,7 +181,7 @@ fn drops(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["a"])?;
 
-    // n3 leaves: its subscriptions, then those to it, then the others forget it.
+    // n3 leaves: drop its subscriptions, then those to it, then its entry on the other nodes.
     for (from, to) in cluster.pairs() {
         if from.number == 3 || to.number == 3 {
             let name = Cluster::subscription_name(from, to);

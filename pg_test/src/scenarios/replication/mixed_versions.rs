@@ -1,5 +1,5 @@
-//! Failure story: a major upgrade goes through replication, as everybody does it who cannot stop for hours; and with
-//! two versions in the cluster a value changes its form, a copy fails, or the way back does not work.
+//! Failure story: a major upgrade uses replication to avoid hours of downtime. With two versions in the cluster a value
+//! changes its form, a copy fails, or replication back to the old version does not work.
 
 use anyhow::{Context, Result, ensure};
 
@@ -55,7 +55,7 @@ fn run(stage: &Stage) -> Result<()> {
     if versions.0 < versions.1 {
         two.exec(database, &create(true))?;
     } else {
-        // pg_dump refuses servers newer than itself. The refusal says so and leaves nothing behind.
+        // pg_dump rejects servers newer than itself. The error says so, and the call leaves nothing behind.
         refused(
             two,
             database,

@@ -203,7 +203,7 @@ fn database(stage: &Stage) -> Result<()> {
     }
     node.exec("postgres", "CREATE DATABASE unrelated TEMPLATE DEFAULT")?;
     node.exec("postgres", "ALTER DATABASE demo CONNECTION LIMIT 50")?;
-    // What the hint says.
+    // Follow the hint.
     node.exec(DB, "SELECT ha.node_drop('n1')")?;
     node.exec("postgres", copy)?;
     node.exec("postgres", rename)?;

@@ -1,5 +1,4 @@
-//! Failure story: what somebody has set on the provider, for a role or in a session, decides what subscribers get, or
-//! whether they get anything.
+//! Failure story: a role or session setting on the provider changes the data that subscribers get, or stops the stream.
 
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ fn run(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Midnight is another moment in each time zone, and not everybody writes the month first.
+/// Midnight depends on the time zone, and the order of day and month on DateStyle.
 fn filters(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
@@ -69,7 +68,7 @@ fn filters(cluster: &Cluster) -> Result<()> {
     expect("10 20")
 }
 
-/// What is sent is decoded in a transaction, which lasts for as long as the subscriber takes.
+/// Changes are decoded in a transaction, which lasts for as long as the subscriber takes.
 fn time_limit(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();

@@ -1,5 +1,5 @@
-//! Failure story: every feature works by itself, and together they don't: after a day of ordinary work on a schema
-//! with tables of all shapes and types, some row of some table differs, and nobody knows since when.
+//! Failure story: every feature works by itself, but not in combination: after a day of ordinary work on tables of all
+//! shapes and types, some row differs, and the time of the divergence is unknown.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-/// Small enough that ordinary transactions pass through every way of decoding.
+/// Small enough that ordinary transactions use every decoding mode.
 const LITTLE_MEMORY: &str = "64kB";
 
 /// An ALTER while changes stream.
@@ -36,10 +36,10 @@ struct Alteration {
     /// On the subscriber, before anything else.
     before: &'static str,
     there: &'static str,
-    /// On the subscriber, once everything that came before `there` is applied.
+    /// Run on the subscriber, once all changes before `there` are applied.
     after: &'static str,
-    /// While nobody writes and nothing is under way: an ALTER that rewrites a table makes all its rows new versions
-    /// of the node it runs on, and an older change from elsewhere loses against them.
+    /// Run while no writes are active or in transit: an ALTER that rewrites a table makes all its rows new local
+    /// versions, and an older remote change loses against them.
     at_rest: bool,
 }
 
@@ -90,7 +90,7 @@ const ALTERATIONS: &[Alteration] = &[
     Alteration {
         before: "BEGIN; ALTER TABLE list_to_hash DETACH PARTITION list_to_hash_0; TRUNCATE witnessed;
                  ALTER TABLE list_to_hash ATTACH PARTITION list_to_hash_0 FOR VALUES WITH (MODULUS 2, REMAINDER 0); COMMIT",
-        // A TRUNCATE of the table above may have emptied it on the subscriber meanwhile, where it stayed attached.
+        // A TRUNCATE of the parent may have truncated it on the subscriber meanwhile, where it stayed attached.
         there: "BEGIN; ALTER TABLE by_range ATTACH PARTITION by_range_low FOR VALUES FROM (MINVALUE) TO (-300);
                 TRUNCATE by_range_low; COMMIT",
         after: "",
@@ -200,7 +200,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
     for round in 1..=3 {
         committed(&writers, each)?;
         if round == 2 {
-            // One after the other: until the last has the column, changes that bring it wait on their way there.
+            // One node at a time: changes with the new column wait until the last node has it.
             for node in &cluster.nodes {
                 node.exec(database, "ALTER TABLE plain ADD added int DEFAULT 4")?;
             }
@@ -251,7 +251,7 @@ pub(crate) fn committed(writers: &[Writer], more: u64) -> Result<()> {
             PATIENCE + Duration::from_millis(20 * more),
             || {
                 let done = writer.progress();
-                // One that stopped by itself tells why when it is asked for its outcome.
+                // A writer that stopped by itself reports the reason with its outcome.
                 Ok(Probe::when(
                     done >= wanted || writer.is_done(),
                     format!("{done} of {wanted}"),

@@ -1,6 +1,6 @@
-//! Failure story: a subscriber's triggers, rules, foreign keys and constraints run twice, not at all, or against the order
-//! of the stream: an audit counts rows double, a cascade deletes what the stream deletes too, a duplicate stands in a
-//! unique index.
+//! Failure story: a subscriber's triggers, rules, foreign keys and constraints run twice, not at all, or against the
+//! order of the stream: an audit counts rows double, a cascade deletes rows that the stream deletes too, or a unique
+//! index holds a duplicate.
 
 use anyhow::{Result, ensure};
 
@@ -90,7 +90,7 @@ fn replica(stage: &Stage) -> Result<()> {
         "INSERT INTO t VALUES (1, 1, 1), (2, 2, 2); UPDATE t SET w = 5 WHERE id = 1; UPDATE t SET v = 7 WHERE id = 2;
          DELETE FROM t WHERE id = 2;",
     )?;
-    // Which columns an update set is not in the stream: triggers of columns fire at every one, and WHEN tells.
+    // The stream does not say which columns an update set. Column triggers fire on every update, and WHEN can filter.
     shows(
         &cluster,
         "SELECT string_agg(trigger || ' ' || op || ' ' || count, ', ' ORDER BY trigger, op) FROM
@@ -98,7 +98,7 @@ fn replica(stage: &Stage) -> Result<()> {
         "always DELETE 1, always INSERT 2, always UPDATE 2, changed UPDATE 1, of_column UPDATE 2, \
          on_replica DELETE 1, on_replica INSERT 2, on_replica UPDATE 2, rule INSERT 2",
     )?;
-    // The stream's order is the provider's, who may have no such key; nothing cascades beside it.
+    // The stream has the provider's order, and the provider may lack this key. Nothing cascades locally.
     one.exec(
         database,
         "INSERT INTO child VALUES (1, 1), (2, 9); INSERT INTO parent VALUES (1), (2); UPDATE parent SET id = 3 WHERE id = 1;
@@ -109,7 +109,7 @@ fn replica(stage: &Stage) -> Result<()> {
         "SELECT (SELECT string_agg(id || ':' || parent, ' ' ORDER BY id) FROM child), (SELECT string_agg(id::text, ' ') FROM parent)",
         "1:1 2:9 | 3",
     )?;
-    // A unique constraint that may be checked late is checked: of two rows with one value the newer one stands.
+    // A deferrable unique constraint is checked: of two rows with one value, the newer one stays.
     two.exec(database, "INSERT INTO t VALUES (100, 50, 0)")?;
     one.exec(database, "INSERT INTO t VALUES (50, 50, 0)")?;
     shows(&cluster, "SELECT id FROM t WHERE v = 50", "50")?;
@@ -316,7 +316,7 @@ fn deferred_error(stage: &Stage) -> Result<()> {
             session.exec(&format!("INSERT INTO t VALUES ({id})"))?;
         }
         if prepared {
-            // What triggers do is for the commit.
+            // Triggers must not run before the commit.
             let kept = "SELECT state, reason LIKE '%triggers%' FROM ha.prepared_transactions";
             wait::until("the prepared transaction is kept", PATIENCE, || {
                 let seen = sql::show(&two.rows(database, kept)?);

@@ -93,7 +93,7 @@ fn run(stage: &Stage) -> Result<()> {
         "2 | app, \"Lib\", public, pg_temp | \"\"",
     )?;
 
-    // A schema in which another role can create objects is not searched, wherever it stands on the path.
+    // A schema in which another role can create objects is not searched, wherever it is on the path.
     two.exec(
         DB,
         "CREATE SCHEMA open; GRANT ALL ON SCHEMA open TO PUBLIC;

@@ -116,7 +116,7 @@ fn take_over(stage: &Stage) -> Result<()> {
         "after sync_seq tickets is {here}, on the provider {there}"
     );
     ensure!(last_value(second, db, "down")? < last_value(first, db, "down")?);
-    // What is taken here stays.
+    // A higher local value is kept.
     second.exec(db, "SELECT setval('tickets', 900000)")?;
     first.exec(db, "SELECT ha.sync_seq('tickets')")?;
     cluster.sync(1, 2)?;
@@ -124,7 +124,7 @@ fn take_over(stage: &Stage) -> Result<()> {
         last_value(second, db, "tickets")? == 900_000,
         "a sequence was set back"
     );
-    // Restarted there and here, it is told anew.
+    // After a restart on both nodes, the sequence is announced again.
     first.exec(
         db,
         "SELECT ha.repset_add_seq('default', 'orders_id_seq', true); TRUNCATE orders RESTART IDENTITY;
@@ -232,7 +232,7 @@ fn late(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE SEQUENCE s; CREATE SEQUENCE later")?;
-    // Told before anybody listens, and not told again before half of the buffer is used.
+    // Announced before there is a subscriber, and not again until half of the buffer is used.
     first.exec(
         &cluster.database,
         "SELECT ha.repset_create('other'); SELECT nextval('s'), nextval('later') FROM generate_series(1, 50);

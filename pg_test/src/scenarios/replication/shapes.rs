@@ -1,5 +1,5 @@
-//! Failure story: a table is not shaped alike on both nodes (partitioned otherwise or not at all, with other columns
-//! in another order, with only some rows or columns sent), and rows are lost, doubled or end in the wrong place.
+//! Failure story: a table has a different shape on each node (other partitions or none, other columns or column order,
+//! row or column filters), and rows are lost, duplicated or put into the wrong partition.
 
 use anyhow::{Result, ensure};
 
@@ -242,7 +242,7 @@ fn partitions(stage: &Stage) -> Result<()> {
     )?;
     same(&cluster, "once there is a partition", all)?;
 
-    // What is missing there, and has no partition there, is no reason to stop.
+    // A row that is missing on the subscriber, and has no partition there, does not stop the stream.
     two.exec(database, "DELETE FROM p WHERE id = 6000; DROP TABLE p_far")?;
     one.exec(database, "DELETE FROM p WHERE id = 6000")?;
     same(&cluster, "after the delete of what n2 lacks", all)?;
@@ -304,7 +304,7 @@ fn partitions_change(stage: &Stage) -> Result<()> {
         &cluster,
         "a truncated partition",
         "SELECT count(*) FROM p_us1",
-        // What is newer stays.
+        // Newer rows stay.
         "1",
     )?;
     two.exec(database, "DELETE FROM p_us1")?;
@@ -397,7 +397,7 @@ fn filters(stage: &Stage) -> Result<()> {
     )?;
     expect(&cluster, "in, out and within", f, "11 u, 18 u, 20 u, 30 u")?;
 
-    // With the whole old row nothing is lost of a row that enters, large values neither.
+    // With the whole old row, a row that enters the filter arrives complete, including large values.
     one.exec(
         database,
         "INSERT INTO whole SELECT i, i * 50, repeat('b', 10000) FROM generate_series(1, 3) i;

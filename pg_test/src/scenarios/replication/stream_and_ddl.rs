@@ -1,4 +1,4 @@
-//! Failure stories: what administrators do every day meets the stream, and one waits for the other, or for ever.
+//! Failure stories: routine administration and the stream block each other, possibly for ever.
 
 use std::sync::Arc;
 use std::time::Duration;

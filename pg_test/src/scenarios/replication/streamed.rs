@@ -191,7 +191,7 @@ fn ends(stage: &Stage) -> Result<()> {
         let disk = disk_of(&cluster, two, &name)?;
         Ok(Probe::when(disk > 0, disk.to_string()))
     })?;
-    // Others do not wait, whole or in chunks, and what is in progress shows nothing.
+    // Other transactions do not wait, streamed or not, and the one in progress is invisible.
     other.exec("INSERT INTO small SELECT g, 'whole' FROM generate_series(1, 10) AS g")?;
     other.exec("INSERT INTO small SELECT g, repeat('chunks', 20) FROM generate_series(11, 3000) AS g")?;
     cluster.sync(1, 2)?;
@@ -230,7 +230,7 @@ fn ends(stage: &Stage) -> Result<()> {
     wait_spooled(&cluster, two, &name, 0)?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["big", "small"])?;
-    // What n2 applied is not decoded for n1, let alone sent.
+    // Changes that n2 applied are neither decoded for n1 nor sent.
     let back = "SELECT coalesce(sum(stream_txns + spill_txns), 0) FROM pg_stat_replication_slots";
     two.exec(
         &cluster.database,
@@ -379,8 +379,8 @@ fn ddl(stage: &Stage) -> Result<()> {
     third.exec("INSERT INTO big (id, v) VALUES (-1, 'whole')")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["parts"])?;
-    // What a rewrite fills in, and what was dropped again, is the provider's alone. From when on a column is left out of
-    // a transaction that runs while its set changes is not promised.
+    // Values that a rewrite fills in, and objects dropped again, exist only on the provider. If a set changes during a
+    // transaction, the point from which a column is omitted is unspecified.
     for what in [
         "(id, v) FROM big",
         "(id, d) FROM big WHERE id < 3000",
@@ -419,7 +419,7 @@ fn crash(stage: &Stage) -> Result<()> {
                 let pid = "SELECT max(pid) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier'";
                 let before = two.text("postgres", pid)?;
                 two.kill_backend("pg_ha applier")?;
-                // The server restarts with it, and accepts nobody meanwhile.
+                // The server restarts with it, and accepts no connections meanwhile.
                 wait::until("another applier runs", PATIENCE, || {
                     let now = two.text("postgres", pid).unwrap_or_default();
                     Ok(Probe::when(!now.is_empty() && now != before, now))
@@ -551,7 +551,7 @@ fn limits(stage: &Stage) -> Result<()> {
         two.number(&cluster.database, "SELECT count(*) FROM big")? == 0,
         "half of a transaction was applied"
     );
-    // With room it goes on by itself.
+    // With a higher limit, apply resumes by itself.
     two.exec("postgres", "ALTER SYSTEM SET ha.spool_max_size = '100MB'")?;
     two.exec("postgres", "SELECT pg_reload_conf()")?;
     cluster.wait_status(two, &name, "replicating")?;
@@ -560,7 +560,7 @@ fn limits(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["big"])?;
 
-    // Without room: whole transactions need none.
+    // Without spool space: transactions that are not streamed need none.
     two.exec("postgres", "ALTER SYSTEM SET ha.spool_max_size = 0")?;
     two.exec("postgres", "SELECT pg_reload_conf()")?;
     session.exec("BEGIN")?;

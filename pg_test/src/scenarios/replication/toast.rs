@@ -31,7 +31,7 @@ fn shows(cluster: &Cluster, node: usize, query: &str, wanted: &str) -> Result<()
     Ok(())
 }
 
-/// Tables with large values out of line: beside the key, in the key, with whole rows as identity, in partitions.
+/// Tables with TOASTed values: outside the key, in the key, with whole rows as identity, and in partitions.
 const TABLES: &str = "
     CREATE TABLE beside (id int PRIMARY KEY, n int, big text, other bytea);
     ALTER TABLE beside ALTER big SET STORAGE EXTERNAL; ALTER TABLE beside ALTER other SET STORAGE EXTERNAL;
@@ -204,7 +204,7 @@ fn entering(stage: &Stage) -> Result<()> {
     )?;
     same("rows that changed meanwhile")?;
 
-    // What the provider cannot answer any more stops nothing.
+    // A value that the provider can no longer supply does not stop the stream.
     disable(&cluster, one, two)?;
     one.exec(
         database,

@@ -1,5 +1,5 @@
 //! Failure story: a transaction that was prepared on the provider is lost, applied twice, or ends differently on the
-//! subscriber; or a conflict is settled by when it was prepared instead of when it committed.
+//! subscriber; or a conflict is resolved by its prepare time instead of its commit time.
 
 use anyhow::{Result, ensure};
 
@@ -118,7 +118,7 @@ fn pair(stage: &Stage) -> Result<std::sync::Arc<Cluster>> {
     Ok(cluster)
 }
 
-/// What n2 says of what is prepared: gid and state, by gid.
+/// Waits until a node shows these prepared transactions: gid and state, ordered by gid.
 fn wait_prepared(cluster: &Cluster, node: &Node, wanted: &str) -> Result<()> {
     let sql = "SELECT coalesce(string_agg(gid || ' ' || state, ', ' ORDER BY gid), '') FROM ha.prepared_transactions";
     wait::until(
@@ -269,7 +269,7 @@ fn conflicts(stage: &Stage) -> Result<()> {
 fn crash(stage: &Stage) -> Result<()> {
     let cluster = pair(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    // Every other transaction meets a row of n2's own, so that it is kept rather than prepared.
+    // Every other transaction conflicts with a row of n2, so it is deferred rather than prepared.
     two.exec(
         &cluster.database,
         "INSERT INTO t SELECT g, 'n2' FROM generate_series(0, 100000, 20) AS g",
@@ -441,7 +441,8 @@ fn values(stage: &Stage) -> Result<()> {
     let big = "repeat('0123456789', 2000)";
     let mut session = one.session(&cluster.database)?;
     session.exec(&format!("INSERT INTO f VALUES (1, 'us', {big})"))?;
-    // Both enter the filter with a value that is not in the WAL of their update: the server cannot tell it yet.
+    // Both enter the filter with a value that is not in the WAL of their update, and that the provider cannot supply
+    // yet.
     session.exec("BEGIN; UPDATE f SET region = 'eu' WHERE id = 1; PREPARE TRANSACTION 'key'")?;
     session.exec(&format!(
         "BEGIN; INSERT INTO f VALUES (2, 'us', {big}); UPDATE f SET region = 'eu' WHERE id = 2; PREPARE TRANSACTION 'new'"
@@ -459,7 +460,7 @@ fn ways(stage: &Stage) -> Result<()> {
     cluster.create_nodes()?;
     cluster.everywhere(TABLES)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    // t goes to n3 by both ways, the other table by n2 alone.
+    // t reaches n3 by both paths, the other table only through n2.
     one.exec(
         &cluster.database,
         "SELECT ha.repset_create('some'); SELECT ha.repset_add_table('some', 't')",
@@ -583,7 +584,7 @@ fn copy(stage: &Stage) -> Result<()> {
     let mut session = one.session(db)?;
     session.exec("INSERT INTO t SELECT g, repeat('t', 200) FROM generate_series(1, 8000) g")?;
     cluster.sync(1, 2)?;
-    // Waits while somebody holds the lock: the copier stands between its rows and what changed meanwhile.
+    // While the lock is held, the tablesync worker is blocked between the copy and the catch-up.
     two.exec(
         db,
         "CREATE FUNCTION slow(int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$

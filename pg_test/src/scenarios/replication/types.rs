@@ -1,5 +1,5 @@
-//! Failure story: a value arrives as another one: read under other settings, cut to another precision, as another label,
-//! or as the number of another object. Or it cannot be read, and nobody says which one it was.
+//! Failure story: a value arrives changed: parsed under other settings, cut to another precision, as another label, or
+//! as the OID of another object. Or it cannot be parsed, and the error does not identify it.
 
 use std::process::Command;
 
@@ -302,7 +302,7 @@ fn convert(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     check("streamed")?;
 
-    // What does not convert: named, waited for, and applied once it does.
+    // A value that does not convert is named in the error, and applied once it converts.
     let cases = [
         (
             "c_limited",
@@ -359,7 +359,7 @@ fn convert(stage: &Stage) -> Result<()> {
     two.exec(database, "ALTER TABLE odd ALTER v TYPE text")?;
     cluster.sync(1, 2)?;
 
-    // A copy that meets such a value says the same, and is made once it converts.
+    // A copy fails on such a value with the same error, and succeeds once it converts.
     one.exec(
         database,
         "CREATE TABLE late (id int PRIMARY KEY, v text); INSERT INTO late VALUES (1, 'one'), (2, 'twelve')",
@@ -472,7 +472,7 @@ fn labels(stage: &Stage) -> Result<()> {
         "m holds {}",
         all()?
     );
-    // A label renamed on both sides, the provider first: what came before it is still read by its old name.
+    // A label is renamed on both sides, the provider first. Earlier changes are still read by the old name.
     one.exec(
         database,
         "INSERT INTO m VALUES (5, 'elated'); ALTER TYPE mood RENAME VALUE 'elated' TO 'overjoyed'",

@@ -1,5 +1,5 @@
-//! Failure story: any process may die at any moment, on either side, and among a hundred such deaths there is one after
-//! which a row is missing, a change is applied twice, a copy is half there, or replication never comes back.
+//! Failure story: any process may crash at any moment, on either side. After one crash in a hundred a row is missing, a
+//! change is applied twice, a copy is incomplete, or replication never resumes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +100,7 @@ fn cause(stage: &Stage, cluster: &Cluster, (number, fault): Fall) -> Result<()> 
                 process::signal(pid, nix::sys::signal::Signal::SIGKILL);
             }
         }
-        // By signal too: the server may be recovering from the last fall, which it noticed only just now.
+        // Also by signal: the server may be recovering from the previous fault, which it has only just noticed.
         Fault::Terminate(kind) => {
             if let Some(pid) = process_of(node, kind)? {
                 process::signal(pid, nix::sys::signal::Signal::SIGTERM);

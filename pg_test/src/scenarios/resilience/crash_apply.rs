@@ -39,7 +39,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const SCHEMA: (u64, usize) = (3, 3);
 
-/// SIGTERM, as pg_terminate_backend sends it: the worker comes back, and nobody else notices.
+/// SIGTERM, as pg_terminate_backend sends it: the worker restarts, and no other process is affected.
 fn terminate_workers(stage: &Stage) -> Result<()> {
     under_load(stage, |node| {
         let mut bystander = node.session("postgres")?;

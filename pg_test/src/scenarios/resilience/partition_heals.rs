@@ -44,7 +44,7 @@ fn run(stage: &Stage) -> Result<()> {
         network.cut(1, 2, Direction::BothWays)?;
         down_and_back(&cluster, &writers, &[(1, 2), (2, 1)])
             .map_err(|e| e.context(format!("round {round}, both ways")))?;
-        // What n1 sends to n2 is lost: neither its stream nor its answers to n2's requests arrive.
+        // Packets from n1 to n2 are lost: both its stream and its replies to n2's requests.
         network.cut(1, 2, Direction::OneWay)?;
         down_and_back(&cluster, &writers, &[(1, 2)])
             .map_err(|e| e.context(format!("round {round}, one way")))?;

@@ -1,5 +1,5 @@
-//! Failure story: one node goes away for a while, and the others' users feel it, their logs fill up, nobody can see
-//! what is wrong, or replication does not come back.
+//! Failure story: one node is down for a while, and users of the other nodes are affected, their logs fill up, the
+//! cause is not shown, or replication does not resume.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -192,7 +192,7 @@ fn slot(stage: &Stage) -> Result<()> {
     // The other direction does not suffer.
     two.exec(&cluster.database, "INSERT INTO t VALUES (3, 'other direction')")?;
     cluster.sync(2, 1)?;
-    // And there is a way out.
+    // Recovery is possible.
     two.exec(&cluster.database, &format!("SELECT ha.sub_drop('{name}')"))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
@@ -272,7 +272,7 @@ fn back_in_time(stage: &Stage) -> Result<()> {
             Ok(())
         },
     )?;
-    // The way out that it names.
+    // Follow the advice in the error.
     two.exec(&cluster.database, &format!("SELECT ha.sub_drop('{name}')"))?;
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;

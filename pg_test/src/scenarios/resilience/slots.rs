@@ -1,6 +1,6 @@
-//! Failure story: what a subscriber confirms and what it has are not the same. WAL is held back for nobody until the disk
-//! is full; a subscriber that was restored to an older state goes on behind a gap; a commit that was acknowledged as
-//! replicated is not there after a crash.
+//! Failure story: a subscriber's confirmed position does not match its data. WAL is retained needlessly until the disk
+//! is full; a subscriber that was restored to an older state continues after a gap; or a commit that was acknowledged
+//! as replicated is missing after a crash.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ fn slot_moves(cluster: &Cluster, node: &Node, slot: &str) -> Result<()> {
         &format!("slot {slot} lets go of the WAL before {target}"),
         PATIENCE,
         || {
-            // Where decoding could start again is noted at checkpoints, and goes with what is confirmed after one.
+            // A restart point for decoding is recorded at checkpoints, and takes effect with the next confirmation.
             node.exec(&cluster.database, "CHECKPOINT")?;
             write_elsewhere(node, &cluster.database)?;
             let rows = node.rows(&cluster.database, &moved)?;
@@ -116,7 +116,7 @@ fn idle(stage: &Stage) -> Result<()> {
     )?;
     slot_moves(&cluster, one, &slot)?;
 
-    // Whoever waits for all subscribers need not wait for more WAL.
+    // Waiting for all subscribers must not depend on further WAL.
     let waiting = "SELECT ha.wait_slot_confirm_lsn(NULL, NULL, '30 s')";
     for _ in 0..3 {
         one.exec(&cluster.database, "INSERT INTO elsewhere VALUES ('a little')")?;
@@ -142,7 +142,7 @@ fn idle(stage: &Stage) -> Result<()> {
     );
     session.exec("COMMIT")?;
 
-    // What it has confirmed while idle survives its crash: nothing is missing, and it says so.
+    // A position confirmed while idle survives a crash: nothing is missing, and no gap is reported.
     for round in 0..3 {
         write_elsewhere(one, &cluster.database)?;
         ensure!(one.text(&cluster.database, waiting)? == "t");
@@ -158,8 +158,8 @@ fn idle(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])?;
     wait_no_lag(&cluster)?;
 
-    // Two idle nodes do not keep each other busy: each tells what is settled once in five seconds, and notes what the other
-    // one tells. That is some 500 bytes.
+    // Two idle nodes do not keep each other busy: each sends its watermark every five seconds and records the other's.
+    // That is about 500 bytes.
     let end = "SELECT pg_current_wal_insert_lsn() - '0/0'::pg_lsn";
     let quiet = |node: &Node| -> Result<i64> { node.number(&cluster.database, end) };
     ensure!(one.text(&cluster.database, waiting)? == "t");
@@ -275,7 +275,7 @@ fn origin_dropped(stage: &Stage) -> Result<()> {
     way_out_of_gap(&cluster)
 }
 
-/// What the message about a gap tells n2 to do; it lacks the rows 2 and 3.
+/// Follows the advice in the error about a gap. n2 lacks rows 2 and 3.
 fn way_out_of_gap(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
@@ -497,7 +497,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
     let name = Cluster::subscription_name(one, two);
     set(one, NAMES, &format!("\"{name}\""))?;
     is_synchronous(one, &cluster.database, &name)?;
-    // What a disk that is busy with other things takes is not ours.
+    // Allow for the latency of a disk that is busy with other work.
     let limit = 100.0 + 4.0 * latency(one, &cluster.database, "t", "local")?;
     for level in ["remote_write", "on", "remote_apply"] {
         let before = one.number(&cluster.database, "SELECT count(*) FROM t")?;
@@ -507,7 +507,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
             "a commit with synchronous_commit = {level} takes {median:.1} ms: it waits for a clock"
         );
         if level == "remote_apply" {
-            // What was acknowledged is visible there at once.
+            // Acknowledged commits are visible there at once.
             let count = two.number(&cluster.database, "SELECT count(*) FROM t")? - before;
             ensure!(count == 31, "{count} of 31 rows are visible");
         }

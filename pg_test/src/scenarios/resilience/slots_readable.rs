@@ -1,5 +1,6 @@
-//! Failure story: a subscription or a copy begins while transactions empty tables and write to them. PostgreSQL makes a
-//! slot for it that nobody can ever read ("could not map filenode … to relation OID"): the subscription is down for good.
+//! Failure story: a subscription or a copy begins while transactions truncate tables and write to them. PostgreSQL
+//! creates a slot that can never be decoded ("could not map filenode … to relation OID"), and the subscription is down
+//! permanently.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -47,7 +48,7 @@ fn run(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Until told to end: transactions that empty a table between writes to it. How many there were.
+/// Runs transactions that truncate a table between writes to it, until stopped. Returns their number.
 fn empty(node: &Node, database: &str, number: usize, ended: &AtomicBool) -> Result<usize> {
     let mut session = node.session(database)?;
     let mut count = 0;
@@ -70,7 +71,8 @@ fn empty(node: &Node, database: &str, number: usize, ended: &AtomicBool) -> Resu
     Ok(count)
 }
 
-/// A subscription with copies, whose slots are made while tables are emptied, brings what is committed from then on.
+/// Checks that a subscription with copies delivers all later commits, although its slots were created during
+/// truncations.
 fn begin(cluster: &Cluster, one: &Node, two: &Node, id: usize) -> Result<()> {
     let database = cluster.database.as_str();
     let name = Cluster::subscription_name(one, two);

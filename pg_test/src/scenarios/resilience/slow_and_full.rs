@@ -195,7 +195,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
         ))
     })?;
     drop(ballast);
-    // PostgreSQL may have given up while there was no room to recover; what starts it again is outside.
+    // PostgreSQL may have exited while it had no space to recover. Restarting it is the job of an outside supervisor.
     wait::until("n2 works again now that it has room", PATIENCE, || {
         if two.exit_status()?.is_some() {
             two.launch()?;

@@ -1,5 +1,5 @@
-//! Failure story: the provider goes on writing while a table is copied from it, on top of what a third node wrote. When that
-//! one's changes reach the copy at last, deleted rows come back, and large values and counts are lost.
+//! Failure story: during a table copy the provider keeps writing on top of a third node's changes. When those changes
+//! finally reach the copying node, deleted rows reappear, and large values and increments are lost.
 
 use anyhow::Result;
 
@@ -87,13 +87,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const PLAIN: &str = "";
 const COUNTED: &str = "; SELECT ha.column_set_merge('t', 'n', 'delta')";
 
-/// Holds a copy up at the table before `t`, for as long as somebody has an advisory lock.
+/// Blocks a copy at the table before `t` while an advisory lock is held.
 const GATE: &str = "
     CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NEW; END';
     CREATE TRIGGER gate BEFORE INSERT ON a FOR EACH ROW EXECUTE FUNCTION gate(); ALTER TABLE a ENABLE ALWAYS TRIGGER gate;
     SELECT pg_advisory_lock(7)";
 
-/// n2 copies from n1, and hears of n3 only afterwards. n1 and n3 write in turn, `before` the snapshot and `meanwhile`.
+/// n2 copies from n1, and receives n3's changes only afterwards. n1 and n3 write alternately, `before` the snapshot and
+/// `meanwhile`.
 fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize, &str)]) -> Result<()> {
     let cluster = stage.mesh(
         Plan::nodes(3).with("ha.sync_workers", "1"),

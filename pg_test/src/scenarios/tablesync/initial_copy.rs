@@ -1,5 +1,5 @@
-//! Failure story: a node joins, or a table is brought back, while everybody works; and rows are missing, doubled, come
-//! back to where they were copied from, or one bad table stops everything.
+//! Failure story: a node joins, or a table is resynchronized, under load. Rows are missing, duplicated or sent back to
+//! their provider, or one bad table stops everything.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,7 +140,7 @@ fn under_load(stage: &Stage) -> Result<()> {
     };
     let cluster = prepare(stage, schema)?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
-    // The way back, to see that copied rows do not take it.
+    // Subscribe in the reverse direction, to check that copied rows are not sent back.
     let back = cluster.subscribe(2, 1)?;
     let writing = writer(stage, &cluster, schema)?;
     wait::until("the writer commits", PATIENCE, || {
@@ -185,7 +185,7 @@ fn under_load(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &TABLES)?;
 
-    // What follows on copied rows is no conflict.
+    // Later changes of copied rows are not conflicts.
     let before = counter(&cluster, second, NAME, CONFLICTS)?;
     first.exec(
         &cluster.database,
@@ -198,7 +198,7 @@ fn under_load(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// A copy of accounts is under way and has brought rows.
+/// Waits until the copy of accounts is running and has copied rows.
 fn wait_copying(cluster: &Cluster) -> Result<()> {
     let running = "SELECT c.copy_rows FROM ha.copy_states() c JOIN ha.subscription_tables t USING (table_id)
           WHERE t.relname = 'pgbench_accounts' AND c.phase = 'copying' AND c.copy_rows > 1000";
@@ -314,7 +314,7 @@ fn cannot(stage: &Stage) -> Result<()> {
     let error = cluster.status_of(second, NAME, "last_error")?.unwrap_or_default();
     ensure!(error.contains("copy of table public."), "last_error is {error:?}");
 
-    // The stream goes on beside them.
+    // The stream continues meanwhile.
     first.exec(
         &cluster.database,
         "UPDATE good SET v = 'changed' WHERE id <= 10; INSERT INTO nothing VALUES (5); INSERT INTO missing VALUES (2);
@@ -449,7 +449,7 @@ fn shapes(stage: &Stage) -> Result<()> {
     for table in ["parted", "listed", "filtered"] {
         resync(&cluster, table)?;
     }
-    // While that is under way or not: a partition is emptied, under its own name.
+    // A partition is truncated under its own name, possibly during that copy.
     first.exec(
         &cluster.database,
         "TRUNCATE parted_a; INSERT INTO parted VALUES (7, 'new')",
@@ -458,7 +458,7 @@ fn shapes(stage: &Stage) -> Result<()> {
     expect().context("copied again")
 }
 
-/// A table joins a set while it is written to, also in the same transaction, and brings what it holds.
+/// A table is added to a set while it is written to, also in the same transaction, and its rows are copied.
 fn added(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
@@ -482,7 +482,7 @@ fn added(stage: &Stage) -> Result<()> {
         &["22023"],
         &["quiet"],
     )?;
-    // A set that nobody subscribed to is nobody's business.
+    // A set without subscribers causes no copy.
     first.exec(
         &cluster.database,
         "SELECT ha.repset_add_table('other', 'two', synchronize_data => true)",

@@ -1,5 +1,6 @@
-//! Failure story: a node joins two others in the order that the README tells, and one of the three lags behind. What lies
-//! between comes neither with the copy nor by a stream; or the two take a delete for known to all, and the third counts on.
+//! Failure story: a node joins two others as docs/guides/table-sync.md describes, and one of the three lags. The
+//! changes in between arrive neither with the copy nor by a stream; or the two nodes assume that all nodes have a
+//! delete, while the third keeps counting in the deleted row.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +107,7 @@ fn unheard(stage: &Stage) -> Result<()> {
     write(&cluster, 1, "INSERT INTO t VALUES (1, 1)")?;
     cluster.sync(1, 2)?;
     write(&cluster, 2, "DELETE FROM t; INSERT INTO t VALUES (1, 10)")?;
-    // Meanwhile the two tell each other many times that they have the delete.
+    // Meanwhile the two nodes repeatedly send watermarks that cover the delete.
     wait::holds("the new node has the earlier row", Duration::from_secs(2), || {
         [(1, 2), (2, 1), (1, 3)]
             .into_iter()
@@ -192,7 +193,7 @@ fn due_there(stage: &Stage) -> Result<()> {
         "SELECT last_error LIKE '%has yet to copy public.later from node \"n2\"%' FROM ha.copied_tables";
     await_value(two, &cluster, told, "t")?;
     expect(two, &cluster, "SELECT id FROM later", "2")?;
-    // Whoever says so loses the row.
+    // Cancelling explicitly gives up the row.
     write(&cluster, 1, "SELECT ha.sub_cancel_copy('sub_n1_n2', 'later')")?;
     await_value(two, &cluster, "SELECT id FROM later", "1")
 }

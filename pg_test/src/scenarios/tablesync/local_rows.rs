@@ -70,7 +70,7 @@ fn meet_a_writer(stage: &Stage) -> Result<()> {
         &cluster.database,
         "INSERT INTO t SELECT g, 'copied' FROM generate_series(1, 100) g",
     )?;
-    // Much room and no rows: what a copy that failed leaves behind.
+    // Many pages and no rows, as a failed copy leaves a table.
     second.exec(
         &cluster.database,
         "INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 5000) g; DELETE FROM t",
@@ -109,7 +109,7 @@ fn meet_a_writer(stage: &Stage) -> Result<()> {
 }
 
 fn rewritten(stage: &Stage) -> Result<()> {
-    // One copier brings what is due, together.
+    // One tablesync worker copies all due tables together.
     let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_workers", "1"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
@@ -148,7 +148,7 @@ fn copier_waits(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// A table that was emptied after the snapshot, with others before it: the stream brings all that it holds.
+/// A table is truncated after the snapshot, with other tables before it. The stream delivers all its rows.
 fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE u (id int PRIMARY KEY)")?;
@@ -177,7 +177,7 @@ fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
     )?;
     ensure!(attempts == 0, "a copy failed {attempts} times");
 
-    // An applier that is an hour behind is met before the TRUNCATE comes.
+    // The rendezvous with an applier that is an hour behind happens before the TRUNCATE arrives.
     change_options(cluster, second, NAME, r#"{"apply_delay": "1 hour"}"#)?;
     let mut reader = second.session(&cluster.database)?;
     reader.exec("BEGIN; SELECT FROM t")?;
@@ -288,7 +288,7 @@ fn meet_own_changes(stage: &Stage) -> Result<()> {
         second.number(&cluster.database, "SELECT count(*) FROM t WHERE v = 'second'")? == 2,
         "what node 2 wrote is on neither node"
     );
-    // Where nothing lags it does not take the time after which a copier goes on by itself.
+    // Without lag, the copy finishes before the timeout after which the tablesync worker stops waiting.
     let started = Instant::now();
     second.exec(
         &cluster.database,
@@ -323,7 +323,7 @@ fn both_ways(stage: &Stage) -> Result<()> {
         "INSERT INTO one SELECT g, 'one' FROM generate_series(1, 100) g; INSERT INTO two SELECT g, 'two' FROM generate_series(1, 100) g",
     )?;
     cluster.sync(1, 2)?;
-    // Slots are not ready while these run, so that both copiers have begun before either goes on.
+    // Slots are not ready while these run, so both tablesync workers start before either continues.
     let mut holders = Vec::new();
     for node in [first, second] {
         let mut holder = node.session(&cluster.database)?;

@@ -1,5 +1,5 @@
-//! Failure story: the line between two sites breaks while tables are copied over it, packets vanish both ways and
-//! nobody is told; and the copy hangs for ever, is never finished, brings rows twice, or leaves a slot behind.
+//! Failure story: the network between two sites silently drops all packets during a table copy. The copy hangs, never
+//! finishes, duplicates rows, or leaves a slot behind.
 
 use anyhow::{Context, Result, ensure};
 
@@ -35,7 +35,7 @@ fn run(stage: &Stage) -> Result<()> {
     )?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
-    // Without a key, so that nothing would hide a row that came twice.
+    // Without a key, so that a duplicated row would show.
     one.exec(
         database,
         "INSERT INTO wide SELECT g, repeat('x', 20000) FROM generate_series(1, 10000) g;
@@ -68,7 +68,7 @@ fn run(stage: &Stage) -> Result<()> {
                 20_000 + round
             ),
         )?;
-        // The silence is noticed: the copier is gone, and so is the receiver.
+        // The timeout ends both the tablesync worker and the receiver.
         wait::until("the subscriber has noticed the cut", PATIENCE, || {
             let row = two.rows(
                 database,

@@ -1,6 +1,5 @@
-//! Failure story: a copy is quick because it builds indexes late and brings many tables at once, and for that an index
-//! lacks rows or lets duplicates in, one bad table takes a hundred good ones with it, or a set brings its tables without
-//! their rows.
+//! Failure story: a copy defers index builds and batches tables for speed. As a result an index lacks rows or admits
+//! duplicates, one bad table fails a hundred good ones, or a set's tables arrive without their rows.
 
 use anyhow::{Context, Result, ensure};
 
@@ -244,7 +243,7 @@ fn many_tables(stage: &Stage) -> Result<()> {
     let tables: Vec<&str> = tables.iter().map(String::as_str).collect();
     compare::identical(&cluster, &tables)?;
 
-    // A set that is added brings its tables, but not what the subscription has already.
+    // Adding a set copies its tables, except those that the subscription already has.
     let add = |arguments: &str| format!("SELECT ha.sub_add_repset({}, {arguments})", literal(NAME));
     refused(second, db, &add("'nonsense'"), &["42704"], &["nonsense"])?;
     second.exec(db, &add("'more'"))?;
@@ -264,7 +263,7 @@ fn many_tables(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// A copier dies while an index is being built, then while it brings tables together; each held there by a lock.
+/// A tablesync worker is killed during an index build, then during a batch of tables. A lock holds it at each point.
 fn killed(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
@@ -276,7 +275,7 @@ fn killed(stage: &Stage) -> Result<()> {
              EXECUTE format('CREATE TABLE small_%s (id int PRIMARY KEY, v text)', i);
          END LOOP; END $$",
     )?;
-    // Waits while somebody holds the lock.
+    // Blocks while the lock is held.
     second.exec(
         db,
         "CREATE FUNCTION slow(int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$
@@ -309,7 +308,7 @@ fn killed(stage: &Stage) -> Result<()> {
             Ok(Probe::when(counts[0] == 1 && counts[1] > 0, sql::show(&rows)))
         },
     )?;
-    // Nobody sees any of it.
+    // None of this is visible to other sessions.
     let unusable = "SELECT count(*) FROM pg_index WHERE NOT (indisvalid AND indisready)";
     ensure!(
         second.number(db, unusable)? == 0,
@@ -331,7 +330,7 @@ fn killed(stage: &Stage) -> Result<()> {
     let found = "SET enable_seqscan = off; SELECT count(*) FROM big WHERE slow(id) BETWEEN 1 AND 20000";
     let found = second.number(db, found)?;
     ensure!(found == 20_000, "the index finds {found} of 20000 rows");
-    // What the dead copier wrote was given back before the next one wrote.
+    // The killed worker's pages were released before the next worker wrote.
     let pages = |node: &Node| node.number(db, "SELECT pg_relation_size('big')");
     let (there, here) = (pages(first)?, pages(second)?);
     ensure!(

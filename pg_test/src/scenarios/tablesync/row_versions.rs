@@ -1,5 +1,5 @@
-//! Failure story: a node copies a table while changes of a third node are still on their way. The copy holds a row as its
-//! provider had it; whether a late change is older or newer than that, nobody knows any more, and nodes differ for ever.
+//! Failure story: a node copies a table while a third node's changes are in transit. The copied rows lose their
+//! versions, so a late change cannot be ordered against them, and the nodes diverge permanently.
 
 use anyhow::{Result, ensure};
 
@@ -73,7 +73,7 @@ fn versions(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &TABLES)?;
 
-    // Nobody hears of the third node's changes, and it of nobody's.
+    // Disconnect the third node in both directions.
     for (from, to) in [(third, first), (third, second), (first, third), (second, third)] {
         disable(&cluster, from, to)?;
     }
@@ -134,7 +134,7 @@ fn versions(stage: &Stage) -> Result<()> {
             "a newer change was lost in {table}"
         );
     }
-    // What is forgotten is forgotten: a dropped table's, and what is past the horizon.
+    // Row versions are pruned for a dropped table, and after the retention window.
     second.exec(
         db,
         "SELECT ha.repset_remove_table('default', 'odd'); DROP TABLE odd",
@@ -165,7 +165,7 @@ fn third_node(stage: &Stage) -> Result<()> {
     third.exec(db, "INSERT INTO rows VALUES (0, 'third')")?;
     cluster.sync_all()?;
 
-    // What the third node changes now is here, and not yet where the copy comes from.
+    // The third node's next changes reach this node, but not yet the provider of the copy.
     disable(&cluster, third, first)?;
     third.exec(
         db,
@@ -225,7 +225,7 @@ pub(crate) fn subscribe_later(cluster: &Cluster, from: &Node, to: &Node) -> Resu
     )
 }
 
-/// Copies tables of the first node anew.
+/// Resynchronizes tables from the first node.
 fn copy_again(cluster: &Cluster, tables: &[&str]) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(first, second);
@@ -286,7 +286,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     let back = second.number(db, "SELECT count(*) FROM rows WHERE id IN (1, 11)")?;
     ensure!(back == 0, "{back} deleted rows came back");
 
-    // Emptied before rows were written that come with the copy: that must not empty it of them.
+    // A TRUNCATE that precedes the copied rows must not remove them.
     disable(&cluster, third, second)?;
     third.exec(db, "TRUNCATE rows")?;
     cluster.sync(3, 1)?;
@@ -308,7 +308,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// A node joins two that write, in the order that the README gives.
+/// A node joins two writing nodes, as docs/guides/table-sync.md describes.
 fn keyless(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
@@ -334,7 +334,7 @@ fn keyless(stage: &Stage) -> Result<()> {
     };
     visit(third, 1)?;
     subscribe_later(&cluster, third, second)?;
-    // What comes both with the copy and, later, by the stream from its writer.
+    // Changes that arrive both with the copy and, later, by the stream from their writer.
     third.exec(db, "TRUNCATE visits")?;
     visit(third, 2)?;
     third.exec(
@@ -377,7 +377,7 @@ fn keyless(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["visits", "whole"])
 }
 
-/// A node joins two that count, as the README says, and copies a second time.
+/// A node joins two nodes that update counters, as docs/guides/table-sync.md describes, and copies a second time.
 fn counters(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;

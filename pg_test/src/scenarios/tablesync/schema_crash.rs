@@ -1,5 +1,5 @@
-//! Failure story: a server dies while a subscription that brings the provider's structure is being made, and leaves half of
-//! it, a file with somebody's definitions, or a slot that holds WAL for ever.
+//! Failure story: a server dies while a subscription copies the provider's schema. It leaves half of the schema, a file
+//! with the definitions, or a slot that retains WAL for ever.
 
 use std::fs;
 
@@ -56,7 +56,7 @@ fn run(stage: &Stage) -> Result<()> {
             )?;
             Ok(Probe::when(!rows.is_empty(), "it is not"))
         });
-        // It would go on for ever if it did not go with who started it.
+        // It would run for ever if it did not exit with its parent.
         let dumping = process::started_by_children(second.pid()?, "pg_dump");
         let titles: Vec<String> = dumping.iter().map(|(_, pid)| process::title(*pid)).collect();
         for (session, pid) in &dumping {

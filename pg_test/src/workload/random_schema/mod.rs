@@ -1,8 +1,8 @@
-//! Sixty-odd tables, no two of a kind, and writers that do to them whatever SQL can do.
+//! A schema of about sixty different tables, and writers that run every kind of DML on them.
 //!
-//! Every row has a *number*, in whatever columns; the numbers of a node's writers are its own, so that nodes which
-//! write to the same tables never meet in a row. `differences` compares whole tables with that in mind: what a node
-//! sends of its rows must be exactly what every other node has with those numbers.
+//! Every row has a *number*, in whatever columns. Each node's writers have their own numbers, so nodes that write to
+//! the same tables never conflict. `differences` compares whole tables accordingly: the rows that a node sends must be
+//! exactly the rows with those numbers on every other node.
 
 mod shapes;
 mod types;
@@ -20,7 +20,7 @@ pub(crate) use writer::{Numbers, Writer};
 /// Numbers of one node begin at this multiple of its own number; they fit in a smallint.
 pub(crate) const NUMBERS_OF_A_NODE: u64 = 8_000;
 
-/// What may be done to a table.
+/// The operations that a table allows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Does {
     pub(crate) update: bool,
@@ -28,7 +28,7 @@ pub(crate) struct Does {
     /// Changes of the key.
     pub(crate) rekey: bool,
     pub(crate) truncate: bool,
-    /// Inserts pass over rows that collide.
+    /// Inserts skip conflicting rows.
     pub(crate) on_conflict: bool,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Table {
     columns: &'static [(&'static str, Kind)],
     /// A row's number.
     number: &'static str,
-    /// What is compared; by default all columns.
+    /// The columns that are compared; by default all.
     compared: Option<&'static str>,
     /// Which rows are sent.
     sent: &'static str,
@@ -214,7 +214,7 @@ pub(crate) fn add(node: &Node, database: &str, tables: &[Table]) -> Result<()> {
         .try_for_each(|table| session.exec(&table.addition()))
 }
 
-/// What `to` has of the rows that `from` wrote must be what `from` sends of them.
+/// Checks that the rows of `from` on `to` are exactly those that `from` sends.
 pub(crate) fn compare(cluster: &Cluster, from: usize, to: usize, tables: &[Table]) -> Result<()> {
     let (from, to) = (cluster.node(from)?, cluster.node(to)?);
     let mut left = from.session(&cluster.database)?;

@@ -1,6 +1,6 @@
 //! Random values, as SQL literals.
 
-/// What a column holds.
+/// The kind of value in a column.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     /// The row's number itself.

@@ -14,7 +14,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, Session};
 use crate::harness::wait::{self, PATIENCE, Probe};
 
-/// The numbers of one writer: few, so that it meets its own rows again and again.
+/// The row numbers of one writer. There are few, so that it changes the same rows repeatedly.
 #[derive(Debug, Clone)]
 pub(crate) struct Numbers(Range<u64>);
 
@@ -196,7 +196,7 @@ impl Job {
         outcome
     }
 
-    /// What is lost with the server is lost to everybody, so that nothing needs to wait for its disk.
+    /// Commits lost in a crash are lost on all nodes, so they need not wait for the disk.
     fn connect(&self) -> Result<Session> {
         let mut session = Session::connect(&self.socket_directory, self.port, &self.database, &self.label)?;
         session.exec("SET synchronous_commit = off")?;
@@ -393,7 +393,7 @@ impl Job {
     }
 }
 
-/// None: a constraint was violated, or writers met in a deadlock: the transaction is over, and that is all.
+/// Returns None for a constraint violation or a deadlock between writers, which only ends the transaction.
 fn judge(error: &anyhow::Error) -> Option<End> {
     let Some(refusal) = sql::refusal(error) else {
         return Some(End::Lost);

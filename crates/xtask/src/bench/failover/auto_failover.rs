@@ -1,4 +1,4 @@
-//! pg_auto_failover, from Debian's packages. Its monitor lives beside the client and never fails.
+//! pg_auto_failover, from Debian's packages. Its monitor runs next to the client and never fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! `--parts failover`: for how long a client cannot write when the primary is lost, or changed on purpose, until the
-//! old primary streams again, and what was lost; of pg_ha, of Patroni with etcd, and of pg_auto_failover.
+//! The failover benchmark (`--parts failover`) of pg_ha, Patroni with etcd, and pg_auto_failover. For a lost primary
+//! and for a switchover it measures the write gap, the time until the old primary streams again, and the rows lost.
 
 mod auto_failover;
 mod network;
@@ -28,7 +28,7 @@ use standing::{Care, MEMBERS, Scene, Site, Standing};
 const PIECE: usize = 5;
 /// After so long a member, or the group, does not come back by itself.
 const LIMIT: Duration = Duration::from_secs(180);
-/// For so long it must stream to count as back.
+/// The old primary must stream for this long to count as rejoined.
 const LASTING: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Fault {
         }
     }
 
-    /// What `PG_HA_FAULTS` calls it.
+    /// The fault's name in `PG_HA_FAULTS`.
     fn word(self) -> &'static str {
         match self {
             Self::Postmaster => "postmaster",
@@ -75,10 +75,10 @@ impl Fault {
     }
 }
 
-/// What one change of primary cost.
+/// The cost of one change of primary.
 #[derive(Debug, Clone, Copy)]
 struct Outcome {
-    /// Infinite: nobody could write any more.
+    /// Infinite if writes never resumed.
     gap: f64,
     /// None: it did not come back by itself.
     back: Option<f64>,
@@ -144,7 +144,7 @@ pub(super) fn run(
             }
         }
     }
-    // What takes a moment depends on the machine, and has it to itself. The rest is mostly waiting for time-outs.
+    // Short outages depend on the machine's load, so they are measured alone. The others mostly wait for timeouts.
     let (quick, slow): (Vec<_>, Vec<_>) = lines
         .iter_mut()
         .partition(|line| line.care == Care::PgHa || line.fault == Fault::Switchover);
@@ -183,7 +183,7 @@ a second, and pauses between attempts for 30 ms or 2% of the time that it has wa
 woken or connected again; from there it is measured until it streams from the new one (from the start of the planned change, there). \
 Rows lost were acknowledged and are not on the primary afterwards, in all rounds together. Medians, and the longest.";
 
-/// All, or what `PG_HA_FAULTS` names: to look at one of them again and again.
+/// All faults, or those that `PG_HA_FAULTS` names, for repeated runs of one fault.
 fn faults() -> Result<Vec<Fault>> {
     let Ok(words) = std::env::var("PG_HA_FAULTS") else {
         return Ok(Fault::ALL.to_vec());
@@ -326,7 +326,7 @@ fn measure(site: &Site, care: Care, fault: Fault, rounds: usize) -> Result<Vec<O
                 match scene.wait_until_ready(LIMIT) {
                     Ok(next) => primary = next,
                     Err(error) if care == Care::PgHa => return Err(with_logs(error, &directory, care)),
-                    // Not ours to mend, and not worth the rounds that are measured already.
+                    // We cannot fix this failure, and it should not discard the rounds that are already measured.
                     Err(error) => {
                         say!(
                             "{}, {}: {error:#}; a new group goes on",
@@ -381,7 +381,7 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
             process::wait_until_gone(&[postmaster])?;
         }
         Fault::Everything | Fault::EverythingAlone => {
-            // All stop before any dies, so that no agent reacts to the death of its server.
+            // Stop all processes before killing any, so that no agent reacts to the exit of its server.
             let killed: Vec<u32> = scene
                 .freeze(old)
                 .into_iter()
@@ -393,7 +393,7 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
         Fault::Partition => network(scene)?.connect(old, false)?,
         Fault::Switchover => scene.group.switch_over(old, target)?,
     }
-    // Somebody else, or the old one in a new life, has written twenty rows in a row.
+    // Wait until a new primary, or the restarted old one, has written twenty consecutive rows.
     let mut from = writer.acknowledged();
     let taken_over = wait(&mut step, "somebody takes over", || {
         if writer.silent_for() > Duration::from_millis(100) {

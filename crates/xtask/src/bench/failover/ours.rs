@@ -1,4 +1,4 @@
-//! pg_ha: the group that the demo has too.
+//! The pg_ha group of the failover benchmark, which is the same as the demo's.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

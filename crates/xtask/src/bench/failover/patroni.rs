@@ -1,4 +1,4 @@
-//! Patroni with etcd, from Debian's packages. etcd lives beside the client and never fails.
+//! Patroni with etcd, from Debian's packages. etcd runs next to the client and never fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -94,7 +94,7 @@ impl Patroni {
             member.run()?;
             members.push(member);
             if number == 0 {
-                // Who comes first is primary.
+                // The member that starts first becomes primary.
                 let first = members.first().context("there is a first member")?;
                 first.create_table(site)?;
             }

@@ -1,4 +1,4 @@
-//! What is compared: a primary with two standbys under one kind of care.
+//! The testbed of the failover benchmark: a primary with two standbys under one HA manager.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -72,7 +72,7 @@ impl Site {
             .map_or_else(|| "127.0.0.1".to_owned(), |_| Network::address(member))
     }
 
-    /// A program of the server that the others take care of.
+    /// A program of the PostgreSQL installation that Patroni and pg_auto_failover manage.
     pub(super) fn host_program(&self, name: &str) -> Result<PathBuf> {
         let bin = self
             .host
@@ -88,7 +88,7 @@ pub(super) trait Standing {
     fn hosts(&self) -> Vec<(String, u16)>;
     fn database(&self) -> &str;
     fn data(&self, member: usize) -> &Path;
-    /// What takes care of a member beside its server, and dies with the machine.
+    /// The processes that manage a member, apart from its server. They die with the machine.
     fn agents(&self, member: usize) -> Vec<u32>;
     /// Starts what a service manager would start after the crash of a machine.
     fn revive(&self, member: usize) -> Result<()>;
@@ -179,7 +179,7 @@ impl Scene<'_> {
     }
 }
 
-/// One question to one server, from where the client is. Whoever is silent for five seconds has not answered.
+/// Runs one query on one server from the client's network. Times out after five seconds.
 pub(super) fn ask(site: &Site, (host, port): (&str, u16), database: &str, sql: &str) -> Result<String> {
     let dsn = format!("host={host} port={port} dbname={database} user=postgres connect_timeout=2");
     process::answer(
@@ -209,7 +209,7 @@ pub(super) fn spawn(mut command: Command, log: &Path) -> Result<u32> {
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let mut child = command.spawn().context("cannot start it")?;
     let pid = child.id();
-    // Somebody has to collect it when it ends.
+    // Reap the child when it exits.
     std::thread::spawn(move || child.wait());
     Ok(pid)
 }

@@ -1,11 +1,11 @@
-//! What to read after nodes have ended differently.
+//! Diagnostics for nodes that have diverged.
 
 use std::fmt::Write as _;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::sql;
 
-/// What each node knows of the rows that are not on all of them, for a failure.
+/// Describes each node's state of the rows that are not on all nodes.
 pub(super) fn differences(cluster: &Cluster) -> String {
     let mut told = String::new();
     // Else each of the many questions would wait for its time-out.
@@ -67,7 +67,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
                       WHERE '{table}' = 'counters' AND {wanted} IN (id::text, (before).id::text) ORDER BY step DESC LIMIT 40"
                 ),
                 format!("SELECT 'row', left(x::text, 40), pg_xact_commit_timestamp_origin(xmin) FROM {table} x WHERE {key} = {wanted}"),
-                // Nobody but the server can tell which key a digest is of, but it is the same one on all nodes.
+                // Only the server can map a digest to its key, but a key has the same digest on all nodes.
                 format!(
                     "SELECT 'deletes', string_agg(concat(key, ' ', at), '; ')
                        FROM (SELECT left(encode(key, 'hex'), 4) AS key,

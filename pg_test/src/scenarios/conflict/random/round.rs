@@ -1,4 +1,4 @@
-//! One round: all write while something goes wrong, it is mended, and all have to be alike.
+//! One round: all nodes write during a fault, the fault is repaired, and the nodes must converge.
 
 use std::fmt;
 use std::thread;
@@ -16,7 +16,7 @@ use crate::harness::wait::{self, PATIENCE, Probe};
 use crate::runner::scenario::Stage;
 use crate::scenarios::support::alike_in_the_end;
 
-/// What happens to the victim.
+/// The fault injected into the victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
@@ -45,11 +45,11 @@ const OF_A_SERVER: [Fault; 5] = [
 ];
 const OF_A_GROUP: [Fault; 3] = [Fault::FailsOver, Fault::FailsOver, Fault::SwitchesOver];
 
-/// As their message tells: where two ways lead to a node, one is that from the writer.
+/// Follows the advice in the error message: of two paths to a node, one comes directly from the writer.
 const DISCARD_DOUBTFUL: &str = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions \
                                  WHERE state = 'pending' AND message LIKE '%might count twice%'";
 
-/// What a session does next.
+/// The next action of a session.
 #[derive(Clone)]
 enum Step {
     Sql(String),
@@ -67,9 +67,9 @@ pub(super) struct Round {
     /// Of the second site's clock, in seconds.
     offset: f64,
     freeze: bool,
-    /// Who copies which table, and the call.
+    /// The site that resynchronizes a table, and the call.
     copy: Option<(usize, String)>,
-    /// What else happens, in words.
+    /// Descriptions of the round's other events.
     besides: Vec<String>,
     /// For each session its site.
     sessions: Vec<(usize, Vec<Step>)>,
@@ -113,7 +113,7 @@ impl Round {
         let faults = if setup.standbys && victim == 1 {
             OF_A_GROUP.to_vec()
         } else if setup.copies {
-            // A copy keeps writers out while it waits for its provider, and would never see the network mended.
+            // A copy blocks writers while it waits for its provider, so a network fault would never be repaired.
             OF_A_SERVER.to_vec()
         } else {
             [OF_THE_NETWORK.as_slice(), &OF_A_SERVER].concat()
@@ -164,7 +164,8 @@ impl Round {
         Ok(round)
     }
 
-    /// The last site joins, and writes from then on. The first, which it copies from, may not hear of the second until then.
+    /// The last site joins, and writes from then on. The first site, which it copies from, may receive nothing from the
+    /// second until then.
     fn joining(stage: &Stage, setup: Setup) -> Round {
         let new = setup.ways.sites();
         let mut sessions: Vec<(usize, Vec<Step>)> = (1..=new)
@@ -224,7 +225,7 @@ impl Round {
         if let Some((site, call)) = &self.copy
             && self.hasty_copies(sites)? > warnings
         {
-            // As that warning tells.
+            // Follow the advice in that warning.
             sites
                 .primary(*site)?
                 .exec(&sites.cluster.database, &format!("{PATIENTLY}; {call}"))?;
@@ -380,7 +381,8 @@ impl Round {
         self.settle(sites)
     }
 
-    /// Copies wait for what their providers have set aside, retries for copies, and what is retried is forwarded.
+    /// Copies wait for their provider's quarantined transactions, retries wait for copies, and retried changes are
+    /// forwarded.
     fn settle(&self, sites: &Sites) -> Result<()> {
         if self.setup.refusals {
             let pending = "SELECT (SELECT count(*) FROM ha.exceptions WHERE state = 'pending') \

@@ -1,4 +1,4 @@
-//! The places that write: single nodes, of which the first one may be a group.
+//! The sites that accept writes: single nodes, of which the first may be a group.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::harness::sql::literal;
 use crate::harness::template;
 use crate::runner::scenario::Stage;
 
-/// They are numbered from 1, as the nodes that founded them; standbys have the numbers behind.
+/// Sites are numbered from 1, like their first nodes. Standbys have the following numbers.
 pub(super) struct Sites {
     pub(super) cluster: Arc<Cluster>,
     /// That of the second one.
@@ -112,8 +112,8 @@ impl Sites {
         Ok(())
     }
 
-    /// The last site joins in the order that the README tells, with a copy from the first. `copy_is_due` is called before that
-    /// is waited for.
+    /// The last site joins as docs/guides/table-sync.md describes, with a copy from the first. `copy_is_due` is called
+    /// before waiting for the copy.
     pub(super) fn join(&self, copy_is_due: impl FnOnce() -> Result<()>) -> Result<()> {
         let new = self.setup.ways.sites();
         (2..new).try_for_each(|from| self.subscribe(from, new, ", enabled => false"))?;
@@ -140,7 +140,7 @@ impl Sites {
         region.ok_or_else(|| anyhow!("there is no site {site}"))
     }
 
-    /// Who accepts the writes of a site; waits for it.
+    /// Waits for the node that accepts the site's writes, and returns it.
     pub(super) fn primary(&self, site: usize) -> Result<&Node> {
         self.region(site)?.primary()
     }
@@ -161,7 +161,7 @@ impl Sites {
         for node in self.primaries()? {
             self.cluster.wait_replicating_on(node)?;
         }
-        // No way is longer than two links.
+        // No path is longer than two hops.
         let passes = if matches!(self.setup.ways, Ways::Mesh(_)) {
             1
         } else {
@@ -187,7 +187,7 @@ fn plan(setup: Setup, standbys: &[usize], clock: &Clock) -> Plan {
         .with("wal_sender_timeout", "3s")
         .with("ha.settle_interval", "200ms")
         .with("max_prepared_transactions", "20")
-        // Sessions meet each other, and appliers, all the time.
+        // Sessions often deadlock with each other and with appliers.
         .with("deadlock_timeout", "100ms")
         .node(setup.ways.sites(), |spec| {
             spec.settings

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::Setup;
 use crate::runner::scenario::Stage;
 
-/// Few keys, so that nodes meet.
+/// Few keys, so that nodes conflict.
 const KEYS: u64 = 8;
 /// Transactions of each session in a round.
 const TRANSACTIONS: u64 = 30;
@@ -50,7 +50,7 @@ pub(super) const REFUSING: &str = "
     CREATE TRIGGER refuse AFTER INSERT OR UPDATE OR DELETE ON counters FOR EACH ROW EXECUTE FUNCTION refuse();
     ALTER TABLE t ENABLE REPLICA TRIGGER refuse; ALTER TABLE counters ENABLE REPLICA TRIGGER refuse";
 
-/// What became of each counter on each node, for a failure: who wins is seldom to be told from the end.
+/// A log of each counter's changes on each node, for diagnosis: the final state seldom shows which change won.
 pub(super) const HISTORY: &str = "
     CREATE TABLE history (step bigserial, id int, at timestamptz DEFAULT clock_timestamp(), who text, before counters, after counters);
     CREATE FUNCTION remember() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -60,13 +60,13 @@ pub(super) const HISTORY: &str = "
     CREATE TRIGGER remember AFTER INSERT OR UPDATE OR DELETE ON counters FOR EACH ROW EXECUTE FUNCTION remember();
     ALTER TABLE counters ENABLE ALWAYS TRIGGER remember";
 
-/// What one session of a node does in a round.
+/// The transactions of one session of a node in one round.
 pub(super) fn work(stage: &Stage, setup: Setup, node: usize, session: usize) -> Vec<String> {
     let mut work = Vec::new();
     for number in 0..TRANSACTIONS {
         let mut text = "BEGIN; ".to_owned();
         if setup.unfinished {
-            // What was prepared for a node that is cut off keeps its locks.
+            // A prepared transaction keeps its locks while its node is cut off.
             text += "SET LOCAL lock_timeout = '300ms'; ";
         }
         for _ in 0..stage.random(1..4) {
