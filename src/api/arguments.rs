@@ -14,8 +14,8 @@ pub(crate) fn required<T>(argument: &str, value: Option<T>) -> Answer<T> {
             Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
             format!("argument \"{argument}\" must not be null"),
         )
-        .detail("Null was given.")
-        .hint("Give it a value, or leave it out where it has a default.")
+        .detail("The value given is null.")
+        .hint("Pass a value, or omit the argument if it has a default.")
     })
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn required_name(argument: &str, value: Option<String>) -> Answer<Str
             format!("argument \"{argument}\" must not be empty"),
         )
         .detail("An empty name was given.")
-        .hint("Give it a name of 1 to 63 bytes."));
+        .hint("Pass a name of 1 to 63 bytes."));
     }
     Ok(name)
 }
@@ -72,7 +72,7 @@ pub(crate) fn node_id(value: i32) -> Answer<i32> {
             ),
         )
         .detail(format!("The number given is {value}."))
-        .hint("Pass another number, or leave it out to have one chosen.")),
+        .hint("Pass another number, or omit the argument to have an id chosen automatically.")),
     }
 }
 
@@ -86,15 +86,15 @@ pub(crate) fn names(argument: &str, value: Option<Vec<Option<String>>>) -> Answe
                 format!("argument \"{argument}\" must not have null or empty elements"),
             )
             .detail("One of the names in the array is null or empty.")
-            .hint("Leave that element out.")
+            .hint("Remove that element.")
         })?;
         if names.contains(&name) {
             return Err(Report::new(
                 Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("argument \"{argument}\" names \"{name}\" twice"),
+                format!("argument \"{argument}\" contains \"{name}\" more than once"),
             )
-            .detail("Every name may be given once.")
-            .hint("Leave the repetition out."));
+            .detail("Each name can be given only once.")
+            .hint("Remove the duplicate."));
         }
         names.push(name);
     }
@@ -112,7 +112,7 @@ pub(crate) fn priority(value: i32) -> Answer<u32> {
                 "priority must be between 0 and 1000",
             )
             .detail(format!("The number given is {value}."))
-            .hint("0: never promoted; among others the highest is preferred.")
+            .hint("A member with priority 0 is never promoted. Among the others, the highest priority is preferred.")
         })
 }
 
@@ -124,9 +124,9 @@ pub(crate) fn switch(option: &str, value: Option<String>) -> Answer<bool> {
         "off" | "false" | "no" | "0" | "f" => Ok(false),
         _ => Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("\"{text}\" is no value for option \"{option}\""),
+            format!("invalid value for option \"{option}\": \"{text}\""),
         )
         .detail("The node was not changed.")
-        .hint("Give on or off.")),
+        .hint("Use \"on\" or \"off\".")),
     }
 }

@@ -138,13 +138,14 @@ fn no_node() -> Answer<Check> {
                 node.node_name
             ),
             format!(
-                "If this server is that node, and no copy of it: SELECT ha.rejoin({})",
+                "If this server is that node and not a copy of it, run: SELECT ha.rejoin({})",
                 pgrx::spi::quote_literal(&node.node_name)
             ),
         ),
         None => (
             "none".to_owned(),
-            "Create it: SELECT ha.node_create('<name>', '<connection string that leads here>')".to_owned(),
+            "Create the node: SELECT ha.node_create('<name>', '<connection string of this database>')"
+                .to_owned(),
         ),
     };
     Ok(Check::new("local node", false, found, "a node", hint))
@@ -174,9 +175,9 @@ fn member(node: &Node) -> Check {
         format!("member \"{}\"", node.node_name),
         matches!(state, "streaming" | "running"),
         found,
-        "a standby that streams, the primary, or a witness",
-        "Look into its log, and at ha.status there. It needs its own ha.node_name, a base backup of this group (but for a \
-         witness), and connections in both directions.",
+        "a streaming standby, the primary, or a witness",
+        "Check that member's log and its ha.status. It needs its own ha.node_name, a base backup of this \
+         group (unless it is a witness), and connections in both directions.",
     )
 }
 
@@ -195,26 +196,27 @@ fn memory() -> Answer<Vec<Check>> {
         !waits,
         match behind {
             None if watermarks::any_held().is_some() => "changes wait in quarantine".to_owned(),
-            None => "not every provider has told how far it is".to_owned(),
+            None => "not every provider has reported its watermark".to_owned(),
             Some(_) => format!(
-                "every node has what was changed up to {}",
+                "every node has all changes up to {}",
                 pg::time_text(acknowledged.0)
             ),
         },
-        "every node has all changes before ha.dead_row_retention",
-        "Until then deletes are kept in ha.dead_rows: see in ha.status_subscriptions, here and on the others, who is \
-         behind, and in ha.exceptions what waits. Drop the subscriptions of a node that does not come back.",
+        "every node has all changes older than ha.dead_row_retention",
+        "Tombstones stay in ha.dead_rows until then. Look for lag in ha.status_subscriptions on each node, \
+         and for pending changes in ha.exceptions. Drop the subscriptions of a node that is permanently lost.",
     )];
     let forgotten = tombstones::forgotten()?;
     if let Some(forgotten) = forgotten.iter().map(|forgotten| forgotten.up_to).max() {
         checks.push(Check::new(
             "deletes: forgotten",
             false,
-            format!("those up to {}", pg::time_text(forgotten)),
-            "none before every node had all older changes",
-            "A change as old as these is refused where it would make a row: drop the subscription that brings it, make it \
-             again, and copy its tables with ha.sub_resync_table. Raise ha.dead_row_retention or ha.max_dead_rows. Once no such change can come: DELETE FROM \
-             ha.forgotten_deletes, and restart the server.",
+            format!("tombstones up to {} were pruned early", pg::time_text(forgotten)),
+            "no tombstone pruned before every node had all older changes",
+            "A change this old is rejected if it would create a row. Re-create the subscription that delivers \
+             it, and resynchronize its tables with ha.sub_resync_table(). Raise ha.dead_row_retention or \
+             ha.max_dead_rows. Once no such change can arrive, run DELETE FROM ha.forgotten_deletes and \
+             restart the server.",
         ));
     }
     Ok(checks)
@@ -228,20 +230,20 @@ fn own_clock() -> Check {
         "local node: clock",
         behind <= limit,
         match behind.as_millis() {
-            0 => "past all commits that this node has".to_owned(),
-            behind => format!("{behind} ms behind the newest commit that this node has"),
+            0 => "ahead of all commits on this node".to_owned(),
+            behind => format!("{behind} ms behind the newest commit on this node"),
         },
         format!("at most {} ms behind (ha.max_clock_skew)", limit.as_millis()),
-        "Commits are refused until it has caught up (ha.clock_skew_action). Set the clock right, here or on the node that is \
-         ahead: clock_skew in ha.status tells which.",
+        "Commits are rejected until the clock catches up (ha.clock_skew_action). Correct the clock here or on \
+         the node that is ahead; clock_skew in ha.status shows which.",
     )
 }
 
 fn own_dsn(local: &Node) -> Check {
     const NAME: &str = "local node: dsn";
-    const WANTED: &str = "a connection string that leads back here";
+    const WANTED: &str = "a connection string that points to this database";
     match connection::leads_here(&local.dsn) {
-        Ok(()) => Check::new(NAME, true, "it does", WANTED, ""),
+        Ok(()) => Check::new(NAME, true, "points to this database", WANTED, ""),
         Err(report) => Check::failed(NAME, WANTED, &report),
     }
 }
@@ -282,7 +284,7 @@ fn towards(node: &Node) -> Vec<Check> {
                 }),
                 format!("\"{}\" (uid {})", node.node_name, node.node_uid),
                 format!(
-                    "Correct the DSN with ha.node_set, or, if the node was dropped or made anew, forget it: \
+                    "Correct the DSN with ha.node_set(). If the node was dropped or re-created, remove it: \
                      SELECT ha.node_drop({})",
                     pgrx::spi::quote_literal(&node.node_name)
                 ),
@@ -295,7 +297,7 @@ fn towards(node: &Node) -> Vec<Check> {
                     answer.protocol_min, answer.protocol_max, answer.extension_version
                 ),
                 format!("{PROTOCOL_MIN} to {PROTOCOL_MAX}"),
-                "Upgrade the older node; versions one release apart work together.",
+                "Upgrade the older node. Versions one release apart are compatible.",
             ));
         }
     }
@@ -327,8 +329,9 @@ fn clock(peer: &mut Peer, name: String) -> Option<Check> {
         skew.abs() <= limit + round_trip / 2,
         format!("{skew} ms off, measured over a round trip of {round_trip} ms"),
         format!("within {limit} ms"),
-        "Run a time service (NTP, chrony) on both servers: the later change wins, by the clock, and a node refuses commits \
-         whose time would be behind what came from others by more than ha.max_clock_skew.",
+        "Run a time service (NTP, chrony) on both servers. Conflicts are resolved by commit timestamp, and a \
+         node rejects commits while its clock is more than ha.max_clock_skew behind the changes that it has \
+         received.",
     ))
 }
 
@@ -357,8 +360,9 @@ fn slot_of(subscription: &Subscription, peer: &mut Peer, name: String, wanted: S
                 false,
                 "no such slot",
                 wanted,
-                "Somebody dropped it, and the changes since then are lost to this subscription: drop it with \
-                 ha.sub_drop, create it again, and copy its tables with ha.sub_resync_table.",
+                "The slot was dropped, so this subscription has lost the changes since then. Drop the \
+                 subscription with ha.sub_drop(), create it again, and resynchronize its tables with \
+                 ha.sub_resync_table().",
             ),
         },
     }

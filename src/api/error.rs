@@ -9,13 +9,14 @@ use crate::node::state_dir;
 use crate::pg::error::{Report, code_of_sqlstate, sentence};
 use crate::pg::spi;
 
-const DSN_SYNTAX: &str = "Write it as libpq takes it: 'host=... port=... dbname=... user=...' or 'postgresql://user@host:port/dbname'.";
+const DSN_SYNTAX: &str =
+    "Use libpq syntax: 'host=... port=... dbname=... user=...' or 'postgresql://user@host:port/dbname'.";
 
-const PASSWORD: &str =
-    "Check user and password in the DSN; a password file must be one of the server's own user.";
+const PASSWORD: &str = "Check the user and password in the DSN. A password file must belong to the server's \
+     operating system user.";
 
 const PERMISSION: &str =
-    "Allow the connection in pg_hba.conf there, for the database itself, and check user and SSL options.";
+    "Allow connections to the database in that server's pg_hba.conf, and check the user and SSL options.";
 
 impl From<spi::Error> for Report {
     fn from(error: spi::Error) -> Report {
@@ -44,14 +45,12 @@ impl From<state_dir::Error> for Report {
                 format!("file \"{}\" is damaged", path.display()),
             )
             .detail(sentence(&reason))
-            .hint(
-                "Restore the file, or remove it if this server shall not be the node it stood for any more.",
-            ),
+            .hint("Restore the file, or remove it if this server should no longer be that node."),
             state_dir::Error::Locked { path } => Report::new(
                 Code::ERRCODE_OBJECT_IN_USE,
                 "another session is changing this server's state directory",
             )
-            .detail(format!("It holds \"{}\".", path.display()))
+            .detail(format!("That session holds a lock on \"{}\".", path.display()))
             .hint("Wait until it is done, then try again."),
         }
     }
@@ -63,16 +62,16 @@ impl From<PeerError> for Report {
         match error {
             PeerError::Dsn(reason) => Report::new(
                 Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "the DSN is not a valid connection string",
+                "DSN is not a valid connection string",
             )
             .detail(sentence(&reason.to_string()))
             .hint(DSN_SYNTAX),
             PeerError::Empty => Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, summary)
-                .detail("It names neither a host nor a database.")
+                .detail("It specifies neither a host nor a database.")
                 .hint(DSN_SYNTAX),
             PeerError::Option(_) => Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, summary)
-                .detail("pg_ha sets it itself, as each connection needs it.")
-                .hint("Leave it out of the DSN."),
+                .detail("pg_ha sets this option for each connection.")
+                .hint("Remove it from the DSN."),
             PeerError::Connect {
                 peer,
                 sqlstate,
@@ -82,16 +81,16 @@ impl From<PeerError> for Report {
                 Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
                 format!("could not connect to {peer}"),
             )
-            .detail(format!("There was no answer within {seconds} s."))
+            .detail(format!("The server did not respond within {seconds} s."))
             .hint("Check host, port and firewalls, or allow more time with ha.connect_timeout."),
             PeerError::Timeout { .. } => Report::new(Code::ERRCODE_CONNECTION_FAILURE, summary)
-                .hint("Look there for what holds it up, or allow more time with ha.connect_timeout."),
+                .hint("Check what is blocking that server, or raise ha.connect_timeout."),
             PeerError::Lost { peer, message } => Report::new(
                 Code::ERRCODE_CONNECTION_FAILURE,
                 format!("lost the connection to {peer}"),
             )
             .detail(sentence(&message))
-            .hint("Look into that server's log."),
+            .hint("See that server's log."),
             PeerError::Server { error: found, .. } => {
                 let mut report = Report::new(code_of_sqlstate(&found.sqlstate), summary);
                 if let Some(detail) = found.detail {
@@ -116,13 +115,13 @@ fn connect(peer: &str, sqlstate: Option<&str>, message: &str) -> Report {
         Some("28P01") => (Code::ERRCODE_INVALID_PASSWORD, PASSWORD),
         Some("28000") if has("role \"") => (
             Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION,
-            "Create the role there, with LOGIN and REPLICATION and as a member of ha_replication.",
+            "Create the role on that server with LOGIN and REPLICATION, as a member of ha_replication.",
         ),
         Some("28000") => (Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION, PERMISSION),
         Some("3D000") => (Code::ERRCODE_INVALID_CATALOG_NAME, "Check dbname in the DSN."),
         Some("53300") => (
             Code::ERRCODE_TOO_MANY_CONNECTIONS,
-            "Raise max_connections there, or close connections.",
+            "Raise max_connections on that server, or close connections.",
         ),
         Some("57P03") => (
             Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
@@ -131,11 +130,11 @@ fn connect(peer: &str, sqlstate: Option<&str>, message: &str) -> Report {
         _ if has("no password supplied") => (Code::ERRCODE_INVALID_PASSWORD, PASSWORD),
         _ if has("could not translate host name") => (
             Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
-            "Check the host's name in the DSN, and that this server can resolve it.",
+            "Check the host name in the DSN, and that this server can resolve it.",
         ),
         _ if has("invalid response to SSL negotiation") => (
             Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
-            "What listens at that host and port is no PostgreSQL server.",
+            "The service at that host and port is not a PostgreSQL server.",
         ),
         _ if has("authentication") || has("certificate") || has("SSL") => {
             (Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION, PERMISSION)

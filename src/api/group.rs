@@ -217,7 +217,8 @@ pub(crate) fn repair_dsn(node: &Node) -> Answer<()> {
     events::record("node_changed", Severity::Info, &message, details);
     Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message)
         .detail(
-            "The other members and ha.nodes get it once the group has a quorum. A rollback does not undo it.",
+            "The change reaches the other members and ha.nodes once the group has a quorum. A rollback does \
+             not undo it.",
         )
         .notice();
     Ok(())
@@ -259,9 +260,9 @@ pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> Answer<
         None => Some(guc::node_name().ok_or_else(|| {
             Report::new(
                 Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
-                "which node is to become primary is not known",
+                "could not determine which node to promote",
             )
-            .detail("No name was given, and this server has no ha.node_name.")
+            .detail("No name was given, and ha.node_name is not set on this server.")
             .hint("Name a standby: SELECT ha.promote('<name>').")
         })?),
     };

@@ -35,12 +35,15 @@ pub(crate) fn require_origin() -> Answer<Node> {
                 Report::new(
                     Code::ERRCODE_DATA_CORRUPTED,
                     format!(
-                        "the node that founded group \"{}\" is not known",
+                        "could not find the node that created group \"{}\"",
                         local.group_name
                     ),
                 )
-                .detail(format!("Nothing has id {} in ha.nodes.", identity.group_id))
-                .hint("Its row in ha.node_catalog was removed by hand; put it back from another node's.")
+                .detail(format!(
+                    "There is no node with id {} in ha.nodes.",
+                    identity.group_id
+                ))
+                .hint("Its row was deleted from ha.node_catalog manually. Restore the row from another node.")
             }),
         _ => Ok(local),
     }
@@ -58,8 +61,8 @@ pub(crate) fn require_local_node() -> Answer<Node> {
             None => "No node was created here.".to_owned(),
         })
         .hint(
-            "Create it first: SELECT ha.node_create('<name>', '<connection string that leads here>'). If it was one and has \
-             lost its state directory: SELECT ha.rejoin('<name>')",
+            "Create the node first: SELECT ha.node_create('<name>', '<connection string of this database>'). \
+             If it was a node and has lost its state directory, run: SELECT ha.rejoin('<name>')",
         )
     })
 }

@@ -30,10 +30,10 @@ pub(super) fn require(name: Option<String>) -> Answer<ReplicationSet> {
         let known = repsets::names().unwrap_or_default();
         missing(&name)
             .detail(format!(
-                "This node has {}.",
+                "This node has replication sets {}.",
                 quoted_list(known.iter().map(String::as_str))
             ))
-            .hint("Create it first with ha.repset_create.")
+            .hint("Create it first with ha.repset_create().")
     })
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) ->
             format!("replication set \"{name}\" already exists"),
         )
         .detail("Names of replication sets are unique within a node.")
-        .hint("Choose another name, or change that one with ha.repset_alter."));
+        .hint("Choose another name, or change the existing set with ha.repset_alter()."));
     }
     Ok(repsets::insert(&name, actions)?)
 }
@@ -106,7 +106,7 @@ fn require_keys(set: &ReplicationSet) -> Answer<()> {
         ),
     )
     .detail(format!("Tables: {}.", keyless.join(", ")))
-    .hint("Updates and deletes need a key: add primary keys to these tables, or take them out of the set."))
+    .hint("Updates and deletes need a key. Add primary keys to these tables, or remove them from the set."))
 }
 
 /// Drops a set.
@@ -117,10 +117,10 @@ pub(crate) fn repset_drop(name: Option<String>, if_exists: Option<bool>) -> Answ
     if PREDEFINED.contains(&name.as_str()) {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("replication set \"{name}\" cannot be dropped"),
+            format!("cannot drop predefined replication set \"{name}\""),
         )
-        .detail("It comes with the extension, and subscriptions receive it by default.")
-        .hint("Take its tables out with ha.repset_remove_table."));
+        .detail("It belongs to the extension, and subscriptions receive it by default.")
+        .hint("Remove its tables with ha.repset_remove_table()."));
     }
     if if_exists && repsets::by_name(&name)?.is_none() {
         missing(&name).notice();

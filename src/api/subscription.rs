@@ -67,7 +67,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
             "argument \"replication_sets\" must not be empty",
         )
         .detail("A subscription without replication sets receives nothing.")
-        .hint("Name at least one of the provider's sets, or leave the argument out."));
+        .hint("Name at least one of the provider's sets, or omit the argument."));
     }
     let synchronize_structure = arguments::required("synchronize_structure", new.synchronize_structure)?;
     let synchronize_data = arguments::required("synchronize_data", new.synchronize_data)?;
@@ -87,7 +87,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
             format!("subscription \"{name}\" is being created by another session"),
         )
         .detail("That session's transaction has not ended yet.")
-        .hint("Wait until it has, or choose another name."));
+        .hint("Wait for it to end, or choose another name."));
     }
 
     let mut peer = Peer::connect(&dsn, Purpose::Sql, Patience::Interruptible)?;
@@ -150,8 +150,8 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
             Code::ERRCODE_WARNING,
             format!("node \"{}\" was restored to an earlier state", provider.node_name),
         )
-        .detail("This node has applied changes that the provider does not have any more.")
-        .hint("Copy the tables that it sends again with ha.sub_resync_table, or make them equal.")
+        .detail("This node has applied changes that the provider no longer has.")
+        .hint("Resynchronize the provider's tables with ha.sub_resync_table(), or reconcile them manually.")
         .warn();
     }
     let id = subscriptions::insert(&new, slot_lsn)?;
@@ -197,14 +197,16 @@ fn warn_of_gap(provider: &Node, slot_lsn: u64) -> Answer<()> {
         Report::new(
             Code::ERRCODE_WARNING,
             format!(
-                "changes of node \"{}\" may be missing in {count} tables that were copied from another node",
-                provider.node_name
+                "changes of node \"{}\" may be missing in {} copied from another node",
+                provider.node_name,
+                pg_ha_model::text::count(count, "table", "tables")
             ),
         )
         .detail(format!(
-            "{example} was copied when that node had not applied all that the new slot does not hold."
+            "Table {example} was copied before that node had applied all changes that precede the new slot."
         ))
-        .hint("Copy these tables again with ha.sub_resync_table. Next time subscribe to all other nodes first, with enabled => false.")
+        .hint("Resynchronize these tables with ha.sub_resync_table(). To avoid this, first subscribe to all other \
+         nodes with enabled => false.")
         .warn();
     }
     Ok(())
@@ -217,13 +219,13 @@ fn require_room(name: &str, existing: &[Subscription]) -> Answer<()> {
             format!("subscription \"{name}\" already exists"),
         )
         .detail("Names of subscriptions are unique within a node.")
-        .hint("Choose another name, or drop that one first with ha.sub_drop."));
+        .hint("Choose another name, or drop the existing subscription with ha.sub_drop()."));
     }
     if existing.len() >= usize::try_from(guc::max_subscriptions()).unwrap_or_default() {
         return Err(
             Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many subscriptions")
                 .detail(format!(
-                    "There are {}, ha.max_subscriptions is {}.",
+                    "The number of subscriptions is {}, and ha.max_subscriptions is {}.",
                     existing.len(),
                     guc::max_subscriptions()
                 ))
@@ -257,18 +259,18 @@ fn examine(
     if !installed {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the provider does not have the extension pg_ha",
+            "extension \"pg_ha\" is not installed on the provider",
         )
         .detail(format!(
-            "It is not in database \"{database}\" at {}.",
+            "It is missing from database \"{database}\" at {}.",
             peer.name()
         ))
-        .hint("Run there, in that database: CREATE EXTENSION pg_ha; SELECT ha.node_create(…);"));
+        .hint("Run in that database: CREATE EXTENSION pg_ha; SELECT ha.node_create('<name>', '<dsn>');"));
     }
     if standby {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the provider is a standby",
+            "provider is a standby",
         )
         .detail(format!("The server at {} is in recovery.", peer.name()))
         .hint("Pass the connection string of its primary."));
@@ -283,13 +285,10 @@ fn examine(
     {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
-            format!(
-                "there is a subscription to node \"{}\" already",
-                provider.node_name
-            ),
+            format!("subscription to node \"{}\" already exists", provider.node_name),
         )
         .detail(format!("It is subscription \"{}\".", other.name))
-        .hint("Add replication sets to that one with ha.sub_add_repset, or drop it first."));
+        .hint("Add replication sets to it with ha.sub_add_repset(), or drop it first."));
     }
     let theirs = format!("node \"{}\"", provider.node_name);
     handshake::plan(&catalog::all()?, &answer.nodes, Some(&provider.node_uid), &theirs)?;
@@ -323,13 +322,13 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
     let Some(provider) = answer.node.clone() else {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the provider is not a node",
+            "provider is not a node",
         )
         .detail(format!(
             "Database \"{database}\" at {} has the extension, but no node was created in it.",
             peer.name()
         ))
-        .hint("Run there, in that database: SELECT ha.node_create('<name>', '<dsn>');"));
+        .hint("Run in that database: SELECT ha.node_create('<name>', '<dsn>');"));
     };
     // The origin is the node that created the group, whichever member responds.
     let provider = answer.founder().cloned().unwrap_or(provider);
@@ -339,7 +338,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
             "a node cannot subscribe to itself",
         )
         .detail(format!(
-            "{} leads to this node's group, \"{}\".",
+            "{} belongs to this node's group \"{}\".",
             peer.name(),
             local.group_name
         ))
@@ -354,10 +353,10 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
             ),
         )
         .detail(format!(
-            "Its version {} speaks protocols {} to {}, this node's {PROTOCOL_MIN} to {PROTOCOL_MAX}.",
+            "Its version {} supports protocols {} to {}. This node supports {PROTOCOL_MIN} to {PROTOCOL_MAX}.",
             answer.extension_version, answer.protocol_min, answer.protocol_max
         ))
-        .hint("Upgrade the older one; versions one release apart work together."));
+        .hint("Upgrade the older node. Versions one release apart are compatible."));
     }
     if answer.encoding != server::encoding() {
         return Err(Report::new(
@@ -386,14 +385,14 @@ pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> Answer<()> {
         None => Ok(()),
         Some(missing) => Err(Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("the provider has no replication set \"{missing}\""),
+            format!("replication set \"{missing}\" does not exist on the provider"),
         )
         .detail(format!(
-            "{} has {}.",
+            "{} has replication sets {}.",
             peer.name(),
             quoted_list(known.iter().map(String::as_str))
         ))
-        .hint("Create the set there with ha.repset_create, or leave it out.")),
+        .hint("Create the set on the provider with ha.repset_create(), or omit it.")),
     }
 }
 

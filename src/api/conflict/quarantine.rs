@@ -47,10 +47,10 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
         let running = bgworker::start_retrier(one.unwrap_or(0)).ok_or_else(|| {
             Report::new(
                 Code::ERRCODE_INSUFFICIENT_RESOURCES,
-                "cannot start the worker that retries exceptions",
+                "could not start the quarantine retry worker",
             )
-            .detail("All max_worker_processes are in use.")
-            .hint("Raise max_worker_processes, or try again when a worker has ended.")
+            .detail("All background worker slots are in use.")
+            .hint("Raise max_worker_processes, or try again when a worker has exited.")
         })?;
         while running.is_running() {
             latch::pause(PAUSE);
@@ -68,10 +68,7 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
             ("applied", _) => (true, "it was applied before".to_owned()),
             ("discarded", _) => (false, "it was discarded".to_owned()),
             (_, Some(message)) => (false, message),
-            (_, None) => (
-                false,
-                "it was not tried; the server's log may tell why".to_owned(),
-            ),
+            (_, None) => (false, "it was not retried; see the server log".to_owned()),
         };
         answers.push(Retried {
             exception_id: exception_id.unwrap_or(outcome.exception_id),
@@ -105,7 +102,7 @@ pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
         events::record(
             "exception_discarded",
             Severity::Warning,
-            &format!("exception {exception_id} was discarded, with its transaction"),
+            &format!("exception {exception_id} and its transaction were discarded"),
             json!({"exception_id": exception_id, "transaction_id": id}),
         );
     });
@@ -119,6 +116,6 @@ fn transaction_of(exception_id: i64) -> Answer<i64> {
             format!("exception {exception_id} does not exist"),
         )
         .detail("There is no such row in ha.exceptions.")
-        .hint("ha.exceptions lists them; finished ones are removed after ha.exception_retention.")
+        .hint("See ha.exceptions. Finished exceptions are removed after ha.exception_retention.")
     })
 }

@@ -28,9 +28,10 @@ pub(crate) fn column_set_merge(
     let rule = MergeRule::from_name(&name).ok_or_else(|| {
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("\"{name}\" is not a merge rule"),
+            format!("unrecognized merge rule \"{name}\""),
         )
-        .detail("Columns can take the newest change's value, add up differences, or keep the greatest or least value.")
+        .detail("A column can take the value of the latest change, sum the differences, or keep the greatest or least \
+         value.")
         .hint(format!(
             "Use one of {}.",
             quoted_list(MergeRule::ALL.iter().map(|rule| rule.as_str()))
@@ -93,13 +94,13 @@ fn set(relation: &Relation, column: &str, rule: MergeRule) -> Answer<()> {
     if rule == MergeRule::Delta && matches!(found.type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID) {
         Report::new(
             Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!("nodes may differ in the last digits of column \"{column}\" of table {table}"),
+            format!("column \"{column}\" of table {table} may differ between nodes by rounding errors"),
         )
         .detail(format!(
-            "Sums of type {} depend on the order of adding, which differs from node to node.",
+            "Sums of type {} depend on the order of addition, which differs between nodes.",
             found.type_name
         ))
-        .hint("Use numeric where all nodes shall show the same.")
+        .hint("Use type numeric if all nodes must have the same value.")
         .warn();
     }
     Ok(())
@@ -114,8 +115,8 @@ fn refuse_partition(relation: &Relation, what: &str) -> Answer<()> {
         Code::ERRCODE_WRONG_OBJECT_TYPE,
         format!("{} is a partition of table {root}", relation.quoted()),
     )
-    .detail(format!("{what} are those of the whole table."))
-    .hint(format!("Set it for {root}.")))
+    .detail(format!("{what} apply to the whole partitioned table."))
+    .hint(format!("Set it on table {root}.")))
 }
 
 fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
@@ -125,13 +126,13 @@ fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
             let known = relation::columns(relation.oid).unwrap_or_default();
             Report::new(
                 Code::ERRCODE_UNDEFINED_COLUMN,
-                format!("table {table} has no column \"{column}\""),
+                format!("column \"{column}\" of table {table} does not exist"),
             )
             .detail(format!(
-                "It has {}.",
+                "The table has columns {}.",
                 quoted_list(known.iter().map(String::as_str))
             ))
-            .hint("Check the spelling; names in quotes keep their upper case letters.")
+            .hint("Check the spelling. Column names are case-sensitive here.")
         })
         .and_then(|found| {
             if found.number > 0 {
@@ -139,10 +140,10 @@ fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
             }
             Err(Report::new(
                 Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                format!("\"{column}\" is a system column and cannot be merged"),
+                format!("cannot set a merge rule on system column \"{column}\""),
             )
-            .detail("Each server has its own values of it.")
-            .hint("Name a column of the table's own."))
+            .detail("System columns have different values on each server.")
+            .hint("Specify a user column."))
         })
 }
 
@@ -173,23 +174,23 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
     if !rules::has_key_index(relation.oid)? {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("table {table} has no key by which its rows could be merged"),
+            format!("cannot set a merge rule on table {table} because it has no key"),
         )
-        .detail("Rows of two nodes are merged if they have the same key; a deferrable one does not count, nor do whole rows.")
-        .hint("Add a primary key to it."));
+        .detail("Rows are merged by key. A deferrable key or REPLICA IDENTITY FULL is not sufficient.")
+        .hint("Add a primary key to the table."));
     }
     if found.key {
         return Err(Report::new(
             Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-            format!("column \"{column}\" belongs to the key of table {table} and cannot be merged"),
+            format!("cannot set a merge rule on key column \"{column}\" of table {table}"),
         )
         .detail("Rows with different keys are different rows.")
-        .hint("Name a column outside the key."));
+        .hint("Specify a column that is not part of the key."));
     }
     if found.generated {
         return Err(Report::new(
             Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-            format!("column \"{column}\" of table {table} is generated and cannot be merged"),
+            format!("cannot set a merge rule on generated column \"{column}\" of table {table}"),
         )
         .detail("Each node computes it from the row's other columns.")
         .hint("Set the rule for the columns that it is computed from."));
@@ -198,25 +199,27 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
     let (fits, wanted) = match rule {
         MergeRule::Delta => (
             sums,
-            "Differences can be added up of smallint, integer, bigint, numeric, real, double precision, money and interval.",
+            "The delta rule supports smallint, integer, bigint, numeric, real, double precision, money and \
+             interval.",
         ),
         _ => (
             sums || ORDERED.contains(&found.type_oid),
-            "Numbers, money, intervals, dates and times have an order that is the same on every server.",
+            "The max and min rules support numbers, money, intervals, dates and times, which sort the same on \
+             every server.",
         ),
     };
     if fits {
         return Ok(());
     }
     let hint = if found.type_kind == 'd' {
-        "A sum could leave the domain: give the column the domain's base type, and the table a CHECK constraint."
+        "A sum could violate the domain. Use the domain's base type and a CHECK constraint on the table."
     } else {
-        "Give the column another type, or leave it to the newest change (last_update)."
+        "Change the type of the column, or use the rule last_update."
     };
     Err(Report::new(
         Code::ERRCODE_DATATYPE_MISMATCH,
         format!(
-            "column \"{column}\" of table {table} is of type {} and cannot be merged by {}",
+            "column \"{column}\" of table {table} has type {}, which merge rule \"{}\" does not support",
             found.type_name,
             rule.as_str()
         ),
@@ -251,18 +254,18 @@ pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!(
-                "the merge rule {} of column \"{column}\" of table {} would mean nothing any more",
+                "cannot invalidate merge rule \"{}\" of column \"{column}\" of table {}",
                 rule.as_str(),
                 relation.quoted()
             ),
         )
         .detail(format!(
-            "After this, {}. {}",
+            "The rule would fail this check: {}. {}",
             refusal.message(),
             refusal.detail_text().unwrap_or_default()
         ))
         .hint(format!(
-            "Take the rule away first: SELECT ha.column_set_merge({}, {}, 'last_update')",
+            "Remove the rule first: SELECT ha.column_set_merge({}, {}, 'last_update')",
             pgrx::spi::quote_literal(relation.quoted()),
             pgrx::spi::quote_literal(&column)
         )));
@@ -309,15 +312,17 @@ fn conflict_type_named(name: &str) -> Answer<ConflictType> {
     match ConflictType::ALL.into_iter().find(|kind| kind.as_str() == name) {
         None => Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("\"{name}\" is not a type of conflict"),
+            format!("unrecognized conflict type \"{name}\""),
         )
-        .detail("Conflicts have the names that PostgreSQL 18 gives them.")
+        .detail("Conflict types have the same names as in PostgreSQL 18.")
         .hint(format!("Use one of {known}."))),
         Some(kind) if !DECIDED.contains(&kind) => Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("conflicts of type {name} have no resolver"),
+            format!("cannot set a resolver for conflict type \"{name}\""),
         )
-        .detail("They are decided by the versions of rows and deletes alone, or nodes would not end alike.")
+        .detail(
+            "These conflicts are always resolved by row versions and tombstones, so that all nodes converge.",
+        )
         .hint(format!("Resolvers can be set for {known}."))),
         Some(kind) => Ok(kind),
     }
@@ -327,7 +332,7 @@ fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
     let signature = format!("({}) RETURNS text", rules::RESOLVER_ARGUMENTS);
     let builtin = "last_update_wins, first_update_wins, apply_remote, keep_local, skip, error";
     let hint = format!(
-        "Use one of {builtin}, or a function with these arguments and result, named with its schema: {signature}."
+        "Use one of {builtin}, or the schema-qualified name of a function with signature {signature}."
     );
     let unknown = |detail: String| {
         Report::new(
@@ -362,21 +367,21 @@ fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
             'a' => "It is an aggregate.".to_owned(),
             'w' => "It is a window function.".to_owned(),
             _ if function.fits => format!("It returns {}.", function.returns),
-            _ => "It has other arguments.".to_owned(),
+            _ => "It has the wrong argument types.".to_owned(),
         })
-        .hint(format!("A resolver has these arguments and result: {signature}.")));
+        .hint(format!("A resolver must have the signature {signature}.")));
     }
     if !function.callable {
         return Err(Report::new(
             Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
             format!(
-                "the owner of table {} may not call function {}",
+                "owner of table {} does not have permission to call function {}",
                 relation.quoted(),
                 function.signature
             ),
         )
         .detail("A resolver runs as the table's owner.")
-        .hint("GRANT the owner EXECUTE on it, and USAGE of its schema."));
+        .hint("Grant the owner EXECUTE on the function and USAGE on its schema."));
     }
     Ok(function)
 }
@@ -388,7 +393,7 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
     let may = Report::new(
         Code::ERRCODE_SUCCESSFUL_COMPLETION,
         format!(
-            "with resolver {name} for {}, nodes may end with different rows of table {table}",
+            "resolver {name} for {} may cause table {table} to diverge between nodes",
             kind.as_str()
         ),
     );
@@ -397,28 +402,29 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
         _ if resolver == Resolver::Error => {
             Report::new(
                 Code::ERRCODE_SUCCESSFUL_COMPLETION,
-                format!("changes of table {table} that meet {} are set aside", kind.as_str()),
+                format!("changes to table {table} that cause conflict {} will be quarantined", kind.as_str()),
             )
-            .detail("Nodes differ until each of them has been dealt with.")
-            .hint("ha.exceptions shows them.")
+            .detail("The nodes differ until each such change is resolved.")
+            .hint("See ha.exceptions.")
             .notice();
         }
         Some(false) => may
-            .detail("It converges only where each row is written by one node alone, so that there are no conflicts.")
-            .hint("See docs/internals/conflicts.md, Resolvers; last_update_wins converges always.")
+            .detail("The nodes converge only if each row is written by a single node, so that there are no conflicts.")
+            .hint("The resolver last_update_wins always converges. See \"Resolvers\" in docs/guides/conflicts.md.")
             .warn(),
         None => match function {
             Some(function) => may
                 .detail(if function.volatile {
-                    "The function is VOLATILE: two calls with the same rows may answer differently."
+                    "The function is VOLATILE, so two calls with the same rows may return different results."
                 } else {
-                    "It converges if the function's answer is the same whichever of two rows is the local one."
+                    "The nodes converge if the function chooses the same row regardless of which one is \
+                     local."
                 })
-                .hint("See docs/internals/conflicts.md, Resolvers.")
+                .hint("See \"Resolvers\" in docs/guides/conflicts.md.")
                 .warn(),
             None => may
-                .detail("It converges in tables whose rows are inserted and never changed.")
-                .hint("See docs/internals/conflicts.md, Resolvers.")
+                .detail("The nodes converge if rows are only inserted and never changed.")
+                .hint("See \"Resolvers\" in docs/guides/conflicts.md.")
                 .notice(),
         },
     }
@@ -552,9 +558,7 @@ pub(crate) fn warn_of_differences(theirs: &Theirs, theirs_name: &str) -> Answer<
     if !found.is_empty() {
         Report::new(
             Code::ERRCODE_WARNING,
-            format!(
-                "this node and {theirs_name} settle conflicts differently: they will end with different rows"
-            ),
+            format!("this node and {theirs_name} resolve conflicts differently and will diverge"),
         )
         .detail(format!("{}.", found.join("; ")))
         .hint(SAME)
@@ -563,7 +567,8 @@ pub(crate) fn warn_of_differences(theirs: &Theirs, theirs_name: &str) -> Answer<
     Ok(())
 }
 
-const SAME: &str = "Give all nodes the same rules, with ha.column_set_merge, ha.table_set_conflict and ha.conflict_resolution.";
+const SAME: &str = "Set the same rules on all nodes with ha.column_set_merge(), ha.table_set_conflict() and \
+ ha.conflict_resolution.";
 
 /// The `ha.doctor` check that a peer has the same rules.
 pub(crate) fn check_against(peer: &mut Peer, theirs_name: &str, name: String) -> Check {
@@ -582,11 +587,11 @@ pub(crate) fn check_triggers() -> Answer<Check> {
         "merge columns: triggers",
         without.is_empty(),
         match without.as_slice() {
-            [] => "all there".to_owned(),
+            [] => "all present".to_owned(),
             tables => format!("missing, disabled or outdated: {}", tables.join(", ")),
         },
         format!("trigger \"{}\" on each table with merge columns", rules::TRIGGER),
-        "What is written meanwhile is not merged elsewhere. ALTER TABLE ... ENABLE TRIGGER, or set the rule again with \
-         ha.column_set_merge, which makes the trigger.",
+        "Without the trigger, other nodes cannot merge this node's changes. Enable it with ALTER TABLE ... \
+         ENABLE TRIGGER, or re-create it by setting the rule again with ha.column_set_merge().",
     ))
 }

@@ -17,7 +17,7 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
     if !spi::try_advisory_lock(key)? {
         return Err(Report::new(
             Code::ERRCODE_INTERNAL_ERROR,
-            "a random advisory lock is taken already",
+            "could not acquire a random advisory lock",
         ));
     }
     let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
@@ -45,11 +45,11 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
     }
     let here = server::system_identifier().to_string();
     let database = server::database_name(server::database_oid()).unwrap_or_default();
-    let hint = "Pass the connection string by which other nodes reach this server and this database.";
+    let hint = "Pass the connection string that other nodes use to reach this server and database.";
     let report = if column(1) != here {
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "the DSN leads to another server",
+            "DSN points to another server",
         )
         .detail(format!(
             "{} has system identifier {}, this server has {here}.",
@@ -59,7 +59,7 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
     } else if column(0) != database {
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "the DSN leads to another database",
+            "DSN points to another database",
         )
         .detail(format!(
             "{} is database \"{}\", this is database \"{database}\".",
@@ -69,7 +69,7 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
     } else {
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "the DSN leads to another server",
+            "DSN points to another server",
         )
         .detail(format!(
             "{} has this server's system identifier, {here}, but is a standby or a copy of it.",
@@ -106,8 +106,15 @@ pub(crate) fn require_role(peer: &mut Peer) -> Answer<()> {
     }
     Err(Report::new(
         Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!("role \"{role}\" of the DSN lacks privileges"),
+        format!("role \"{role}\" in the DSN lacks required privileges"),
     )
-    .detail(format!("On {} it lacks {}.", peer.name(), missing.join(" and ")))
-    .hint(format!("Run there as a superuser: {}", statements.join(" "))))
+    .detail(format!(
+        "On {}, the role lacks {}.",
+        peer.name(),
+        missing.join(" and ")
+    ))
+    .hint(format!(
+        "Run on that server as a superuser: {}",
+        statements.join(" ")
+    )))
 }

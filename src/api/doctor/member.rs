@@ -27,7 +27,8 @@ pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
             false,
             "empty",
             "a command, since ha.restart_method is command",
-            "Set it in postgresql.conf and reload the configuration. Until then the server restarts from inside.",
+            "Set it in postgresql.conf and reload the configuration. Until then the server restarts itself \
+             without a command.",
         ));
     }
     checks.extend(sessions(local, members)?);
@@ -55,9 +56,10 @@ fn survives() -> Check {
                 state.display()
             )
         },
-        "what the data directory survives, it survives too",
-        "Set ha.state_directory to a directory on the volume that holds the data, beside the data directory, and move the \
-         files there while the server is stopped. In a container, mount the volume one level above the data directory.",
+        "storage as durable as the data directory",
+        "Set ha.state_directory to a directory on the data volume, next to the data directory, and move the \
+         files there while the server is stopped. In a container, mount the volume one level above the data \
+         directory.",
     )
 }
 
@@ -87,7 +89,7 @@ const ALIKE: [&str; 4] = [
 
 /// Checks that another member has the same replication limits as this one.
 pub(super) fn alike(node: &Node) -> Check {
-    const WANTED: &str = "the same room for replication as here";
+    const WANTED: &str = "the same replication limits as this member";
     let name = format!("member \"{}\": settings", node.node_name);
     let names = format!("{{{}}}", ALIKE.join(","));
     let found = Peer::connect(&node.dsn, Purpose::Sql, Patience::Interruptible).and_then(|mut peer| {
@@ -117,7 +119,8 @@ pub(super) fn alike(node: &Node) -> Check {
             others.join("; ")
         },
         WANTED,
-        "Either may be primary. Set the larger value in postgresql.conf of both, and restart them, standbys first.",
+        "Either member can become primary. Set the larger value in postgresql.conf on both, and restart them, \
+         standbys first.",
     )
 }
 
@@ -148,15 +151,16 @@ fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
                 shown(found.of_database)
             ),
             format!("none, or at least {wanted}"),
-            "Members that get no session here cannot confirm this primary, and it stops accepting commits. Raise CONNECTION \
-             LIMIT with ALTER ROLE and ALTER DATABASE.",
+            "If the other members cannot connect, they cannot renew this primary's lease, and it stops \
+             accepting commits. Raise CONNECTION LIMIT with ALTER ROLE and ALTER DATABASE.",
         ),
         Check::new(
             "members: free connections",
             room,
-            format!("{} for others than superusers", found.free.max(0)),
+            format!("{} for non-superusers", found.free.max(0)),
             format!("at least {wanted}"),
-            "Raise max_connections on each member, standbys first, or limit the clients' roles: members whose connection breaks could not connect again.",
+            "A member whose connection breaks could not reconnect. Raise max_connections on each member, \
+             standbys first, or set connection limits on client roles.",
         ),
         Check::new(
             "members: transaction_timeout",
@@ -164,7 +168,7 @@ fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
             found.transaction_timeout,
             "0, or at least 5s",
             format!(
-                "It ends questions of the other members: ALTER ROLE {} SET transaction_timeout = 0",
+                "It cancels the other members' requests. Run: ALTER ROLE {} SET transaction_timeout = 0",
                 pgrx::spi::quote_identifier(&role)
             ),
         ),

@@ -35,7 +35,7 @@ pub(super) fn checks() -> Vec<Check> {
                 .iter()
                 .map(|program| format!("{} is missing", quoted(program)))
                 .collect(),
-            "pg_rewind, pg_basebackup and psql beside the server's program",
+            "pg_rewind, pg_basebackup and psql in the server's binary directory",
             "This member cannot rejoin by itself. Install PostgreSQL's client programs.",
         ),
     ]

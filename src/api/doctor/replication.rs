@@ -57,8 +57,8 @@ fn exceptions(name: &str, pending: i64) -> Check {
         pending == 0,
         format!("{pending} pending in quarantine"),
         "no pending exceptions",
-        "This node lacks these changes. Find the cause in ha.exceptions and fix it, then run ha.exception_retry(), or give \
-         them up with ha.exception_discard().",
+        "This node lacks these changes. Find the cause in ha.exceptions and fix it, then run \
+         ha.exception_retry(), or discard them with ha.exception_discard().",
     )
 }
 

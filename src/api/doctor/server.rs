@@ -91,8 +91,8 @@ pub(crate) fn member_checks() -> Vec<Check> {
             rewinds,
             here.found("wal_log_hints"),
             "on, or data checksums",
-            "Add this line to postgresql.conf and restart the server: wal_log_hints = on. Without it a deposed \
-             primary is copied anew where it could be rewound.",
+            "Add this line to postgresql.conf and restart the server: wal_log_hints = on. Without it, a \
+             former primary cannot be rewound and must be re-cloned.",
         ),
     ];
     checks.push(Check::new(
@@ -100,8 +100,8 @@ pub(crate) fn member_checks() -> Vec<Check> {
         crate::guc::node_name().is_some(),
         here.found("ha.node_name"),
         "the member's name",
-        "Set it in postgresql.conf and restart the server: the copy of this server that becomes a standby is told \
-         by it who it is.",
+        "Set it in postgresql.conf and restart the server. A standby that is cloned from this server uses the \
+         setting to identify itself.",
     ));
     checks
 }
@@ -188,7 +188,7 @@ impl Settings<'_> {
             NAME,
             listed,
             format!("'{found}'"),
-            "a list with pg_ha in it",
+            "a list that includes pg_ha",
             line_to_set(NAME, &format!("'{complete}'")),
         ))
     }

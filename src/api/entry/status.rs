@@ -185,7 +185,10 @@ fn wait_for_sync_event(origin_node: Option<Name>, lsn: Option<i64>, timeout: Opt
             PgSqlErrorCode::ERRCODE_NULL_VALUE_NOT_ALLOWED,
             format!("{name} must not be null"),
         )
-        .hint("Pass the name of a node that this one subscribes to, and what ha.sync_event() returned there.")
+        .hint(
+            "Pass the name of a node that this node subscribes to, and the LSN that ha.sync_event() returned \
+         there.",
+        )
         .raise()
     };
     let Some(origin) = origin_node else {

@@ -25,7 +25,7 @@ fn refused(message: &str, found: String, hint: impl Into<String>) -> Report {
 
 /// Checks that a server can become the witness of this name, and returns its system identifier.
 pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
-    const MESSAGE: &str = "the DSN leads to a server that cannot be a witness";
+    const MESSAGE: &str = "DSN points to a server that cannot be a witness";
     let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
     let found = look(&mut peer)?;
     let own = server::system_identifier().to_string();
@@ -36,8 +36,8 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
                 "{} has the data of this group (system identifier {own}).",
                 found.name
             ),
-            "A witness is a server of its own, made with initdb. A copy of this server is a standby: register it with \
-             ha.standby_create.",
+            "A witness must be a separate server created with initdb. Register a copy of this server as a \
+             standby with ha.standby_create().",
         ));
     }
     let configured = peer.query(
@@ -52,15 +52,15 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
     {
         return Err(refused(
             MESSAGE,
-            format!("{} is to be node \"{other}\" by its ha.node_name.", found.name),
-            "Pass that name, or change the setting there and restart that server.",
+            format!("{} has ha.node_name set to \"{other}\".", found.name),
+            "Pass that name, or change the setting on that server and restart it.",
         ));
     }
     if columns.next().flatten().as_deref() == Some("true") {
         return Err(refused(
             MESSAGE,
             format!("{} is a standby of another server.", found.name),
-            "A witness is a server of its own, made with initdb.",
+            "A witness must be a separate server created with initdb.",
         ));
     }
     require_role(&mut peer)?;
@@ -68,7 +68,8 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
         return Err(refused(
             MESSAGE,
             format!("{} is node \"{}\".", found.name, node.node_name),
-            "A node with data votes in its own group. Make another server with initdb for the witness; it can be small.",
+            "A data node votes in its own group. Create a separate server for the witness with initdb; it can \
+             be small.",
         ));
     }
     Ok(found.system_identifier)
@@ -83,18 +84,18 @@ pub(crate) fn is_at(witness: &Node, dsn: &str) -> Answer<()> {
     }
     Err(Report::new(
         Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        format!("the DSN does not lead to witness \"{}\"", witness.node_name),
+        format!("DSN does not point to witness \"{}\"", witness.node_name),
     )
     .detail(format!(
         "{} has system identifier {}, the witness has {}.",
         found.name, found.system_identifier, witness.system_identifier
     ))
-    .hint("Pass the connection string by which this server reaches the witness."))
+    .hint("Pass the connection string that this server uses to reach the witness."))
 }
 
 /// Identifies a server. Fails unless it has loaded the library and has the extension in the DSN's database.
 fn look(peer: &mut Peer) -> Answer<Found> {
-    const MESSAGE: &str = "the DSN leads to a server without pg_ha";
+    const MESSAGE: &str = "DSN points to a server without pg_ha";
     let name = peer.name().to_owned();
     let rows = peer.query(
         "SELECT (SELECT system_identifier::text FROM pg_catalog.pg_control_system()), \
@@ -109,15 +110,16 @@ fn look(peer: &mut Peer) -> Answer<Found> {
         return Err(refused(
             MESSAGE,
             format!("{name} has not loaded the library."),
-            "Add this line to postgresql.conf there and restart that server: shared_preload_libraries = 'pg_ha'",
+            "Add this line to that server's postgresql.conf and restart it: shared_preload_libraries = \
+             'pg_ha'",
         ));
     }
     if columns.next().as_deref() != Some("true") {
         let database = columns.next().unwrap_or_default();
         return Err(refused(
             MESSAGE,
-            format!("{name} has no extension pg_ha in database \"{database}\"."),
-            "Run there as a superuser: CREATE EXTENSION pg_ha",
+            format!("{name} does not have extension \"pg_ha\" in database \"{database}\"."),
+            "Run on that server as a superuser: CREATE EXTENSION pg_ha",
         ));
     }
     Ok(Found {

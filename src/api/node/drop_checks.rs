@@ -1,5 +1,6 @@
 //! Checks that run before a database is dropped, renamed, moved or copied, and before the extension is dropped.
 
+use pg_ha_model::text::count;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::standby_slots;
@@ -31,15 +32,15 @@ pub(crate) fn database(oid: u32) -> Answer<()> {
     ));
     Err(Report::new(
         Code::ERRCODE_OBJECT_IN_USE,
-        format!("database \"{name}\" is replicated and cannot be dropped"),
+        format!("cannot drop database \"{name}\" because it is replicated"),
     )
     .detail(format!(
-        "It is node \"{}\" with {} subscription(s){}{} and {} slot(s) that other nodes read from.",
+        "It is node \"{}\" with {}{}{} and {} that other nodes read from.",
         identity.node_name,
-        subscriptions.len(),
+        count(subscriptions.len(), "subscription", "subscriptions"),
         if subscriptions.is_empty() { "" } else { ": " },
         quoted_list(subscriptions.iter().map(String::as_str)),
-        slots.len()
+        count(slots.len(), "slot", "slots")
     ))
     .hint(format!(
         "Drop the subscriptions to it on other nodes, then run in that database: {}",
@@ -102,7 +103,7 @@ pub(crate) fn extension() -> Answer<()> {
     let refuse = |detail: String, hint: String| {
         Err(Report::new(
             Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            "extension \"pg_ha\" is in use and cannot be dropped",
+            "cannot drop extension \"pg_ha\" because it is in use",
         )
         .detail(detail)
         .hint(hint))

@@ -25,9 +25,9 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
     if request.format != FORMAT {
         return Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("node exchange of format {} is not supported", request.format),
+            format!("node exchange format {} is not supported", request.format),
         )
-        .detail(format!("This node knows format {FORMAT}."))
+        .detail(format!("This node supports format {FORMAT}."))
         .hint("Install the same version of pg_ha on both nodes."));
     }
     let local = local_node()?;
@@ -39,7 +39,7 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "this database is not a node",
             )
-            .detail("Nodes can only be made known to a node.")
+            .detail("Only a node can register other nodes.")
             .hint("Create it first: SELECT ha.node_create('<name>', '<dsn>')"));
         };
         added = merge(&request.nodes, request.from.as_deref(), local, "the calling node")?;

@@ -62,7 +62,7 @@ pub(crate) fn regain(node: &Node) -> Answer<String> {
         lock,
     );
     let answer = format!(
-        "this server is node \"{name}\" again; its subscriptions go on, unless a provider refuses them: see \
+        "this server is node \"{name}\" again; its subscriptions resume unless a provider rejects them: see \
          ha.status_subscriptions"
     );
     xact::after_commit(move || {
@@ -70,7 +70,7 @@ pub(crate) fn regain(node: &Node) -> Answer<String> {
             Some(name.clone()),
             "node_regained",
             Severity::Warning,
-            &format!("this server had lost its state directory and is node \"{name}\" again"),
+            &format!("recovered the identity of node \"{name}\" after the state directory was lost"),
             json!({}),
         );
         shmem::catalog_changed();

@@ -32,25 +32,26 @@ fn require_sequence(relation: Option<Oid>) -> Answer<Relation> {
         return refuse(
             format!("{name} is not a sequence"),
             "Only sequences are replicated by their value.",
-            "Add a table with ha.repset_add_table; pg_get_serial_sequence() names the sequence of a column.",
+            "Add a table with ha.repset_add_table(). To find the sequence of a column, use \
+             pg_get_serial_sequence().",
         );
     }
     if relation.is_system {
         return refuse(
-            format!("{name} cannot be replicated"),
-            "It belongs to PostgreSQL or to pg_ha and counts for this server alone.",
-            "Add sequences of your own.",
+            format!("cannot replicate system sequence {name}"),
+            "It belongs to PostgreSQL or to pg_ha and is local to this server.",
+            "Add only user sequences.",
         );
     }
     match relation.persistence {
         't' => refuse(
-            format!("{name} is a temporary sequence and cannot be replicated"),
+            format!("cannot replicate temporary sequence {name}"),
             "It exists in one session only.",
             "Make it an ordinary sequence.",
         ),
         'u' => refuse(
-            format!("{name} is an unlogged sequence and cannot be replicated"),
-            "A crash sets it back to its start.",
+            format!("cannot replicate unlogged sequence {name}"),
+            "It is reset after a crash.",
             &format!("ALTER SEQUENCE {name} SET LOGGED"),
         ),
         _ => Ok(relation),
@@ -71,13 +72,13 @@ pub(crate) fn repset_add_seq(
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
             format!(
-                "sequence {} is in replication set \"{}\" already",
+                "sequence {} is already in replication set \"{}\"",
                 relation.quoted(),
                 set.name
             ),
         )
-        .detail("A sequence can be in several sets, but in each of them once.")
-        .hint("ha.sync_seq tells subscribers how far it is."));
+        .detail("A sequence can be in several sets, but only once in each.")
+        .hint("To send its current value to subscribers, use ha.sync_seq()."));
     }
     sequences::insert(set.id, relation.oid)?;
     if synchronize {
@@ -105,11 +106,11 @@ fn not_in_a_set(relation: &Relation, set: Option<&str>) -> Report {
         Code::ERRCODE_UNDEFINED_OBJECT,
         match set {
             Some(set) => format!("sequence {name} is not in replication set \"{set}\""),
-            None => format!("sequence {name} is in no replication set"),
+            None => format!("sequence {name} is not in any replication set"),
         },
     )
     .detail("Nothing was changed.")
-    .hint("SELECT * FROM ha.replication_set_sequences shows which sequences are in which sets.")
+    .hint("See ha.replication_set_sequences for the sequences in each set.")
 }
 
 /// Sends a sequence's value to subscribers with the current transaction. False if the sequence has not been used yet.
@@ -177,8 +178,9 @@ pub(crate) fn set_all(wanted: &[Wanted]) -> Answer<()> {
                     Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                     error.to_string(),
                 )
-                .detail("It is in a replication set of the provider that the subscription receives.")
-                .hint("Create it here as it is there, or take it out of the set there with ha.repset_remove_seq."));
+                .detail("The sequence is in a replication set that the subscription receives.")
+                .hint("Create it here with the provider's definition, or remove it from the provider's set with \
+                 ha.repset_remove_seq()."));
             }
             Err(SetError::Catalog(error)) => return Err(error.into()),
             Ok(()) => {}

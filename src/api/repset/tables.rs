@@ -46,17 +46,17 @@ pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
         refuse(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is {kind} and cannot be replicated"),
-            "Only ordinary and partitioned tables have changes of their own to send.",
+            "Only ordinary and partitioned tables can be replicated.",
             hint,
         )
     };
-    let base = "Add the tables it is made from.";
+    let base = "Add its underlying tables.";
     if relation.is_system {
         return refuse(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is a system catalog and cannot be replicated"),
-            "It belongs to PostgreSQL or to pg_ha and describes this server alone.",
-            "Add tables of your own.",
+            "It belongs to PostgreSQL or to pg_ha and is local to this server.",
+            "Add only user tables.",
         );
     }
     match relation.kind {
@@ -65,19 +65,19 @@ pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
         'm' => {
             return wrong_kind(
                 "a materialized view",
-                "Add the tables it is made from, and refresh it on each node.",
+                "Add its underlying tables, and refresh it on each node.",
             );
         }
         'f' => {
             return wrong_kind(
                 "a foreign table",
-                "Its rows are on another server already; add the table there.",
+                "Its rows are stored on another server. Add the table there.",
             );
         }
         'S' => {
             return wrong_kind(
                 "a sequence",
-                "Add it with ha.repset_add_seq, and the table that uses it with ha.repset_add_table.",
+                "Add it with ha.repset_add_seq(), and the table that uses it with ha.repset_add_table().",
             );
         }
         'i' | 'I' => return wrong_kind("an index", "Add the table it belongs to."),
@@ -103,11 +103,14 @@ pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
 fn keyless(relation: &Relation, set_name: &str) -> Report {
     let name = relation.quoted();
     let detail =
-        format!("Set \"{set_name}\" sends updates or deletes, which need a key to find the row again.");
+        format!("Set \"{set_name}\" replicates updates or deletes, which need a key to identify the row.");
     let hint = if relation.replica_identity == 'n' {
-        format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT with a primary key, or add it to {INSERT_ONLY}.")
+        format!(
+            "Run ALTER TABLE {name} REPLICA IDENTITY DEFAULT and use a primary key, or add the table to \
+         {INSERT_ONLY}."
+        )
     } else if relation.has_primary_key {
-        format!("A deferrable key does not count: make it NOT DEFERRABLE, or add the table to {INSERT_ONLY}.")
+        format!("A deferrable key cannot be used. Make it NOT DEFERRABLE, or add the table to {INSERT_ONLY}.")
     } else {
         format!("Add a primary key to it, or add it to {INSERT_ONLY}.")
     };
@@ -137,23 +140,23 @@ pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
         return Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             format!(
-                "columns and row_filter mean nothing for {} without its partitions",
+                "cannot use columns or row_filter for table {} without its partitions",
                 relation.quoted()
             ),
         )
-        .detail("A partitioned table has no rows but those of its partitions.")
-        .hint("Leave include_partitions on, or add the partitions one by one."));
+        .detail("A partitioned table stores its rows only in its partitions.")
+        .hint("Set include_partitions to true, or add the partitions individually."));
     }
     if synchronize && !set.actions.insert {
         return Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             format!(
-                "set \"{}\" does not send inserts, so that nothing can be copied through it",
+                "cannot copy data through replication set \"{}\" because it does not replicate inserts",
                 set.name
             ),
         )
-        .detail("Subscribers receive no rows of tables in this set.")
-        .hint("Leave out synchronize_data, or let the set send inserts with ha.repset_alter."));
+        .detail("Subscribers receive no new rows for tables in this set.")
+        .hint("Omit synchronize_data, or enable inserts for the set with ha.repset_alter()."));
     }
     let row_filter = new
         .row_filter
@@ -170,33 +173,33 @@ pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
             format!(
-                "table {} is in replication set \"{}\" already",
+                "table {} is already in replication set \"{}\"",
                 relation.quoted(),
                 set.name
             ),
         )
-        .detail("A table can be in several sets, but in each of them once.")
-        .hint("To change how it is replicated, take it out first with ha.repset_remove_table."));
+        .detail("A table can be in several sets, but only once in each.")
+        .hint("To change how it is replicated, first remove it with ha.repset_remove_table()."));
     }
     if relation.kind == 'p' && !include_partitions {
         Report::new(
             Code::ERRCODE_SUCCESSFUL_COMPLETION,
             format!(
-                "nothing is sent of {} until its partitions are added by themselves",
+                "table {} is not replicated until its partitions are added individually",
                 relation.quoted()
             ),
         )
-        .detail("A partitioned table has no rows but those of its partitions.")
+        .detail("A partitioned table stores its rows only in its partitions.")
         .notice();
     }
     let too_long = Report::new(
         Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
         format!(
-            "the columns and row_filter for table {} are too long",
+            "columns and row_filter for table {} are too long",
             relation.quoted()
         ),
     )
-    .detail("They are kept in one row of 8 kB, where decoding finds them as they were at any time.")
+    .detail("They must fit in one 8 kB catalog row, so that logical decoding can read their past values.")
     .hint("Name fewer columns, or write a shorter filter.");
     rephrasing(too_long.code(), &too_long, || members::insert(set.id, &member))?;
     if synchronize {
@@ -241,7 +244,7 @@ pub(super) fn require_shape(
     if !actions.need_key() {
         return Ok(());
     }
-    let sends = format!("Set \"{set_name}\" sends updates or deletes");
+    let sends = format!("Set \"{set_name}\" replicates updates or deletes");
     for carrier in carriers {
         if !carrier.has_identity {
             return Err(keyless(&carrier, set_name));
@@ -253,11 +256,9 @@ pub(super) fn require_shape(
         if let Some(generated) = key.iter().find(|column| !sent.contains(column)) {
             return Err(Report::new(
                 Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("the key of table {name} has a generated column, \"{generated}\""),
+                format!("replica identity of table {name} contains generated column \"{generated}\""),
             )
-            .detail(
-                "Generated columns are not sent but computed by each node, so no row could be found by it.",
-            )
+            .detail("Generated columns are not sent, so the subscriber could not identify the row.")
             .hint(format!(
                 "Use another replica identity, or add the table to {INSERT_ONLY}."
             )));
@@ -267,20 +268,20 @@ pub(super) fn require_shape(
         {
             return Err(Report::new(
                 Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                format!("the columns to send of table {name} lack \"{missing}\" of its replica identity"),
+                format!("column list of table {name} does not include replica identity column \"{missing}\""),
             )
-            .detail(format!("{sends}; rows are found by {}.", list(&key)))
+            .detail(format!("{sends}, which identify rows by {}.", list(&key)))
             .hint(format!(
-                "Name these columns too, or add the table to {INSERT_ONLY}."
+                "Add these columns to the list, or add the table to {INSERT_ONLY}."
             )));
         }
         if let Some(outside) = filter_columns.iter().find(|column| !key.contains(column)) {
             return Err(Report::new(
                 Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                format!("the row_filter of table {name} uses \"{outside}\", which is not in its replica identity"),
+                format!("row_filter of table {name} uses column \"{outside}\", which is not in the replica identity"),
             )
             .detail(format!(
-                "{sends}; of the old row they carry {} alone, so the filter could not be asked about it.",
+                "{sends}. Their old row contains only {}, so the filter could not be evaluated on it.",
                 list(&key)
             ))
             .hint(format!(
@@ -299,8 +300,8 @@ fn require_columns(relation: &Relation, columns: Vec<Option<String>>) -> Answer<
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             "argument \"columns\" must not be empty",
         )
-        .detail("Rows without columns cannot be sent.")
-        .hint("Name at least one column, or leave the argument out to send all of them."));
+        .detail("Rows without columns cannot be replicated.")
+        .hint("Name at least one column, or omit the argument to replicate all columns."));
     }
     let known = relation::columns(relation.oid)?;
     let Some(wrong) = columns.iter().find(|column| !known.contains(column)) else {
@@ -309,20 +310,20 @@ fn require_columns(relation: &Relation, columns: Vec<Option<String>>) -> Answer<
     let (code, message) = match relation::column_kind(relation.oid, wrong)? {
         ColumnKind::Missing => (
             Code::ERRCODE_UNDEFINED_COLUMN,
-            format!("table {name} has no column \"{wrong}\" to send"),
+            format!("column \"{wrong}\" of table {name} does not exist"),
         ),
         ColumnKind::System => (
             Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-            format!("\"{wrong}\" is a system column and cannot be sent"),
+            format!("cannot replicate system column \"{wrong}\""),
         ),
         ColumnKind::Generated => (
             Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-            format!("column \"{wrong}\" of table {name} is generated and cannot be sent"),
+            format!("cannot replicate generated column \"{wrong}\" of table {name}"),
         ),
     };
     Err(Report::new(code, message)
         .detail(format!(
-            "It has {}.",
+            "The table has columns {}.",
             quoted_list(known.iter().map(String::as_str))
         ))
         .hint("Name columns that exist and are not generated."))
@@ -354,8 +355,7 @@ pub(crate) fn repset_add_tables(
         .hint("Write it as for psql's \\d: 'pgbench_*', 'public.*', '\"Mixed Case\"'.")
     };
     let pattern = Pattern::parse(&text).map_err(|error| invalid(&sentence(&error.to_string())))?;
-    let broken =
-        invalid("Outside quotes it is a regular expression but for * and ?, and this one is not valid.");
+    let broken = invalid("The unquoted part is not a valid regular expression.");
     let mut matching = rephrasing(Code::ERRCODE_INVALID_REGULAR_EXPRESSION, &broken, || {
         relation::tables_matching(pattern.schema.as_deref(), Some(&pattern.name))
     })?;
@@ -368,9 +368,9 @@ pub(crate) fn repset_add_tables(
             format!("no table matches the pattern \"{text}\""),
         )
         .detail(if pattern.schema.is_none() {
-            "A pattern without a schema stands for tables in the search path.".to_owned()
+            "A pattern without a schema matches only tables in the search path.".to_owned()
         } else {
-            "Views, sequences and system tables do not count.".to_owned()
+            "Views, sequences and system tables are not considered.".to_owned()
         })
         .hint("Check the spelling, or name the schema: 'public.*'."));
     }
@@ -476,7 +476,7 @@ pub(crate) fn repset_add_all_tables(
                 format!("the tables of schema \"{schema}\" cannot be replicated"),
             )
             .detail("It belongs to PostgreSQL or to pg_ha.")
-            .hint("Name schemas with tables of your own."));
+            .hint("Specify only user schemas."));
         }
         tables.extend(relation::tables_of_schema(schema)?);
     }
@@ -488,8 +488,8 @@ pub(crate) fn repset_add_all_tables(
             Report::new(
                 Code::ERRCODE_SUCCESSFUL_COMPLETION,
                 match &outcome.set_name {
-                    Some(other) => format!("table {name} went to replication set \"{other}\""),
-                    None => format!("table {name} was left out"),
+                    Some(other) => format!("table {name} was added to replication set \"{other}\" instead"),
+                    None => format!("table {name} was skipped"),
                 },
             )
             .detail(outcome.reason)
@@ -516,7 +516,7 @@ pub(crate) fn repset_remove_table(set_name: Option<String>, relation: Option<Oid
         ),
     )
     .detail("Nothing was changed.")
-    .hint("SELECT * FROM ha.replication_set_tables shows which tables are in which sets."))
+    .hint("See ha.replication_set_tables for the tables in each set."))
 }
 
 /// Rejects a change of a table's definition after which the set could not replicate it. Decoding uses historic
@@ -548,18 +548,18 @@ pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> 
         // trigger does not downgrade to a warning.
         Code::ERRCODE_WRONG_OBJECT_TYPE => (
             Code::ERRCODE_WRONG_OBJECT_TYPE,
-            "Let it be logged, or take the table out of the set first with ha.repset_remove_table.",
+            "Keep the table logged, or first remove it from the set with ha.repset_remove_table().",
         ),
         _ => (
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "Give it first what is missing, or take the table out of the set with ha.repset_remove_table, and add it \
-             again afterwards.",
+            "Provide what is missing first, or remove the table from the set with ha.repset_remove_table() \
+             and add it again afterwards.",
         ),
     };
     Err(Report::new(
         code,
         format!(
-            "replication set \"{}\" could not send table {} any more",
+            "replication set \"{}\" could no longer replicate table {}",
             set.name,
             relation.quoted()
         ),

@@ -3,6 +3,7 @@
 //! The catalog changes in the transaction; workers and the provider's slot follow after its commit, in bounded time.
 
 use pg_ha_model::Lsn;
+use pg_ha_model::text::count;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
@@ -32,9 +33,8 @@ fn missing(name: &str) -> Report {
 pub(crate) fn require(name: Option<String>) -> Answer<Subscription> {
     let name = arguments::required("subscription_name", name)?;
     refuse_in_recovery("change a subscription")?;
-    subscriptions::by_name(&name)?.ok_or_else(|| {
-        missing(&name).hint("SELECT subscription_name FROM ha.subscriptions shows those that exist.")
-    })
+    subscriptions::by_name(&name)?
+        .ok_or_else(|| missing(&name).hint("See ha.subscriptions for the existing subscriptions."))
 }
 
 /// Drops a subscription.
@@ -70,18 +70,18 @@ fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
     Report::new(
         Code::ERRCODE_WARNING,
         format!(
-            "{} prepared transactions of subscription \"{}\" are given up",
-            lost.len(),
+            "discarding {} of subscription \"{}\"",
+            count(lost.len(), "prepared transaction", "prepared transactions"),
             subscription.name
         ),
     )
     .detail(format!(
-        "Their changes were kept here until they commit on the provider, where they are {}.",
+        "Their changes were stored here to be applied at commit. Their identifiers on the provider are {}.",
         quoted.join(", ")
     ))
     .hint(
-        "Where one ends by COMMIT PREPARED there, its changes are missing here: copy its tables anew then, with \
-         ha.sub_resync_table of a new subscription.",
+        "If one of them commits on the provider, its changes will be missing here. In that case, create a new \
+         subscription and resynchronize its tables with ha.sub_resync_table().",
     )
     .warn();
     Ok(())
@@ -102,27 +102,29 @@ fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_IN_USE,
             format!(
-                "subscription \"{}\" has {pending} transactions in quarantine",
-                subscription.name
+                "subscription \"{}\" has {} in quarantine",
+                subscription.name,
+                count(pending, "transaction", "transactions")
             ),
         )
         .detail(
-            "Changes that it brings come to this node by other subscriptions too, and those do not bring what it has set aside.",
+            "Other subscriptions deliver the same changes, but will not deliver the quarantined ones again.",
         )
-        .hint("Retry them first with ha.exception_retry, or give them up with ha.exception_discard."));
+        .hint("Retry them first with ha.exception_retry(), or discard them with ha.exception_discard()."));
     }
     if pending > 0 {
         Report::new(
             Code::ERRCODE_WARNING,
             format!(
-                "{pending} transactions that subscription \"{}\" has set aside will never be applied",
+                "{} of subscription \"{}\" will never be applied",
+                count(pending, "quarantined transaction", "quarantined transactions"),
                 subscription.name
             ),
         )
-        .detail("They stay in ha.exceptions to be looked at. A new subscription does not bring them again.")
+        .detail("They remain visible in ha.exceptions. A new subscription does not deliver them again.")
         .hint(
-            "Roll back and retry them first with ha.exception_retry; or copy their tables anew, with ha.sub_resync_table of \
-             the next subscription, and give them up with ha.exception_discard.",
+            "Roll back and retry them first with ha.exception_retry(). Or resynchronize their tables with \
+             ha.sub_resync_table() on the next subscription, and discard them with ha.exception_discard().",
         )
         .warn();
     }
@@ -140,14 +142,15 @@ fn warn_of_prepared(subscription: &Subscription) -> Answer<()> {
     Report::new(
         Code::ERRCODE_WARNING,
         format!(
-            "{} prepared transactions of subscription \"{}\" are left",
-            left.len(),
+            "leaving {} of subscription \"{}\" unfinished",
+            count(left.len(), "prepared transaction", "prepared transactions"),
             subscription.name
         ),
     )
-    .detail(format!("They are {}.", quoted.join(", ")))
+    .detail(format!("Their identifiers are {}.", quoted.join(", ")))
     .hint(
-        "They hold their locks. End each as it ends on the provider, by COMMIT PREPARED or ROLLBACK PREPARED here.",
+        "They still hold their locks. Run COMMIT PREPARED or ROLLBACK PREPARED for each, according to its \
+         outcome on the provider.",
     )
     .warn();
     Ok(())
@@ -159,11 +162,11 @@ fn leave_slot_alone(subscription: &Subscription) {
     Report::new(
         Code::ERRCODE_WARNING,
         format!(
-            "slot \"{}\" on the provider was left alone",
+            "replication slot \"{}\" on the provider was not dropped",
             subscription.slot_name
         ),
     )
-    .detail("This database is not a node: the slot may belong to the one that it was copied from.")
+    .detail("This database is not a node. The slot may belong to the database that it was copied from.")
     .hint(format!(
         "If it does not, run on the provider: SELECT pg_drop_replication_slot({});",
         pgrx::spi::quote_literal(&subscription.slot_name)
@@ -209,7 +212,7 @@ fn stop(subscription: &Subscription) -> bool {
             "They did not end within {} s.",
             guc::connect_timeout().as_secs_f64()
         ))
-        .hint("They end as soon as what they wait for lets them; pg_stat_activity shows it.")
+        .hint("They exit when their current wait ends. See pg_stat_activity.")
         .warn();
     }
     stopped
@@ -304,7 +307,7 @@ pub(crate) fn sub_remove_repset(name: Option<String>, set: Option<String>) -> An
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!(
-                "\"{set}\" is the last replication set of subscription \"{}\"",
+                "cannot remove the last replication set \"{set}\" from subscription \"{}\"",
                 subscription.name
             ),
         )
@@ -341,13 +344,13 @@ pub(crate) fn sub_skip_lsn(name: Option<String>, lsn: Option<u64>) -> Answer<boo
         let refuse = |detail: String| {
             Report::new(
                 Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("no transaction that ends at {lsn} can be passed over"),
+                format!("cannot skip transaction ending at LSN {lsn}"),
             )
             .detail(detail)
-            .hint("Pass the position that the message in last_error of ha.status_subscriptions names.")
+            .hint("Use the LSN shown in ha.status_subscriptions.last_error.")
         };
         if !lsn.is_valid() {
-            return Err(refuse("That is no position in a WAL.".to_owned()));
+            return Err(refuse("The LSN is not valid.".to_owned()));
         }
         if lsn <= progress {
             return Err(refuse(format!(
@@ -362,8 +365,8 @@ pub(crate) fn sub_skip_lsn(name: Option<String>, lsn: Option<u64>) -> Answer<boo
     xact::after_commit(move || {
         shmem::catalog_changed();
         let what = match lsn {
-            Some(lsn) => format!("will pass over the transaction that ends at {}", Lsn(lsn)),
-            None => "will pass over no transaction".to_owned(),
+            Some(lsn) => format!("will skip the transaction ending at LSN {}", Lsn(lsn)),
+            None => "will not skip any transaction".to_owned(),
         };
         events::record(
             "subscription_changed",

@@ -20,7 +20,7 @@ pub(crate) fn asked_row(
                 Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
                 format!("permission denied for table {relation}"),
             )
-            .detail("It is in no replication set, and the role of the link may not read it.")
+            .detail("The table is not in any replication set, and the connection's role cannot read it.")
             .hint("Add it to a replication set again, or grant SELECT on it to that role.")
         })?;
     let row = fetch_row::find(&asked, columns, key, values).map_err(|error| match error {

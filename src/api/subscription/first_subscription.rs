@@ -31,13 +31,14 @@ pub(crate) fn tell(provider: &Node) -> Answer<()> {
         if began.elapsed() >= guc::slot_timeout() {
             return Err(Report::new(
                 Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                "transactions that run on this node have not ended in time",
+                "timed out waiting for running transactions on this node",
             )
             .detail(format!(
-                "Node \"{}\" gets this node's changes, and must know what they delete before it sends its own.",
+                "Node \"{}\" subscribes to this node, and must receive their deletes before it sends its own \
+                 changes.",
                 provider.node_name
             ))
-            .hint("Look for long transactions in pg_stat_activity and pg_prepared_xacts, or allow more time with ha.slot_timeout."));
+            .hint("Look for long transactions in pg_stat_activity and pg_prepared_xacts, or raise ha.slot_timeout."));
         }
         latch::pause(PAUSE);
     }
@@ -54,9 +55,10 @@ pub(crate) fn tell(provider: &Node) -> Answer<()> {
                 Code::ERRCODE_WARNING,
                 format!("node \"{}\" has not applied all of this node's changes yet", provider.node_name),
             )
-            .detail("A row that was deleted here lately comes back if it is changed there before that.")
-            .hint("Make the subscription anew once that node has caught up, see ha.status_subscriptions there, if both change the \
-                   same rows.")
+            .detail("A row that was recently deleted here will reappear if that node changes it before applying the \
+             delete.")
+            .hint("If both nodes change the same rows, re-create the subscription once that node has caught up. See \
+             ha.status_subscriptions on that node.")
             .warn();
         }
     }

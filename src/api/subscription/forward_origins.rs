@@ -14,33 +14,33 @@ pub(crate) fn require(wanted: &[String], known_there: &[String], provider: &str,
         Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
             .detail(detail)
             .hint(format!(
-                "Name nodes that \"{provider}\" subscribes to, or \"{ALL}\" for everything that it has."
+                "Name nodes that \"{provider}\" subscribes to, or \"{ALL}\" for all origins."
             )))
     };
     for name in wanted.iter().filter(|name| *name != ALL) {
         if name == provider {
             return refuse(
-                format!("forward_origins names the provider, \"{name}\""),
-                "Its own changes always come.".to_owned(),
+                format!("forward_origins cannot contain the provider \"{name}\""),
+                "The provider's own changes are always sent.".to_owned(),
             );
         }
         if name == local {
             return refuse(
-                format!("forward_origins names the local node, \"{name}\""),
+                format!("forward_origins cannot contain the local node \"{name}\""),
                 "A node's changes are never sent back to it.".to_owned(),
             );
         }
         if !known_there.contains(name) {
             return Err(Report::new(
                 Code::ERRCODE_UNDEFINED_OBJECT,
-                format!("node \"{provider}\" knows no node \"{name}\" whose changes it could forward"),
+                format!("origin \"{name}\" is not known to provider \"{provider}\""),
             )
             .detail(format!(
-                "It knows {}.",
+                "The provider knows nodes {}.",
                 quoted_list(known_there.iter().map(String::as_str))
             ))
             .hint(format!(
-                "Name nodes that \"{provider}\" subscribes to, or \"{ALL}\" for everything that it has."
+                "Name nodes that \"{provider}\" subscribes to, or \"{ALL}\" for all origins."
             )));
         }
     }

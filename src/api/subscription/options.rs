@@ -81,7 +81,7 @@ pub(super) fn checked_delay(length: Option<i64>, given: &str) -> Answer<i64> {
             "apply_delay must not be negative or infinite",
         )
         .detail(format!("The value given is \"{given}\"."))
-        .hint("Give it an interval such as '5 minutes', or '0' for no delay.")),
+        .hint("Use an interval such as '5 minutes', or '0' for no delay.")),
     }
 }
 
@@ -90,15 +90,15 @@ fn require_two_phase(before: bool, after: bool) -> Answer<()> {
     if before && !after {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the option two_phase cannot be taken back",
+            "cannot disable option \"two_phase\"",
         )
         .detail(
-            "The provider's slot has sent prepared transactions when they were prepared; it would send those again \
-             when they commit.",
+            "The provider's slot sends transactions when they are prepared, and would send them again when \
+             they commit.",
         )
         .hint(
-            "Drop the subscription and create it again, once no transaction is prepared on the provider, and copy its tables \
-             with ha.sub_resync_table.",
+            "Re-create the subscription while no transaction is prepared on the provider, and resynchronize \
+             its tables with ha.sub_resync_table().",
         ));
     }
     if after && !before && server::setting(MAX_PREPARED).is_none_or(|most| most == "0") {
@@ -108,8 +108,8 @@ fn require_two_phase(before: bool, after: bool) -> Answer<()> {
         )
         .detail(format!("{MAX_PREPARED} is 0."))
         .hint(format!(
-            "Set {MAX_PREPARED} to as many as may be prepared at once on the provider, and restart the server; in a group \
-             each member, standbys first."
+            "Set {MAX_PREPARED} to the number of transactions that can be prepared at once on the provider, \
+             and restart the server. In a group, do so on each member, standbys first."
         )));
     }
     Ok(())
@@ -128,7 +128,7 @@ fn require_supported(change: &Value) -> Answer<()> {
             format!("subscription option \"{key}\" is not supported yet"),
         )
         .detail(format!("The value given is {value}."))
-        .hint("Leave the option out.")),
+        .hint("Omit the option.")),
     }
 }
 

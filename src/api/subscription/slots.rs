@@ -43,10 +43,12 @@ pub(crate) fn create(dsn: &str, slot: &str) -> Answer<u64> {
         Some("true") => {
             return Err(Report::new(
                 Code::ERRCODE_OBJECT_IN_USE,
-                format!("slot \"{slot}\" on the provider is in use"),
+                format!("replication slot \"{slot}\" on the provider is in use"),
             )
-            .detail(format!("Somebody reads from it on {}.", peer.name()))
-            .hint("Is there another node with this node's id, or a server that was copied from this one?"));
+            .detail(format!("Another process is reading from it on {}.", peer.name()))
+            .hint(
+                "Check for another node with this node's id, or for a server that was copied from this one.",
+            ));
         }
         Some(_) => {
             peer.simple(&format!("DROP_REPLICATION_SLOT \"{slot}\""))?;
@@ -77,12 +79,12 @@ fn not_made(error: PeerError) -> Report {
     };
     Report::new(
         Code::ERRCODE_LOCK_NOT_AVAILABLE,
-        format!("the provider did not make the slot within {seconds} s"),
+        format!("could not create replication slot on the provider within {seconds} s"),
     )
     .detail(format!(
-        "A slot is ready once all transactions that run on {peer} have ended."
+        "Slot creation waits for all running transactions on {peer} to end."
     ))
-    .hint("Look for long transactions there in pg_stat_activity, or allow more time with ha.slot_timeout.")
+    .hint("Look for long transactions in the provider's pg_stat_activity, or raise ha.slot_timeout.")
 }
 
 /// A temporary slot that is created before the real one, to ensure that the real one can be decoded.
@@ -142,10 +144,10 @@ fn begins_at(made: Vec<Vec<Option<String>>>, slot: &str) -> Answer<u64> {
         .ok_or_else(|| {
             Report::new(
                 Code::ERRCODE_PROTOCOL_VIOLATION,
-                format!("the provider did not say where slot \"{slot}\" begins"),
+                format!("provider did not return the start LSN of replication slot \"{slot}\""),
             )
-            .detail(format!("It answered {position:?}."))
-            .hint("Is it a PostgreSQL server of version 15 or newer?")
+            .detail(format!("The response was {position:?}."))
+            .hint("Check that the provider runs PostgreSQL 15 or later.")
         })
 }
 
@@ -158,12 +160,12 @@ pub(crate) fn warn_left(slot: &str, provider: &str, error: PeerError) {
     };
     Report::new(
         Code::ERRCODE_WARNING,
-        format!("slot \"{slot}\" is left on {provider}, where it keeps WAL from being removed"),
+        format!("could not drop replication slot \"{slot}\" on {provider}"),
     )
     .detail(detail)
     .hint(format!(
-        "It is dropped as soon as that node answers. To drop it at once, run there: \
-         SELECT pg_drop_replication_slot({});",
+        "The slot retains WAL, and is dropped automatically when that node is reachable. To drop it now, run \
+         there: SELECT pg_drop_replication_slot({});",
         pgrx::spi::quote_literal(slot)
     ))
     .warn();

@@ -79,12 +79,12 @@ pub(super) fn structure(dsn: &str) -> Answer<String> {
     schema_dump::dump(dsn, &roles).map_err(|error| {
         Report::new(
             Code::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
-            "the structure of the provider's database could not be read",
+            "could not dump the schema of the provider's database",
         )
         .detail(format!("{error}."))
         .hint(
-            "pg_dump is run beside the server's own program, as the DSN's role, which needs SELECT on all tables; it \
-             must not be older than the provider's server.",
+            "The pg_dump in this server's binary directory must not be older than the provider. It connects \
+             as the DSN's role, which needs SELECT on all tables.",
         )
     })
 }
@@ -93,15 +93,12 @@ pub(super) fn structure(dsn: &str) -> Answer<String> {
 pub(super) fn create_structure(script: &str) -> Answer<()> {
     explaining(
         |code, words| {
-            Report::new(
-                code,
-                "the structure of the provider's database could not be created here",
-            )
-            .detail(words)
-            .hint(
-                "Nothing was created. Objects that exist already stand in the way, and so do tablespaces and extensions \
-                 that do not: prepare the database, or create the structure by hand.",
-            )
+            Report::new(code, "could not restore the schema of the provider's database")
+                .detail(words)
+                .hint(
+                    "Nothing was created. Remove conflicting objects and provide missing tablespaces and \
+                 extensions, or create the schema manually.",
+                )
         },
         || crate::pg::run_as::search_path::enabled_for(|| crate::pg::spi::run_script(script)),
     )??;
@@ -122,16 +119,16 @@ pub(crate) fn sub_resync_table(
             Code::ERRCODE_UNDEFINED_TABLE,
             format!("relation with OID {} does not exist", relation.to_u32()),
         )
-        .detail("It may have been dropped just now.")
+        .detail("It may have been dropped concurrently.")
         .hint("Name a table that exists.")
     })?;
     let shown = table.quoted();
     if !matches!(table.kind, 'r' | 'p') || table.persistence != 'p' || table.is_system {
         return Err(Report::new(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("{shown} cannot be copied"),
+            format!("cannot copy relation {shown}"),
         )
-        .detail("It is not a permanent table of a user.")
+        .detail("It is not a permanent user table.")
         .hint("Name an ordinary or a partitioned table."));
     }
     require_idle(&subscription, &table.schema, &table.name, &shown)?;
@@ -144,14 +141,17 @@ pub(crate) fn sub_resync_table(
     let Some(found) = found.into_iter().next() else {
         return Err(Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("the provider does not publish {shown} to this subscription"),
+            format!("provider does not publish table {shown} to this subscription"),
         )
         .detail(format!(
-            "On {} no table of that name is sent as such by the subscription's replication sets: {}.",
+            "On {}, no table is published under that name by the subscription's replication sets: {}.",
             peer.name(),
             quoted_list(subscription.replication_sets.iter().map(String::as_str))
         ))
-        .hint("Add it there with ha.repset_add_table, or the set here with ha.sub_add_repset; a partition is copied with the table above it that is in a set."));
+        .hint(
+            "Add the table on the provider with ha.repset_add_table(), or add its set here with \
+         ha.sub_add_repset(). To copy a partition, specify the ancestor that is in the set.",
+        ));
     };
     drop(peer);
     let existing = if truncate {
@@ -165,7 +165,7 @@ pub(crate) fn sub_resync_table(
             "table_resync",
             Severity::Info,
             &format!(
-                "table {shown} of subscription \"{}\" is to be copied anew",
+                "table {shown} of subscription \"{}\" will be resynchronized",
                 subscription.name
             ),
             json!({"subscription_id": subscription.id, "table": shown, "truncate": truncate}),
@@ -184,13 +184,10 @@ fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &s
     }
     Err(Report::new(
         Code::ERRCODE_OBJECT_IN_USE,
-        format!("{shown} is being copied already"),
+        format!("table {shown} is already being copied"),
     )
-    .detail(format!(
-        "Subscription \"{}\" copies it right now.",
-        subscription.name
-    ))
-    .hint("Wait for it with ha.sub_wait_for_sync, or end it with ha.sub_disable."))
+    .detail(format!("Subscription \"{}\" is copying it.", subscription.name))
+    .hint("Wait for the copy with ha.sub_wait_for_sync(), or stop it with ha.sub_disable()."))
 }
 
 /// Cancels the copy of a table. The table need not exist on either node.
@@ -202,20 +199,20 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
         return Err(Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,
             format!(
-                "subscription \"{}\" copies no table \"{table}\"",
+                "subscription \"{}\" has no copy of table \"{table}\"",
                 subscription.name
             ),
         )
-        .detail("No copy of a table of that name was ever asked for.")
-        .hint("ha.copied_tables lists the tables that are copied, or were."));
+        .detail("No copy was requested for a table of that name.")
+        .hint("See ha.copied_tables for current and past copies."));
     };
     if let Some((_, other, _)) = found.pop() {
         return Err(Report::new(
             Code::ERRCODE_AMBIGUOUS_PARAMETER,
-            format!("table name \"{table}\" is not unique"),
+            format!("table name \"{table}\" is ambiguous"),
         )
-        .detail(format!("It may be {shown} or {other}."))
-        .hint("Name it with its schema."));
+        .detail(format!("It could refer to {shown} or {other}."))
+        .hint("Qualify the name with its schema."));
     }
     if !due {
         return Ok(false);
@@ -228,8 +225,8 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
             Code::ERRCODE_WARNING,
             format!("table {shown} may lack changes of its provider"),
         )
-        .detail("What was changed there since the copy was asked for was left to the copy, and does not come again.")
-        .hint("Copy the table after all with ha.sub_resync_table, or compare its rows with the provider's.")
+        .detail("Changes made on the provider since the copy was requested were skipped and will not be sent again.")
+        .hint("Resynchronize the table with ha.sub_resync_table(), or compare its rows with the provider's.")
         .warn();
     }
     xact::after_commit(move || {
@@ -241,7 +238,7 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
             "table_resync",
             Severity::Info,
             &format!(
-                "the copy of table {shown} of subscription \"{}\" was given up",
+                "copy of table {shown} of subscription \"{}\" was canceled",
                 subscription.name
             ),
             json!({"subscription_id": subscription.id, "table": shown}),
@@ -283,8 +280,8 @@ pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>)
                     Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                     format!("subscription \"{}\" is disabled", subscription.name),
                 )
-                .detail("Nothing is copied or applied while it is.")
-                .hint("Enable it with ha.sub_enable."));
+                .detail("A disabled subscription does not copy or apply anything.")
+                .hint("Enable it with ha.sub_enable()."));
             }
             None => {
                 return Err(Report::new(
@@ -292,7 +289,7 @@ pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>)
                     format!("subscription \"{}\" was dropped", subscription.name),
                 )
                 .detail("It was dropped while this session waited for it.")
-                .hint("SELECT subscription_name FROM ha.subscriptions shows those that exist."));
+                .hint("See ha.subscriptions for the existing subscriptions."));
             }
         }
         let streams =
@@ -304,8 +301,8 @@ pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>)
             && said.as_ref() != Some(&error)
         {
             Report::new(Code::ERRCODE_WARNING, error.clone())
-                .detail("The copy is tried again by itself; this session goes on waiting.")
-                .hint("Mend what is wrong; ha.status_tables shows every table.")
+                .detail("The copy is retried automatically, and this session continues to wait.")
+                .hint("Fix the cause of the error. See ha.status_tables for the state of each table.")
                 .warn();
             said = Some(error);
         }

@@ -77,12 +77,12 @@ fn require(slot_name: Option<&str>) -> Answer<()> {
         format!("replication slot \"{name}\" does not exist"),
     )
     .detail(if known.is_empty() {
-        "No node subscribes to this one.".to_owned()
+        "This node has no subscribers.".to_owned()
     } else {
         format!(
             "The slots of this node's subscribers are {}.",
             quoted_list(known.iter().map(|slot| slot.slot_name.as_str()))
         )
     })
-    .hint("ha.status_slots lists all slots of this server; NULL waits for those of all subscribers."))
+    .hint("See ha.status_slots for the slots of this server, or pass NULL to wait for all subscribers."))
 }

@@ -152,7 +152,7 @@ fn ask(
                 .map_err(|error| {
                     Report::new(
                         Code::ERRCODE_PROTOCOL_VIOLATION,
-                        format!("{} gave no position: {error}", peer.name()),
+                        format!("{} returned an invalid LSN: {error}", peer.name()),
                     )
                 });
         }
@@ -175,13 +175,19 @@ fn unknown(origin: &str) -> Answer<Report> {
     if providers.is_empty() {
         return Ok(report
             .detail("This node has no subscriptions.")
-            .hint("Give the name of a node that this one subscribes to; ha.subscriptions lists them."));
+            .hint("Pass the name of a node that this node subscribes to. See ha.subscriptions."));
     }
     let known = catalog::all()?.iter().any(|node| node.node_name == origin);
     Ok(report
-        .detail(format!("Its subscriptions receive changes of {}.", providers.join(", ")))
+        .detail(format!(
+            "Its subscriptions receive changes of {}.",
+            providers.join(", ")
+        ))
         .hint(match known {
-            false => "Give the name of a node that this one subscribes to; ha.subscriptions lists them.",
-            true => "Subscribe to that node, or have its changes forwarded (forward_origins of ha.sub_alter_options).",
+            false => "Pass the name of a node that this node subscribes to. See ha.subscriptions.",
+            true => {
+                "Subscribe to that node, or have its changes forwarded by setting forward_origins with \
+             ha.sub_alter_options()."
+            }
         }))
 }

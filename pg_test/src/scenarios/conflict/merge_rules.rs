@@ -421,7 +421,7 @@ fn shapes(stage: &Stage) -> Result<()> {
 
     // A sum that overflows the type stops the conflicting change, and nothing is lost.
     let doctor = "SELECT found FROM ha.doctor() WHERE check_name = 'merge columns: triggers'";
-    expect(&cluster, doctor, "all there")?;
+    expect(&cluster, doctor, "all present")?;
     write(
         &cluster,
         two,

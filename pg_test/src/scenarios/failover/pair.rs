@@ -68,7 +68,7 @@ fn wait_complaints(node: &Node, database: &str, wanted: &[String]) -> Result<()>
     )
 }
 
-const ROOM: &str = "the same room for replication as here";
+const ROOM: &str = "the same replication limits as this member";
 
 fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
@@ -78,7 +78,7 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
         format!("member \"n1\": settings | max_wal_senders is 20 there, 25 here | {ROOM}"),
         format!(
             "state directory: survives | \"{state_directory}\" is on another file system (tmpfs) than the data | \
-             what the data directory survives, it survives too"
+             storage as durable as the data directory"
         ),
     ];
     if two.text(database, "SHOW data_checksums")? == "off" {
@@ -143,10 +143,7 @@ fn limits(cluster: &Cluster) -> Result<()> {
     let clients = (0..15)
         .map(|_| one.session(database))
         .collect::<Result<Vec<_>>>()?;
-    says(
-        "free connections",
-        "f | 0 for others than superusers | at least 3 | t",
-    )?;
+    says("free connections", "f | 0 for non-superusers | at least 3 | t")?;
     drop(clients);
     set_dsn(&dsn)
 }
