@@ -57,9 +57,9 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
     if identity::is_pending() {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this transaction has created or dropped the local node already",
+            "local node was already created or dropped in this transaction",
         )
-        .detail("A server's identity can change once in a transaction.")
+        .detail("A server's identity can change only once per transaction.")
         .hint("Commit first."));
     }
     let lock = identity::lock_for_change()?;
@@ -116,20 +116,20 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
     Ok(node_id)
 }
 
-/// A group has one founder: further members are registered on its primary.
+/// Only the first member creates a group. Further members are registered on its primary.
 fn require_new_group(name: &str) -> Answer<()> {
     match catalog::all()?.into_iter().find(|node| node.group_name == name) {
         None => Ok(()),
         Some(member) => Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("group \"{name}\" exists already"),
+            format!("group \"{name}\" already exists"),
         )
         .detail(format!("Node \"{}\" is a member of it.", member.node_name))
-        .hint("Pass another group_name. A standby of that group is registered on its primary, with ha.standby_create.")),
+        .hint("Pass another group_name. To add a standby to that group, run ha.standby_create() on its primary.")),
     }
 }
 
-/// The configuration may say which node and which database this is to be.
+/// Checks the name and the database against `ha.node_name` and `ha.database`, if those are set.
 fn require_configured(name: &str) -> Answer<()> {
     if let Some(configured) = guc::node_name().filter(|configured| configured != name) {
         return Err(Report::new(
@@ -150,12 +150,12 @@ fn require_configured(name: &str) -> Answer<()> {
         .detail(format!(
             "ha.database is \"{configured}\", this is database \"{database}\"."
         ))
-        .hint("Run it there, or change ha.database in postgresql.conf and restart the server."));
+        .hint("Run the command in that database, or change ha.database in postgresql.conf and restart the server."));
     }
     Ok(())
 }
 
-/// One node per server. An identity without a row in the catalog is what a crash left, and counts for nothing.
+/// A server can be only one node. An identity file without a catalog row was left by a crash and is ignored.
 fn require_no_node() -> Answer<()> {
     let Some(identity) = identity::on_disk()? else {
         return Ok(());
@@ -163,46 +163,46 @@ fn require_no_node() -> Answer<()> {
     if identity.system_identifier != server::system_identifier().to_string() {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the state directory belongs to another server",
+            "state directory belongs to another server",
         )
         .detail(format!(
-            "The identity in it is that of node \"{}\" with system identifier {}.",
+            "It contains the identity of node \"{}\" with system identifier {}.",
             identity.node_name, identity.system_identifier
         ))
-        .hint("Give every server a state directory of its own (ha.state_directory), or remove this one if no other server uses it."));
+        .hint("Give each server its own ha.state_directory, or remove this directory if no other server uses it."));
     }
     if identity.database_oid == server::database_oid() {
         return match catalog::local(Some(&identity))? {
             None => Ok(()),
             Some(node) => Err(Report::new(
                 Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("this database is node \"{}\" already", node.node_name),
+                format!("this database is already node \"{}\"", node.node_name),
             )
             .detail(format!("Its id is {}.", node.node_id))
-            .hint("To make another node of it, drop that one first with ha.node_drop.")),
+            .hint("Drop that node first with ha.node_drop().")),
         };
     }
     match server::database_name(identity.database_oid) {
         None => Ok(()),
         Some(database) => Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("this server is node \"{}\" already", identity.node_name),
+            format!("this server is already node \"{}\"", identity.node_name),
         )
         .detail(format!(
-            "The node is database \"{database}\"; a server can be one node, with one database."
+            "The node is in database \"{database}\". A server can have only one node, in one database."
         ))
-        .hint("Use that database, or drop the node there with ha.node_drop.")),
+        .hint("Use that database, or drop the node there with ha.node_drop().")),
     }
 }
 
-/// The id that was asked for, or a free one; refuses what is taken.
+/// The requested id, or a free one. Fails if the name or the id is in use.
 pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> Answer<i32> {
     let known = catalog::all()?;
     if known.len() >= usize::try_from(guc::max_nodes()).unwrap_or_default() {
         return Err(
             Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many nodes")
                 .detail(format!(
-                    "{} are known, ha.max_nodes is {}.",
+                    "The number of known nodes is {}, and ha.max_nodes is {}.",
                     known.len(),
                     guc::max_nodes()
                 ))
@@ -212,17 +212,16 @@ pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> Answer<i32> {
     if let Some(node) = known.iter().find(|node| node.node_name == name) {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("node name \"{name}\" is taken"),
+            format!("node name \"{name}\" is already in use"),
         )
-        .detail(format!(
-            "A node of that name with id {} is known here.",
-            node.node_id
-        ))
+        .detail(format!("It belongs to the node with id {}.", node.node_id))
         .hint(match node.kind.as_str() {
-            "former" => "Pass another name: it founded this group, whose changes bear its number for good.",
+            "former" => {
+                "Pass another name. That node created this group, whose changes permanently carry its id."
+            }
             _ => {
-                "Pass another name. If this server is that node and has lost its state directory, call ha.rejoin instead; if \
-                 that node is gone for good, make this database forget it with ha.node_drop."
+                "Pass another name. If this server is that node and has lost its state directory, call \
+                 ha.rejoin() instead. If that node is permanently lost, remove it with ha.node_drop()."
             }
         }));
     }
@@ -230,11 +229,12 @@ pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> Answer<i32> {
     if let Some(id) = wanted {
         return match taken(id) {
             None => Ok(id),
-            Some(node) => Err(
-                Report::new(Code::ERRCODE_DUPLICATE_OBJECT, format!("node id {id} is taken"))
-                    .detail(format!("It is the id of node \"{}\".", node.node_name))
-                    .hint("Pass another node_id, or leave it out to have one chosen."),
-            ),
+            Some(node) => Err(Report::new(
+                Code::ERRCODE_DUPLICATE_OBJECT,
+                format!("node id {id} is already in use"),
+            )
+            .detail(format!("It is the id of node \"{}\".", node.node_name))
+            .hint("Pass another node_id, or omit it to have an id chosen automatically.")),
         };
     }
     let suggested = NodeId::suggested_by(name).map(|id| i32::from(id.get()));
@@ -243,10 +243,10 @@ pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> Answer<i32> {
         .into_iter()
         .chain(first..=last)
         .find(|id| taken(*id).is_none())
-        .ok_or_else(|| Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are taken"))
+        .ok_or_else(|| Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use"))
 }
 
-/// Ends the local node, or forgets another one.
+/// Drops the local node, or removes another node from the catalog.
 pub(crate) fn node_drop(node_name: Option<String>, if_exists: Option<bool>) -> Answer<bool> {
     let name = arguments::required("node_name", node_name)?;
     let if_exists = arguments::required("if_exists", if_exists)?;
@@ -268,7 +268,7 @@ pub(crate) fn node_drop(node_name: Option<String>, if_exists: Option<bool>) -> A
             report.notice();
             return Ok(false);
         }
-        return Err(report.hint("SELECT node_name FROM ha.nodes shows the nodes that are known."));
+        return Err(report.hint("See ha.nodes for the known nodes."));
     };
     drop_other(&node)
 }
@@ -277,9 +277,9 @@ fn drop_local(name: String) -> Answer<bool> {
     if identity::is_pending() {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this transaction has created the local node",
+            "cannot drop the local node in the transaction that created it",
         )
-        .detail("A server's identity can change once in a transaction.")
+        .detail("A server's identity can change only once per transaction.")
         .hint("Commit or roll back first."));
     }
     let lock = identity::lock_for_change()?;
@@ -293,7 +293,7 @@ fn drop_local(name: String) -> Answer<bool> {
     if let Some(first) = members.first() {
         return Err(Report::new(
             Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("node \"{name}\" still has other members"),
+            format!("group of node \"{name}\" still has other members"),
         )
         .detail(format!(
             "Members of its group: {}.",
@@ -361,17 +361,17 @@ fn refuse_slots(message: &str, slots: Vec<String>) -> Answer<()> {
     };
     Err(Report::new(Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, message)
         .detail(format!(
-            "Their slots here: {}.",
+            "Their replication slots: {}.",
             quoted_list(slots.iter().map(String::as_str))
         ))
         .hint(format!(
-            "Drop the subscriptions on those nodes with ha.sub_drop; if such a node is gone for good, drop its \
-             slot here: SELECT pg_drop_replication_slot({})",
+            "Drop the subscriptions on those nodes with ha.sub_drop(). If a node is permanently lost, drop \
+             its slot here: SELECT pg_drop_replication_slot({})",
             pgrx::spi::quote_literal(first)
         )))
 }
 
-/// What a crash in the middle of `node_create` may leave: an identity that no row stands for.
+/// Removes an identity file that has no catalog row, which a crash during `node_create` can leave.
 fn drop_stale_identity(name: &str) -> Answer<bool> {
     if identity::is_pending() {
         return Ok(false);
@@ -404,7 +404,7 @@ fn drop_other(node: &Node) -> Answer<bool> {
     }
     let prefix = slots::prefix(node.node_id);
     refuse_slots(
-        &format!("node \"{name}\" still subscribes to this one"),
+        &format!("node \"{name}\" still subscribes to this node"),
         catalog::provider_slots()?
             .into_iter()
             .map(|(slot, _)| slot)
@@ -416,7 +416,7 @@ fn drop_other(node: &Node) -> Answer<bool> {
         group::remove_member(node)?;
     }
     if is_member && node.is_origin() {
-        // The group's changes bear its number for good.
+        // The row stays, because the group's changes carry this node's id permanently.
         catalog::update_settings(&Node {
             kind: "former".to_owned(),
             ..node.clone()
@@ -433,7 +433,7 @@ fn drop_other(node: &Node) -> Answer<bool> {
         events::record(
             "node_forgotten",
             Severity::Info,
-            &format!("node \"{name}\" was forgotten"),
+            &format!("node \"{name}\" was removed from the catalog"),
             json!({"node_id": id, "node_name": name}),
         );
         shmem::catalog_changed();
@@ -459,7 +459,7 @@ pub(crate) fn node_set(
             format!("node \"{name}\" does not exist"),
         )
         .detail("No node of that name is known in this database.")
-        .hint("SELECT node_name FROM ha.nodes shows the nodes that are known.")
+        .hint("See ha.nodes for the known nodes.")
     })?;
     match option.as_str() {
         "dsn" => {
@@ -482,8 +482,8 @@ pub(crate) fn node_set(
                 Code::ERRCODE_FEATURE_NOT_SUPPORTED,
                 "node option \"noloadbalance\" is not supported yet",
             )
-            .detail("It is for a router, which pg_ha does not have yet.")
-            .hint("Leave the member out of the connection strings of those who only read."));
+            .detail("The option is meant for a connection router, which pg_ha does not have.")
+            .hint("Omit the member from the connection strings of read-only clients."));
         }
         "nofailover" | "nosync" => {
             let on = arguments::switch(&option, value)?;
@@ -494,10 +494,10 @@ pub(crate) fn node_set(
         _ => {
             return Err(Report::new(
                 Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("unknown node option \"{option}\""),
+                format!("unrecognized node option \"{option}\""),
             )
             .detail(format!("Node \"{name}\" was not changed."))
-            .hint("Options: dsn, region, priority, nofailover, nosync."));
+            .hint("Valid options are dsn, region, priority, nofailover and nosync."));
         }
     }
     catalog::lock()?;
@@ -520,13 +520,13 @@ pub(crate) fn node_set(
 
 /// Gives the subscription to a node's group, if there is one, that node's new connection string.
 ///
-/// Whatever it had: what `ha.node_catalog` says of a node changes whenever that tells of itself, so a comparison with it would
-/// depend on who was first.
+/// The subscription's DSN is replaced unconditionally. A node's row in `ha.node_catalog` changes with each handshake
+/// from that node, so a comparison with the row would depend on timing.
 fn tell_subscription(node: &Node) -> Answer<()> {
     for subscription in worker_config::subscriptions(None)? {
         let provider = catalog::by_id(subscription.provider_node)?;
         if node.has_data() && provider.is_some_and(|provider| provider.group_name == node.group_name) {
-            // Copies must go on asking the member that the changes come from.
+            // Table sync must keep connecting to the member that the changes come from.
             let elsewhere = subscription
                 .present_node
                 .is_some_and(|name| name != node.node_name);
@@ -553,17 +553,17 @@ fn require_leads_to(dsn: &str, node: &Node) -> Answer<()> {
         Some(found) if found.node_uid == node.node_uid => Ok(()),
         found => Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("the DSN does not lead to node \"{}\"", node.node_name),
+            format!("DSN does not point to node \"{}\"", node.node_name),
         )
         .detail(match found {
             Some(found) => format!("{} is node \"{}\".", peer.name(), found.node_name),
-            None => format!("{} is no node.", peer.name()),
+            None => format!("{} is not a node.", peer.name()),
         })
-        .hint("Pass the connection string by which this server reaches that node.")),
+        .hint("Pass the connection string that this server uses to reach that node.")),
     }
 }
 
-/// What `ha.node_info` says.
+/// The row of `ha.node_info`.
 pub(crate) struct NodeInfo {
     pub(crate) node: Node,
     pub(crate) dbname: String,
@@ -571,7 +571,7 @@ pub(crate) struct NodeInfo {
     pub(crate) protocol_version: i32,
 }
 
-/// Who the local node is.
+/// Describes the local node.
 pub(crate) fn node_info() -> Answer<NodeInfo> {
     Ok(NodeInfo {
         node: require_local_node()?,

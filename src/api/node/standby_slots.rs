@@ -30,8 +30,8 @@ BEGIN
 END
 $$";
 
-/// Drops them all. For a server that has no other members: once it is no node, nothing would remove these slots, and
-/// they would retain WAL for ever when their standbys stop.
+/// Drops all standby slots of a server that has no other members. Once it is no longer a node nothing would remove
+/// them, and they would retain WAL indefinitely after their standbys stop.
 pub(super) fn drop_all() -> Answer<()> {
     if !wal::standby_slots().is_empty() {
         spi::execute(DROP, &[])?;
