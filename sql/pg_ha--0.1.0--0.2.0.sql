@@ -295,3 +295,523 @@ GRANT SELECT ON ha.unsent_changes TO pg_monitor;
 DROP EVENT TRIGGER ha_keep_versions;
 COMMENT ON FUNCTION ha.keep_versions() IS 'internal: no longer used';
 COMMENT ON FUNCTION ha.note_rewrite(oid) IS 'internal: no longer used';
+
+-- Reference comments ------------------------------------------------------------------------------------------
+
+-- These replace the comments of 0.1.0. `cargo xtask docs` generates docs/reference/sql.md from them.
+
+-- Nodes
+
+COMMENT ON SCHEMA ha IS 'high availability and multi-master replication (extension pg_ha)';
+COMMENT ON FUNCTION ha.mask_dsn(text) IS 'returns the connection string with its passwords replaced by asterisks';
+COMMENT ON TABLE ha.node_catalog IS
+    'internal: all known nodes, including the local one, with unmasked connection strings. Use ha.nodes instead. The '
+    'identity file in the state directory determines which row is the local node';
+COMMENT ON COLUMN ha.node_catalog.kind IS
+    'data: created its group, whose changes carry its id as origin; standby or witness: joined a group; former: '
+    'created a group and has left it, but its id remains the group''s origin';
+COMMENT ON VIEW ha.nodes IS 'one row per known node, including the local one. Passwords are masked';
+COMMENT ON FUNCTION ha.node_create(name, text, name, integer, text, jsonb) IS
+    'makes the current database a node and the first member of a new group, which is named after the node unless '
+    'group_name is given. dsn is the connection string that other nodes use, and must reach this database. Returns '
+    'the node id, which is chosen automatically if node_id is NULL';
+COMMENT ON FUNCTION ha.standby_create(name, text, integer, text) IS
+    'registers a physical standby in the local group and returns its node id. The standby need not exist yet; it '
+    'needs only a base backup and its own ha.node_name. A higher priority (0 to 1000) is preferred in a failover, and '
+    '0 is never promoted';
+COMMENT ON FUNCTION ha.witness_create(name, text, text) IS
+    'registers a witness, which votes but holds no data, in the local group and returns its node id. dsn must reach a '
+    'separate running server that has the library loaded and the extension installed';
+COMMENT ON FUNCTION ha.node_drop(name, boolean) IS
+    'drops the local node, or removes another node from the catalog and from the local group. Fails while '
+    'subscriptions or replication slots depend on the node. Returns true, or false if the node does not exist and '
+    'if_exists is set';
+COMMENT ON FUNCTION ha.node_set(name, text, text) IS
+    'sets an option of a node: dsn, region, priority (0 to 1000; the highest is preferred and 0 is never promoted), '
+    'nofailover (on: never promoted automatically) or nosync (on: commits never wait for it). A new dsn also applies '
+    'to the local subscription to that node''s group, which reconnects. The option noloadbalance is not supported yet';
+COMMENT ON FUNCTION ha.node_info() IS
+    'returns the id, name, group, system identifier, database and versions of the local node. Raises an error if the '
+    'database is not a node';
+COMMENT ON FUNCTION ha.node_exchange(jsonb) IS
+    'internal, called by other nodes: merges the caller''s nodes into the catalog, rejecting duplicate ids and names, '
+    'and returns the nodes known here';
+
+-- Groups
+
+COMMENT ON FUNCTION ha.control(bytea) IS
+    'internal, called by the controllers of other members: passes a message to the local controller and returns its '
+    'response';
+COMMENT ON FUNCTION ha.promote(name, boolean) IS
+    'makes the named standby the primary (NULL: this server) and returns a description of the outcome. This is a '
+    'lossless switchover if the primary is alive, and otherwise a failover by quorum. force is allowed only without a '
+    'quorum and on the member itself: it continues without the other members, and the result says what may be lost';
+COMMENT ON FUNCTION ha.switchover(name, timestamptz) IS
+    'makes target the primary (NULL: the best standby) without data loss or a rewind, and returns a description of '
+    'the outcome. It runs now, or at the time given in at; infinity cancels a scheduled switchover. It waits until '
+    'the logical slots are synchronized to the target, and fails if they are not';
+COMMENT ON FUNCTION ha.pause() IS
+    'pauses automatic failover until ha.resume() is called. Returns false if it was already paused';
+COMMENT ON FUNCTION ha.resume() IS 'resumes automatic failover. Returns false if it was not paused';
+COMMENT ON FUNCTION ha.rejoin(name) IS
+    'readmits a member that a forced promotion left in an older generation; call it on that member or on the primary. '
+    'For any other member it retries a postponed rejoin now, and on a stand-alone node that lost its state directory '
+    'it recovers the node''s identity. Returns a description of the outcome';
+COMMENT ON FUNCTION ha.config_set(text, text) IS
+    'changes a setting of the whole group, which needs a quorum. ha.config lists the settings';
+COMMENT ON FUNCTION ha.config_read() IS 'internal: returns the rows of ha.config';
+COMMENT ON VIEW ha.config IS
+    'the settings of the group as this member knows them, with defaults and descriptions. Change them with '
+    'ha.config_set()';
+COMMENT ON FUNCTION ha.history_read() IS 'internal: returns the rows of ha.history';
+COMMENT ON VIEW ha.history IS
+    'one row per epoch of the group, oldest first: which node became primary, when and why, and where its WAL begins. '
+    'It is the same on every member';
+COMMENT ON FUNCTION ha.explain_failover() IS
+    'returns one row per member: whether it could be promoted now and why, according to this member''s information';
+
+-- Replication sets
+
+COMMENT ON TABLE ha.replication_sets IS
+    'the replication sets of this node and the operations that each replicates. Change them with ha.repset_create(), '
+    'ha.repset_alter() and ha.repset_drop()';
+COMMENT ON TABLE ha.replication_set_tables IS
+    'the tables of each replication set, with their column lists and row filters. Change them with '
+    'ha.repset_add_table() and ha.repset_remove_table()';
+COMMENT ON TABLE ha.replication_set_sequences IS
+    'the sequences of each replication set. Change them with ha.repset_add_seq() and ha.repset_remove_seq()';
+COMMENT ON TABLE ha.sequence_states IS
+    'internal: the replication state of sequences. told_value is the last value sent to subscribers, which was ahead '
+    'by buffer values; received_value is the last value set from a provider';
+COMMENT ON FUNCTION ha.repset_create(name, boolean, boolean, boolean, boolean) IS
+    'creates a replication set that replicates the selected operations, and returns its id';
+COMMENT ON FUNCTION ha.repset_alter(name, boolean, boolean, boolean, boolean) IS
+    'changes the operations that a replication set replicates, and returns its id. A NULL argument leaves that '
+    'operation unchanged';
+COMMENT ON FUNCTION ha.repset_drop(name, boolean) IS
+    'drops a replication set, but not its tables. The predefined sets cannot be dropped. Returns true, or false if '
+    'the set does not exist and if_exists is set';
+COMMENT ON FUNCTION ha.repset_add_table(name, regclass, boolean, text[], text, boolean) IS
+    'adds a table to a replication set, with its partitions unless include_partitions is false, and returns true. '
+    'columns and row_filter limit what is sent; with synchronize_data, subscribers copy the existing rows into their '
+    'table, which must be empty. If the set replicates updates or deletes, the table needs a primary key or replica '
+    'identity, columns must include it, and row_filter can use only its columns';
+COMMENT ON FUNCTION ha.repset_add_tables(name, text) IS
+    'adds every table that matches a psql pattern to a replication set. If the set replicates updates or deletes, '
+    'tables without a key are added to default_insert_only instead. Returns one row per table, with its set and what '
+    'was done';
+COMMENT ON FUNCTION ha.repset_add_all_tables(name, text[], boolean) IS
+    'adds every table of the given schemas to a replication set, and returns true. If the set replicates updates or '
+    'deletes, tables without a key are added to default_insert_only instead. With synchronize_data, subscribers copy '
+    'the existing rows';
+COMMENT ON FUNCTION ha.repset_remove_table(name, regclass) IS
+    'removes a table from a replication set and returns true. Raises an error if the table is not in the set';
+COMMENT ON FUNCTION ha.repset_add_seq(name, regclass, boolean) IS
+    'adds a sequence to a replication set and returns true. Subscribers advance their sequence of the same name to '
+    'its value plus ha.sequence_buffer values, and again before those are used up. The first value is sent at once '
+    'with synchronize_data, otherwise within a few seconds';
+COMMENT ON FUNCTION ha.repset_remove_seq(name, regclass) IS
+    'removes a sequence from a replication set and returns true. Raises an error if the sequence is not in the set';
+COMMENT ON FUNCTION ha.sync_seq(regclass) IS
+    'sends the current value of a sequence to subscribers, in order with other changes; call it on the provider. '
+    'Returns false if the sequence has not been used yet';
+COMMENT ON FUNCTION ha.sequence_values(text[]) IS
+    'internal, called by other nodes: returns the values of the sequences in these sets (published is true), and of '
+    'the sequences owned by columns of the sets'' tables';
+COMMENT ON FUNCTION ha.repset_check_table(integer, regclass) IS
+    'internal: raises an error if the set cannot replicate the table with its current definition';
+COMMENT ON FUNCTION ha.attaches_partition() IS
+    'internal, for event triggers: returns whether the running ALTER TABLE attaches a partition';
+COMMENT ON FUNCTION ha.check_altered_tables() IS
+    'event trigger: rejects a change of a table after which its replication set could not replicate it, and warns '
+    'when a partition is attached with existing rows';
+COMMENT ON EVENT TRIGGER ha_check_altered_tables IS
+    'rejects a change of a table after which its replication set could not replicate it';
+COMMENT ON FUNCTION ha.forget_dropped_tables() IS
+    'event trigger: removes dropped tables and sequences from their replication sets, and deletes the rules and '
+    'conflict metadata of dropped objects. Rejects dropping the replica identity index of a replicated table';
+COMMENT ON EVENT TRIGGER ha_forget_dropped_tables IS
+    'removes dropped tables from their replication sets and deletes their rules; rejects dropping the replica '
+    'identity index of a replicated table';
+
+-- Subscriptions
+
+COMMENT ON TABLE ha.subscription_catalog IS
+    'internal: the subscriptions of this node, with unmasked connection strings. Use ha.subscriptions to read them '
+    'and the ha.sub_ functions to change them';
+COMMENT ON COLUMN ha.subscription_catalog.present_node IS
+    'the member of the provider''s group that currently sends the changes, reached by present_dsn; NULL if '
+    'provider_dsn is used';
+COMMENT ON COLUMN ha.subscription_catalog.lineage IS
+    'the timeline history of the applied WAL: each timeline with the LSN at which it ended. generation and epoch '
+    'identify the primary that sent it';
+COMMENT ON COLUMN ha.subscription_catalog.slot_lsn IS 'the provider LSN at which the replication slot started';
+COMMENT ON COLUMN ha.subscription_catalog.skip_lsn IS
+    'the end LSN of the transaction to skip, set by ha.sub_skip_lsn(); NULL once it has been skipped';
+COMMENT ON VIEW ha.subscriptions IS
+    'one row per subscription of this node, with its configuration. Passwords are masked';
+COMMENT ON FUNCTION ha.sub_create(name, text, text[], boolean, boolean, text[], interval, boolean) IS
+    'subscribes the local node to the node at provider_dsn, creates a replication slot there and returns the '
+    'subscription id. synchronize_structure copies the schema first, synchronize_data copies the existing rows, and '
+    'apply_delay postpones each transaction. forward_origins names other nodes whose changes the provider forwards '
+    'with their original origin and commit timestamp, or is {all} for every origin';
+COMMENT ON FUNCTION ha.sub_drop(name, boolean) IS
+    'drops a subscription and, after the commit, its slot on the provider; a warning names a slot that could not be '
+    'dropped. Fails with SQLSTATE 55006 if the subscription has pending changes in ha.exceptions and another '
+    'subscription delivers the same origins. Returns true, or false if the subscription does not exist and if_exists '
+    'is set';
+COMMENT ON FUNCTION ha.sub_enable(name) IS 'enables a subscription. Returns false if it was already enabled';
+COMMENT ON FUNCTION ha.sub_disable(name) IS
+    'disables a subscription. Its slot remains and retains WAL on the provider. Returns false if it was already '
+    'disabled';
+COMMENT ON FUNCTION ha.sub_add_repset(name, name, boolean) IS
+    'adds one of the provider''s replication sets to a subscription. With synchronize_data, the newly subscribed '
+    'tables are copied and must be empty here; NULL uses the value given to ha.sub_create(). Returns false if the '
+    'subscription already has the set';
+COMMENT ON FUNCTION ha.sub_remove_repset(name, name) IS
+    'removes a replication set from a subscription; the last set cannot be removed. Returns false if the subscription '
+    'does not have the set';
+COMMENT ON FUNCTION ha.sub_alter_options(name, jsonb) IS
+    'changes options of a subscription and restarts its workers; a JSON null resets an option to its default. The '
+    'options are forward_origins (array of node names, or of all), apply_delay (interval), streaming (boolean), '
+    'two_phase (boolean), run_as (table_owner or subscription_owner), copy_workers (1 to 64) and workers (only 1 is '
+    'supported). Returns false if nothing changed';
+COMMENT ON FUNCTION ha.sub_skip_lsn(name, pg_lsn) IS
+    'skips all changes of the transaction that ends at this provider LSN, as shown in '
+    'ha.status_subscriptions.last_error, so the tables then differ from the provider''s. The request remains until '
+    'that transaction or a later one has been processed; NULL cancels it. Returns false if nothing changed';
+COMMENT ON FUNCTION ha.sub_show_status(name) IS
+    'returns the status and configuration of one subscription, or of all if the name is NULL. status is initializing, '
+    'copying, replicating, disabled, down (the provider is unreachable) or failed (see '
+    'ha.status_subscriptions.last_error)';
+COMMENT ON FUNCTION ha.require_subscription(name) IS
+    'internal: raises an error if the name is not NULL and no such subscription exists';
+COMMENT ON FUNCTION ha.require_relation(name, regclass) IS
+    'internal: raises an error unless both the subscription and the relation exist';
+COMMENT ON TABLE ha.origin_ids IS
+    'internal: maps local replication origins (roident) to origin nodes and replication paths. node_uid is the '
+    'provider; lane is 0 for its own transactions, the path id for forwarded ones, and 65536 or more for retries. A '
+    'node re-created with an old id gets its own replication origin, and ordinal -1 marks rows copied from the node';
+COMMENT ON TABLE ha.applied_changes IS
+    'internal: 8-byte digests of the applied or quarantined changes of each transaction, used for deduplication when '
+    'several subscriptions deliver the same origin. A row is kept until the transaction has arrived on every path, at '
+    'most for ha.duplicate_retention. commit_time is in microseconds since 2000';
+COMMENT ON TABLE ha.seen_origins IS
+    'internal: the progress that each provider has reported. known maps origin ids to the last applied commit time, '
+    'in microseconds since 2000; settled is the time up to which the provider had applied all origins';
+COMMENT ON TABLE ha.kept_transactions IS
+    'internal: transactions that are prepared on a provider but could not be prepared here, and are applied when they '
+    'commit. reason says why, and aborted lists the rolled-back subtransactions';
+COMMENT ON TABLE ha.kept_changes IS
+    'internal: the changes of the transactions in ha.kept_transactions, in stream format and order';
+COMMENT ON FUNCTION ha.asked_row(text, text[], text[], text[]) IS
+    'internal, called by other nodes: returns a row of a replicated table by its key, for a subscriber that lacks an '
+    'unchanged TOAST value';
+
+-- Table sync
+
+COMMENT ON FUNCTION ha.sub_resync_table(name, regclass, boolean) IS
+    'requests a new copy of a table from the subscription''s provider, while replication continues. With truncate, '
+    'the local rows are removed in the transaction that loads the new ones. Returns true at once; use '
+    'ha.sub_wait_for_sync() to wait for the copy';
+COMMENT ON FUNCTION ha.sub_cancel_copy(name, text) IS
+    'cancels a pending or running table copy; table_name is text, schema-qualified if ambiguous, because the table '
+    'need not exist. Local rows remain and later changes are applied, but the provider''s changes since the copy was '
+    'requested are lost. Returns false if the copy has already finished';
+COMMENT ON FUNCTION ha.sub_wait_for_sync(name, interval) IS
+    'waits until the subscription is streaming and all its table copies have finished. Returns true then, or false on '
+    'timeout; a NULL timeout waits indefinitely';
+COMMENT ON FUNCTION ha.sub_show_table(name, regclass) IS
+    'returns the sync status of a table in a subscription: initializing, copying, catchup, replicating or failed. A '
+    'table for which no copy was requested is replicating';
+COMMENT ON TABLE ha.subscription_tables IS
+    'the table copies of each subscription; see also ha.copied_tables. state is init (not copied yet; streamed '
+    'changes are skipped), catchup (copied or canceled; changes are skipped up to sync_lsn) or ready (replicated '
+    'normally)';
+COMMENT ON COLUMN ha.subscription_tables.subscription_id IS
+    'NULL if the subscription was dropped. The row then remains until the table is copied again, because other '
+    'subscriptions may still deliver changes that the copy contained';
+COMMENT ON COLUMN ha.subscription_tables.copied_lsn IS
+    'the provider LSN up to which the last completed copy, made at copied_at, contains all changes; NULL if the rows '
+    'did not come from a copy. Later requests do not change it until they complete';
+COMMENT ON TABLE ha.copied_progress IS
+    'internal: for each copied table, the changes of other origins that the copy contains: all that the origin '
+    'committed before lsn and that the provider receives through replication_sets. A row without sets describes the '
+    'provider of a dropped subscription';
+COMMENT ON VIEW ha.copied_tables IS
+    'one row per table that a subscription copies or has copied, with its progress. status is initializing, copying, '
+    'catchup, replicating or failed (see last_error). phase and started_at describe the tablesync worker, as in '
+    'ha.copy_states()';
+COMMENT ON FUNCTION ha.copy_states() IS
+    'returns one row per running table copy. phase is starting, copying, indexing (all rows have arrived) or catchup. '
+    'pid is the tablesync worker, which may copy several tables';
+COMMENT ON FUNCTION ha.applied_progress() IS
+    'internal, called by other nodes: returns for each origin the LSN in its WAL up to which this node has applied '
+    'its changes';
+COMMENT ON FUNCTION ha.applied_after(pg_lsn) IS
+    'internal, called by nodes that copy tables: returns the remote transactions applied after this local LSN, in '
+    'order, by replication origin and origin LSN';
+
+-- Waiting
+
+COMMENT ON FUNCTION ha.sync_event() IS
+    'writes a marker into the local node''s change stream and returns its LSN. Pass the LSN to '
+    'ha.wait_for_sync_event() on a subscriber to wait for all earlier changes';
+COMMENT ON FUNCTION ha.wait_for_sync_event(name, pg_lsn, interval) IS
+    'waits until everything that origin_node committed before lsn, a result of ha.sync_event() on that node, is '
+    'applied and visible here. For forwarded changes it connects to the forwarding node. Returns true then, or false '
+    'on timeout; a NULL timeout waits indefinitely';
+COMMENT ON FUNCTION ha.pass_sync_event(name, pg_lsn, interval, integer[]) IS
+    'internal, called by nodes to which this one forwards changes: waits like ha.wait_for_sync_event(), then writes a '
+    'local marker and returns its LSN. Returns NULL on timeout, and 0/0 if this node does not receive the origin''s '
+    'changes';
+COMMENT ON FUNCTION ha.wait_slot_confirm_lsn(name, pg_lsn, interval) IS
+    'waits until the consumer of a local slot (NULL: of every subscriber''s slot) has confirmed that it has flushed '
+    'target (NULL: the current end of flushed WAL). Returns true then, or false on timeout. Raises an error if the '
+    'slot does not exist';
+
+-- Conflicts
+
+COMMENT ON FUNCTION ha.column_set_merge(regclass, name, text) IS
+    'sets how concurrent changes of a column are combined: last_update (the latest value wins), delta (differences '
+    'are summed, and an insert adds its value), max or min (the value only grows or only shrinks while the row '
+    'exists). Set the same rule on every node; the table gets the trigger "~ha_merge_columns". delta is equivalent to '
+    'ALTER TABLE ... ALTER COLUMN ... SET (LOG_OLD_VALUE = true)';
+COMMENT ON FUNCTION ha.table_set_conflict(regclass, text, text) IS
+    'sets a table''s resolver for the conflict type insert_exists, update_origin_differs, update_exists or '
+    'delete_origin_differs, and warns if the nodes may then diverge. resolver is last_update_wins, first_update_wins, '
+    'apply_remote, keep_local, skip (keep_local without merging columns), error (quarantine the change), NULL (use '
+    'ha.conflict_resolution) or a schema-qualified function name. The function runs as the table''s owner, takes '
+    '(conflict_type text, local_row jsonb, local_commit_ts timestamptz, local_origin name, remote_row jsonb, '
+    'remote_commit_ts timestamptz, remote_origin name), and returns the text apply_remote or keep_local';
+COMMENT ON TABLE ha.column_merge_rules IS
+    'the merge rule of each merge column; any other column takes the value of the latest change. Change the rules '
+    'with ha.column_set_merge() or ALTER TABLE ... ALTER COLUMN ... SET (LOG_OLD_VALUE = true)';
+COMMENT ON FUNCTION ha.number_merge_column() IS
+    'trigger: sets column_number from the column name, also when a dump is restored';
+COMMENT ON TRIGGER number_merge_column ON ha.column_merge_rules IS
+    'sets column_number from the column name, also when a dump is restored';
+COMMENT ON FUNCTION ha.merge_columns() IS
+    'trigger on tables with merge columns: sends the old values that other nodes need to merge a change, and keeps '
+    'the greater or lesser value of max and min columns';
+COMMENT ON FUNCTION ha.check_merge_rules(regclass) IS
+    'internal: raises an error if a merge rule is not valid for the table''s current definition';
+COMMENT ON FUNCTION ha.follow_altered_columns() IS
+    'event trigger: updates merge rules and parked rows when a column is renamed, and rejects a change of a table '
+    'that would invalidate a merge rule';
+COMMENT ON EVENT TRIGGER ha_follow_altered_columns IS
+    'updates merge rules when a column is renamed, and rejects a change of a table that would invalidate one';
+COMMENT ON FUNCTION ha.rules_of(text[]) IS
+    'internal, called by other nodes: returns the merge rules and resolvers of the given tables and of every table '
+    'that has any';
+COMMENT ON TABLE ha.row_versions IS
+    'internal: the version (commit time and origin id) of rows that were written locally by a copy or a fetch from '
+    'the provider; copied rows older than ha.conflict_horizon have none. key is a digest of the row''s key, and the '
+    'entry is valid while holds_for is the row''s last writing transaction. If origin is NULL, committed_at is an '
+    'upper bound; null_columns lists delta columns that are NULL in this version although other nodes have added to '
+    'them';
+COMMENT ON FUNCTION ha.remember_delete() IS
+    'trigger on tables in replication sets: records tombstones in ha.dead_rows for deleted rows and changed keys, '
+    'while this node receives changes from others';
+COMMENT ON TABLE ha.dead_row_entries IS
+    'internal: the storage of ha.dead_rows. key is a digest of the row''s key, or empty for TRUNCATE, and step '
+    'numbers the deletes of one key within a transaction. If committed_at and origin are NULL, those of the entry''s '
+    'own transaction apply; if only origin is NULL, committed_at is an upper bound';
+COMMENT ON VIEW ha.dead_rows IS
+    'tombstones: deleted keys that are recorded because an older change of the row may still arrive. Each is kept '
+    'until all origins'' earlier changes have been applied, within the limits ha.dead_row_retention and '
+    'ha.max_dead_rows';
+COMMENT ON COLUMN ha.dead_rows.relation IS 'the table; for a partition, its root table';
+COMMENT ON COLUMN ha.dead_rows.key IS 'a digest of the row''s key; NULL for a TRUNCATE';
+COMMENT ON COLUMN ha.dead_rows.deleted_at IS 'the commit timestamp of the delete on its origin';
+COMMENT ON COLUMN ha.dead_rows.origin IS 'the id of the node that deleted the row; NULL for the local node';
+COMMENT ON TABLE ha.forgotten_deletes IS
+    'records tombstones that were pruned early, because of ha.dead_row_retention or ha.max_dead_rows, while older '
+    'changes could still arrive. Such changes are quarantined in ha.exceptions. The table is empty if this has never '
+    'happened';
+COMMENT ON COLUMN ha.forgotten_deletes.node_id IS
+    'the id of the node that made the deletes, as in ha.nodes; 0 if unknown';
+COMMENT ON COLUMN ha.forgotten_deletes.up_to IS 'the commit timestamp of the newest tombstone that was pruned early';
+COMMENT ON TABLE ha.waiting_row_entries IS
+    'internal, for superusers only: the storage of ha.waiting_rows. key and rivals are digests of the row''s key and '
+    'of the conflicting rows'' keys; held_by is the row''s table or partition, and numbers holds its column numbers '
+    'so that renames can be followed. committed_at, origin and null_columns are the row version, as in '
+    'ha.row_versions';
+COMMENT ON VIEW ha.waiting_rows IS
+    'parked rows: rows kept outside their table because a newer row holds one of their values in a secondary unique '
+    'or exclusion constraint. They are the same on all nodes, still receive remote changes, and are limited by '
+    'ha.max_waiting_rows. A row is reinserted automatically once the conflicting row is changed or deleted';
+COMMENT ON COLUMN ha.waiting_rows.relation IS 'the table; for a partition, its root table';
+COMMENT ON COLUMN ha.waiting_rows."row" IS
+    'the row, with its values as text; NULL unless the user has SELECT on the whole table and is not subject to row '
+    'security';
+COMMENT ON COLUMN ha.waiting_rows.committed_at IS 'the commit timestamp of the row on its origin';
+COMMENT ON COLUMN ha.waiting_rows.origin IS
+    'the id of the node that wrote the row; NULL if unknown, in which case committed_at is an upper bound';
+COMMENT ON COLUMN ha.waiting_rows.waiting_since IS 'when the row was parked on this node';
+COMMENT ON COLUMN ha.waiting_rows.key IS 'a digest of the row''s key';
+COMMENT ON TABLE ha.conflict_history IS
+    'internal, for superusers only: the storage of ha.conflicts, limited by ha.conflict_retention and '
+    'ha.max_conflicts';
+COMMENT ON VIEW ha.conflicts IS
+    'one row per conflict that this node has resolved, with the local and the remote row. It is written in the '
+    'transaction that applied the change, and kept within the limits ha.conflict_retention and ha.max_conflicts';
+COMMENT ON COLUMN ha.conflicts.conflict_id IS 'an increasing id; failed transactions leave gaps';
+COMMENT ON COLUMN ha.conflicts.at IS 'when this node resolved the conflict';
+COMMENT ON COLUMN ha.conflicts.subscription_name IS
+    'the subscription that delivered the remote change, under its name at that time';
+COMMENT ON COLUMN ha.conflicts.relation IS 'the local table; shown as an OID after it is dropped (see relation_name)';
+COMMENT ON COLUMN ha.conflicts.conflict_type IS
+    'insert_exists, update_origin_differs, update_exists, update_missing, update_deleted, delete_origin_differs, '
+    'delete_missing or multiple_unique_conflicts. For insert_exists, update_exists and multiple_unique_conflicts, the '
+    'local row may have another key and share a unique value with the remote row (the newest, if there are several). '
+    'The loser is then parked in ha.waiting_rows';
+COMMENT ON COLUMN ha.conflicts.resolution IS
+    'apply_remote (the remote change won), keep_local (the local row won), merge (columns of both were merged) or '
+    'skip (the resolver is skip, or there was no row)';
+COMMENT ON COLUMN ha.conflicts.key IS
+    'the key used to find the row, or the whole old row if the table has no key. key, local_row and remote_row are '
+    'NULL unless the user has SELECT on the whole table and is not subject to row security. For a dropped table, only '
+    'superusers and members of pg_read_all_data with BYPASSRLS see them';
+COMMENT ON COLUMN ha.conflicts.local_row IS 'the local row before the conflict; NULL if there was none';
+COMMENT ON COLUMN ha.conflicts.local_origin IS
+    'the node that wrote the local row, or that deleted it (update_deleted, delete_missing); NULL if unknown';
+COMMENT ON COLUMN ha.conflicts.local_commit_ts IS
+    'the commit timestamp of the local row or its delete on local_origin; NULL if unknown';
+COMMENT ON COLUMN ha.conflicts.remote_row IS 'the remote row, with the columns that were sent; NULL for a delete';
+COMMENT ON COLUMN ha.conflicts.remote_origin IS 'the node that made the remote change';
+COMMENT ON COLUMN ha.conflicts.remote_commit_ts IS 'the commit timestamp of the remote change on its origin';
+COMMENT ON COLUMN ha.conflicts.remote_lsn IS 'the commit LSN of the remote change in its origin''s WAL';
+COMMENT ON COLUMN ha.conflicts.omitted IS
+    'the columns missing from the rows, with the reason, for example {"remote_row": {"doc": "unchanged"}}; NULL if '
+    'none. The reasons are unchanged (a TOAST value that was not sent), too large (over ha.conflict_max_row_size) and '
+    'unreadable (a function of the type raised an error)';
+COMMENT ON COLUMN ha.conflicts.relation_name IS
+    'the qualified and quoted name of the local table at the time of the conflict';
+
+-- Quarantine
+
+COMMENT ON FUNCTION ha.exception_retry(bigint) IS
+    'retries the quarantined transaction that contains the exception, or all pending ones in commit order if '
+    'exception_id is NULL, and returns one row per transaction. Each is applied in its own transaction with its '
+    'original origin and commit timestamp, so newer rows are not overwritten. Do not call it from a transaction that '
+    'holds locks on the affected tables';
+COMMENT ON FUNCTION ha.exception_discard(bigint) IS
+    'discards the quarantined transaction that contains the exception. Its changes are never applied here, so the '
+    'tables then differ from the provider''s. Returns false if it was already applied or discarded';
+COMMENT ON TABLE ha.exception_transactions IS
+    'internal: remote transactions that were quarantined in whole or in part; ha.exceptions shows their changes. head '
+    'is the start of the transaction in stream format. spooled means that the changes are in a file in the state '
+    'directory (see ha.exception_max_size)';
+COMMENT ON TABLE ha.exception_changes IS
+    'internal, for superusers only: the changes of the transactions in ha.exception_transactions, in stream format '
+    'and order. The digests determine which later changes must wait for them';
+COMMENT ON VIEW ha.exceptions IS
+    'the quarantine: one row per remote change that could not be applied, per other change of its transaction (unless '
+    'ha.exception_behaviour is quarantine_row), and per later change of the same rows. Apply them with '
+    'ha.exception_retry() or discard them with ha.exception_discard(). Finished rows are kept for '
+    'ha.exception_retention';
+COMMENT ON COLUMN ha.exceptions.exception_id IS 'an id that increases in the order of the changes';
+COMMENT ON COLUMN ha.exceptions.at IS 'when the change was quarantined';
+COMMENT ON COLUMN ha.exceptions.subscription_name IS
+    'the subscription that delivered the change, under its name at that time';
+COMMENT ON COLUMN ha.exceptions.relation IS
+    'the qualified and quoted name of the provider''s table; the first table of a TRUNCATE; NULL for a message';
+COMMENT ON COLUMN ha.exceptions.operation IS
+    'INSERT, UPDATE, DELETE, TRUNCATE or MESSAGE (for example, a sequence value)';
+COMMENT ON COLUMN ha.exceptions.remote_xid IS 'the transaction id on the provider';
+COMMENT ON COLUMN ha.exceptions.remote_lsn IS 'the commit LSN in the origin''s WAL';
+COMMENT ON COLUMN ha.exceptions.remote_origin IS 'the node that made the change';
+COMMENT ON COLUMN ha.exceptions."row" IS
+    'the new row, or the content of a message; NULL for a delete and for changes in a spool file. row, old_key and '
+    'detail are NULL unless the user has SELECT on the whole table and is not subject to row security. If the table '
+    'does not exist, only superusers and members of pg_read_all_data with BYPASSRLS see them';
+COMMENT ON COLUMN ha.exceptions.old_key IS 'the key used to find the row, or the whole old row; NULL for an insert';
+COMMENT ON COLUMN ha.exceptions.sqlstate IS
+    'the SQLSTATE of the error, on the change that caused it; NULL on the other changes of the transaction. An error '
+    'at commit is shown on the last change';
+COMMENT ON COLUMN ha.exceptions.message IS 'the error message of the last attempt, on the same change as sqlstate';
+COMMENT ON COLUMN ha.exceptions.attempts IS 'the number of attempts to apply the transaction, including retries';
+COMMENT ON COLUMN ha.exceptions.state IS 'pending, applied or discarded';
+COMMENT ON COLUMN ha.exceptions.detail IS 'the detail of the error, which can contain row values';
+COMMENT ON COLUMN ha.exceptions.transaction_id IS 'identifies the changes that are applied or discarded together';
+COMMENT ON COLUMN ha.exceptions.remote_commit_ts IS
+    'the commit timestamp on the origin, which is the row version when the change is applied';
+COMMENT ON COLUMN ha.exceptions.waits_for IS
+    'the exception_id of an earlier change of the same row that must be finished first; NULL if none';
+COMMENT ON COLUMN ha.exceptions.tried_at IS 'the time of the last retry; NULL if there was none';
+COMMENT ON COLUMN ha.exceptions.finished_at IS 'when the change was applied or discarded';
+COMMENT ON COLUMN ha.exceptions.omitted IS
+    'the columns missing from row and old_key, with the reason, as in ha.conflicts';
+COMMENT ON COLUMN ha.exceptions.spool_file IS
+    'the file in the state directory that holds the changes of a large transaction; NULL if they are stored in the '
+    'database';
+
+-- Monitoring
+
+COMMENT ON FUNCTION ha.doctor() IS
+    'checks this server''s configuration and health and its connection to each known peer; on a primary it includes '
+    'the findings of the other members. Returns one row per check, with the value found, the value wanted and, if ok '
+    'is false, a hint';
+COMMENT ON FUNCTION ha.events_read() IS
+    'internal: returns the rows of ha.events from the events file in the state directory';
+COMMENT ON VIEW ha.events IS
+    'this server''s event log, oldest first: changes of role, membership and policy, and problems reported by its '
+    'workers. It is also available on standbys';
+COMMENT ON FUNCTION ha.node_states() IS 'internal: returns the rows of ha.status from shared memory, without blocking';
+COMMENT ON VIEW ha.status IS
+    'one row per known node, including the local one; a stand-alone node is primary in epoch 1 and needs no lease. '
+    'lsn is the node''s last known WAL position, and lag_bytes is how far a member of the local group is behind its '
+    'primary, or how far this node is behind in applying another group''s changes. state is fenced while commits are '
+    'rejected, and isolated if this server is not primary and cannot reach a majority, in which case the other rows '
+    'may be stale';
+COMMENT ON COLUMN ha.status.clock_skew IS
+    'how far the node''s clock is ahead of the local one (negative: behind). It is underestimated by the transit time '
+    'of the fastest message in a minute';
+COMMENT ON FUNCTION ha.subscription_states() IS
+    'internal: returns the shared memory state behind ha.status_subscriptions, one row per subscription. Counters '
+    'start at server start';
+COMMENT ON VIEW ha.status_subscriptions IS
+    'one row per subscription, with its status, lag, copy progress and counters. Counters start at server start';
+COMMENT ON COLUMN ha.status_subscriptions.lag_bytes IS
+    'the provider''s WAL that is not applied yet; 0 when nothing is pending';
+COMMENT ON COLUMN ha.status_subscriptions.copy_eta IS
+    'the estimated time until all tables are copied, at the rate of the running copies; NULL while no rows are '
+    'arriving';
+COMMENT ON COLUMN ha.status_subscriptions.exceptions IS 'the number of pending changes in ha.exceptions';
+COMMENT ON COLUMN ha.status_subscriptions.blocked_by IS
+    'the processes whose locks block the applier, or else a tablesync worker; current_action then names the lock';
+COMMENT ON COLUMN ha.status_subscriptions.last_error IS 'the reason for status down or failed';
+COMMENT ON COLUMN ha.status_subscriptions.spool_transactions IS
+    'transactions in progress on the provider that are spooled here until they commit; see ha.spool_mem and '
+    'ha.spool_max_size';
+COMMENT ON FUNCTION ha.slot_states() IS
+    'internal: returns for each logical slot whether it is a standby''s copy, which members have a copy, and the '
+    'standbys that its sender waits for';
+COMMENT ON VIEW ha.status_slots IS
+    'one row per replication slot of this server, including slots that do not belong to pg_ha. inactive_since, '
+    'conflicting and invalidation_reason are NULL if the PostgreSQL version does not provide them';
+COMMENT ON COLUMN ha.status_slots.subscriber IS 'the node whose subscription reads from the slot';
+COMMENT ON COLUMN ha.status_slots.application_name IS 'the subscription, while the slot is active';
+COMMENT ON COLUMN ha.status_slots.retained_bytes IS 'the WAL that the slot retains';
+COMMENT ON COLUMN ha.status_slots.unconfirmed_bytes IS 'the WAL that the consumer has not confirmed yet';
+COMMENT ON COLUMN ha.status_slots.limit_bytes IS 'ha.max_slot_retained, above which the slot is invalidated';
+COMMENT ON COLUMN ha.status_slots.wal_status IS
+    'as in pg_replication_slots; if lost, the subscription must be re-created';
+COMMENT ON COLUMN ha.status_slots.synced IS 'true if this server is a standby and the slot is a copy of the primary''s';
+COMMENT ON COLUMN ha.status_slots.copied_to IS 'on the primary, the members that have a copy of the slot';
+COMMENT ON COLUMN ha.status_slots.waits_for IS
+    'the standbys that must receive the next transaction before the consumer does';
+COMMENT ON VIEW ha.prepared_transactions IS
+    'one row per received transaction that is prepared on a provider, where its identifier is gid. state is prepared '
+    'if it is also prepared here, as local_gid, or kept if it is stored until it commits; reason then says why';
+COMMENT ON FUNCTION ha.table_states() IS
+    'internal: returns the rows applied and the conflicts per subscription and table since server start';
+COMMENT ON VIEW ha.status_tables IS
+    'one row per table that is in a replication set, receives changes or is copied, with counters of the changes '
+    'applied since server start. sync_state is local, initializing, copying, catchup, replicating or failed. '
+    'rows_waiting counts its rows in ha.waiting_rows, and copy_eta is the estimated remaining copy time, or NULL '
+    'while no rows are arriving';
+COMMENT ON VIEW ha.status_sequences IS
+    'one row per sequence that is in a replication set or was set from a provider. last_value is the local value, '
+    'told_value the last value sent to subscribers, and received_value the last value set from a provider';
