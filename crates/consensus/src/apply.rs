@@ -16,7 +16,7 @@ const COVERAGE_MAX: usize = 7;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The command is for another epoch.
-    #[error("it is about epoch {wanted}, the group is in epoch {found}")]
+    #[error("request is for epoch {wanted}, but the group is in epoch {found}")]
     OtherEpoch {
         /// The command's epoch.
         wanted: Epoch,
@@ -27,10 +27,10 @@ pub enum Refusal {
     #[error("{0}")]
     NotNow(&'static str),
     /// There is no such member.
-    #[error("there is no member {0}")]
+    #[error("member {0} does not exist")]
     NoMember(NodeId),
     /// The member has come back as another incarnation, or has left.
-    #[error("{0} is not the member that the group knows")]
+    #[error("member {0} is not the current incarnation of its node")]
     OtherIncarnation(MemberId),
     /// There is such a member already.
     #[error("{0}")]
@@ -42,7 +42,7 @@ pub enum Refusal {
     #[error(transparent)]
     Setting(#[from] SettingError),
     /// A text or list is too long.
-    #[error("{what} is above the limit of {limit}")]
+    #[error("{what} exceeds the limit of {limit}")]
     TooMuch {
         /// The quantity that is too large.
         what: &'static str,
@@ -50,7 +50,7 @@ pub enum Refusal {
         limit: usize,
     },
     /// A sync rule is invalid.
-    #[error("the sync rule does not fit the group: {0}")]
+    #[error("invalid sync rule: {0}")]
     Rule(&'static str),
 }
 
@@ -121,7 +121,7 @@ pub fn found(founding: Founding) -> Result<GroupState, Refusal> {
 pub fn force(state: &GroupState, node: NodeId, wal: WalEnd, reason: &str) -> Result<GroupState, Refusal> {
     let mut member = state.members.get(&node).cloned().ok_or(Refusal::NoMember(node))?;
     if member.kind == MemberKind::Witness {
-        return Err(Refusal::NotNow("a witness has no data"));
+        return Err(Refusal::NotNow("cannot promote a witness"));
     }
     let mut next = state.clone();
     let incarnation = next.incarnations.entry(node).or_insert(0);
@@ -169,7 +169,7 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
         Command::PromoteLearner(id) => {
             let member = known(state, *id)?;
             if member.standing == Standing::Voter {
-                return Err(Refusal::NotNow("the member votes already"));
+                return Err(Refusal::NotNow("member is already a voter"));
             }
             member.standing = Standing::Voter;
             Ok(())
@@ -197,7 +197,7 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
                     *old = rule.clone();
                     Ok(())
                 }
-                _ => Err(Refusal::NotNow("this node is not chosen")),
+                _ => Err(Refusal::NotNow("node is not the chosen primary")),
             }
         }
         Command::Confirm {
@@ -220,10 +220,10 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
         } => {
             reigning(state, *epoch, rule)?;
             if *plan != state.sync_plan {
-                return Err(Refusal::NotNow("another rule was planned since"));
+                return Err(Refusal::NotNow("another sync rule has been planned since"));
             }
             if state.coverage.len() < 2 || state.coverage.last() != Some(rule) {
-                return Err(Refusal::NotNow("this rule was not planned last"));
+                return Err(Refusal::NotNow("sync rule is not the last one planned"));
             }
             replace_coverage(state, rule, *since);
             Ok(())
@@ -236,7 +236,9 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
                     handover.fenced = Some(*end);
                     Ok(())
                 }
-                _ => Err(Refusal::NotNow("no primary is about to stop")),
+                _ => Err(Refusal::NotNow(
+                    "no switchover is waiting for the primary's fence",
+                )),
             }
         }
         Command::CancelHandover { epoch } => {
@@ -245,7 +247,7 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
                 .handover
                 .take()
                 .map(|_| ())
-                .ok_or(Refusal::NotNow("no change of primary is under way"))
+                .ok_or(Refusal::NotNow("no switchover is in progress"))
         }
         Command::SetSchedule(schedule) => {
             if let Some((Some(target), _)) = schedule {
@@ -270,7 +272,7 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
 fn text(text: &str) -> Result<String, Refusal> {
     if text.len() > TEXT_MAX_BYTES {
         return Err(Refusal::TooMuch {
-            what: "a text's length",
+            what: "text length",
             limit: TEXT_MAX_BYTES,
         });
     }
@@ -308,14 +310,14 @@ fn known(state: &mut GroupState, id: MemberId) -> Result<&mut Member, Refusal> {
 fn electable(state: &GroupState, node: NodeId) -> Result<(), Refusal> {
     match state.members.get(&node) {
         None => Err(Refusal::NoMember(node)),
-        Some(member) if !member.data_voter() => Err(Refusal::NotNow("this member cannot be primary")),
+        Some(member) if !member.data_voter() => Err(Refusal::NotNow("member cannot become primary")),
         Some(_) => Ok(()),
     }
 }
 
 fn check_rule(state: &GroupState, rule: &SyncRule) -> Result<(), Refusal> {
     if !rule.is_sound() {
-        return Err(Refusal::Rule("it contradicts itself"));
+        return Err(Refusal::Rule("its standbys and required count are inconsistent"));
     }
     for node in rule.standbys.iter().chain([&rule.primary]) {
         if !state.members.get(node).is_some_and(Member::data_voter) {
@@ -330,7 +332,9 @@ fn reigning(state: &GroupState, epoch: Epoch, rule: &SyncRule) -> Result<(), Ref
     check_epoch(state, epoch)?;
     check_rule(state, rule)?;
     if state.confirmed() != Some(rule.primary) {
-        return Err(Refusal::NotNow("the rule's primary does not reign"));
+        return Err(Refusal::NotNow(
+            "sync rule does not belong to the confirmed primary",
+        ));
     }
     Ok(())
 }
@@ -338,20 +342,20 @@ fn reigning(state: &GroupState, epoch: Epoch, rule: &SyncRule) -> Result<(), Ref
 fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), Refusal> {
     check_member(member)?;
     if member.standing != Standing::Learner {
-        return Err(Refusal::NotNow("a new member has no vote yet"));
+        return Err(Refusal::NotNow("a new member must join as a learner"));
     }
     if let Some(old) = state.members.get(&member.id.node) {
-        return Err(Refusal::Duplicate(format!("{} is a member already", old.id)));
+        return Err(Refusal::Duplicate(format!("member {} already exists", old.id)));
     }
     if let Some(other) = state.members.values().find(|other| other.name == member.name) {
         return Err(Refusal::Duplicate(format!(
-            "member {} has the name \"{}\"",
+            "member {} already has the name \"{}\"",
             other.id, other.name
         )));
     }
     if state.members.len() >= MEMBERS_MAX {
         return Err(Refusal::TooMuch {
-            what: "the number of members",
+            what: "number of members",
             limit: MEMBERS_MAX,
         });
     }
@@ -382,10 +386,10 @@ fn renew_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
 fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
     let votes = known(state, id)?.standing == Standing::Voter;
     if state.primary() == Some(id.node) {
-        return Err(Refusal::NotNow("the primary cannot leave"));
+        return Err(Refusal::NotNow("cannot remove the primary"));
     }
     if votes && state.voters().count() == 1 {
-        return Err(Refusal::NotNow("the last voter cannot leave"));
+        return Err(Refusal::NotNow("cannot remove the last voter"));
     }
     let needed = |rule: &SyncRule| rule.primary == id.node || rule.standbys.contains(&id.node);
     let chosen = match &state.reign {
@@ -394,7 +398,7 @@ fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
     };
     if chosen || state.coverage.iter().any(needed) {
         return Err(Refusal::NotNow(
-            "acknowledged commits may be on this member alone: commits must stop waiting for it first",
+            "cannot remove a member that is in the sync set: acknowledged commits may exist only on it",
         ));
     }
     state.members.remove(&id.node);
@@ -423,7 +427,7 @@ fn set_member(state: &mut GroupState, node: NodeId, change: &MemberChange) -> Re
 fn depose(state: &mut GroupState, epoch: Epoch, wanted: Option<NodeId>, reason: &str) -> Result<(), Refusal> {
     check_epoch(state, epoch)?;
     if matches!(state.reign, Reign::Vacant { .. }) {
-        return Err(Refusal::NotNow("the epoch has no primary"));
+        return Err(Refusal::NotNow("epoch has no primary"));
     }
     state.reason = text(reason)?;
     let handover = state.handover.take();
@@ -445,12 +449,12 @@ fn choose(
 ) -> Result<(), Refusal> {
     check_epoch(state, epoch)?;
     if !matches!(state.reign, Reign::Vacant { .. }) {
-        return Err(Refusal::NotNow("the epoch has its primary"));
+        return Err(Refusal::NotNow("epoch already has a primary"));
     }
     electable(state, node)?;
     check_rule(state, rule)?;
     if rule.primary != node || source == Some(node) {
-        return Err(Refusal::Rule("it is not the chosen node's"));
+        return Err(Refusal::Rule("it does not belong to the chosen node"));
     }
     state.last_timeline = state.last_timeline.max(at_least.timeline);
     let timeline = state.next_timeline();
@@ -483,7 +487,11 @@ fn confirm(
             at_least,
             ..
         } if *chosen == node && *reserved == timeline && agreed == rule => *at_least,
-        _ => return Err(Refusal::NotNow("this is not what was chosen")),
+        _ => {
+            return Err(Refusal::NotNow(
+                "confirmation does not match the chosen node, timeline and sync rule",
+            ));
+        }
     };
     state.reign = Reign::Confirmed { node, timeline };
     replace_coverage(state, rule, since);
@@ -518,14 +526,14 @@ fn replace_coverage(state: &mut GroupState, rule: &SyncRule, since: WalEnd) {
 /// The rule becomes the last one, whether or not it is known already.
 fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), Refusal> {
     if plan != state.sync_plan {
-        return Err(Refusal::NotNow("another rule was planned since"));
+        return Err(Refusal::NotNow("another sync rule has been planned since"));
     }
     // Commits continue while a switchover is prepared, so the sync set must be able to change.
     if state.handover.is_some_and(|handover| handover.fenced.is_some()) {
-        return Err(Refusal::NotNow("the primary is being changed"));
+        return Err(Refusal::NotNow("cannot change the sync set during a switchover"));
     }
     if state.coverage.last() == Some(rule) {
-        return Err(Refusal::NotNow("this rule was planned last already"));
+        return Err(Refusal::NotNow("sync rule is already planned"));
     }
     let known = state.coverage.contains(rule);
     // A primary that has lost all its standbys must be able to go on.
@@ -535,7 +543,7 @@ fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), R
         COVERAGE_MAX
     };
     if !known && state.coverage.len() >= room {
-        return Err(Refusal::NotNow("too many rules are planned already"));
+        return Err(Refusal::NotNow("too many sync rules are planned"));
     }
     state.coverage.retain(|old| old != rule);
     state.coverage.push(rule.clone());
@@ -546,15 +554,15 @@ fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), R
 fn begin_handover(state: &mut GroupState, epoch: Epoch, target: Option<NodeId>) -> Result<(), Refusal> {
     check_epoch(state, epoch)?;
     let Some(primary) = state.confirmed() else {
-        return Err(Refusal::NotNow("no primary reigns that could hand over"));
+        return Err(Refusal::NotNow("cannot switch over without a confirmed primary"));
     };
     if state.handover.is_some() {
-        return Err(Refusal::NotNow("a change of primary is under way"));
+        return Err(Refusal::NotNow("a switchover is already in progress"));
     }
     if let Some(target) = target {
         electable(state, target)?;
         if target == primary {
-            return Err(Refusal::NotNow("the target is primary already"));
+            return Err(Refusal::NotNow("target is already the primary"));
         }
     }
     state.handover = Some(Handover { target, fenced: None });

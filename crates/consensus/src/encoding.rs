@@ -71,7 +71,7 @@ fn read_policy(reader: &mut Reader<'_>) -> Result<SyncPolicy, WireError> {
         0 => Ok(SyncPolicy::Quorum),
         1 => Ok(SyncPolicy::Sync),
         2 => Ok(SyncPolicy::Async),
-        found => unknown("a sync policy", found),
+        found => unknown("sync policy", found),
     }
 }
 
@@ -93,7 +93,7 @@ fn read_rule(reader: &mut Reader<'_>) -> Result<SyncRule, WireError> {
         required: reader.u32()?,
     };
     if !rule.is_sound() {
-        return Err(WireError::Inconsistent("a sync rule that nobody can have made"));
+        return Err(WireError::Inconsistent("invalid sync rule"));
     }
     Ok(rule)
 }
@@ -258,7 +258,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
                 3 => MemberChange::NoFailover(r.bool()?),
                 4 => MemberChange::NoLoadBalance(r.bool()?),
                 5 => MemberChange::NoSync(r.bool()?),
-                found => return unknown("a change of a member", found),
+                found => return unknown("member change", found),
             },
         },
         5 => Command::Depose {
@@ -311,7 +311,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
             epoch: r.epoch()?,
             end: read_wal_end(r)?,
         },
-        found => return unknown("a command", found),
+        found => return unknown("command tag", found),
     };
     reader.end()?;
     Ok(command)
@@ -393,7 +393,7 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
 pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
     if tag != STATE {
-        return unknown("a snapshot's tag", tag);
+        return unknown("snapshot tag", tag);
     }
     let r = &mut reader;
     let group = r.u64()?;
@@ -425,7 +425,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
             node: r.node()?,
             timeline: r.timeline()?,
         },
-        found => return unknown("a reign", found),
+        found => return unknown("primary state", found),
     };
     let reason = r.text()?;
     let last_timeline = r.timeline()?;
@@ -468,17 +468,17 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     reader.end()?;
     if members.is_empty() || members.len() > MEMBERS_MAX || history.len() > HISTORY_READABLE {
         return Err(WireError::Inconsistent(
-            "a group with too few or too many members",
+            "invalid number of members or history rows",
         ));
     }
     if !members.values().any(|member| member.standing == Standing::Voter) {
-        return Err(WireError::Inconsistent("a group without voters"));
+        return Err(WireError::Inconsistent("group has no voters"));
     }
     if coverage.is_empty() {
-        return Err(WireError::Inconsistent("a group that has no sync rule"));
+        return Err(WireError::Inconsistent("group has no sync rule"));
     }
     if settings.check().is_err() {
-        return Err(WireError::Inconsistent("settings outside their limits"));
+        return Err(WireError::Inconsistent("group settings are out of range"));
     }
     Ok(GroupState {
         group,

@@ -88,10 +88,10 @@ pub struct Output {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Fault {
     /// A message could not be decoded.
-    #[error("a message cannot be read: {0}")]
+    #[error("could not decode Raft message: {0}")]
     Unreadable(#[from] WireError),
     /// A message of another group.
-    #[error("a message of group {found:x} came to a member of group {ours:x}")]
+    #[error("received a message of group {found:x}, but this member is in group {ours:x}")]
     OtherGroup {
         /// Theirs.
         found: u64,
@@ -100,7 +100,9 @@ pub enum Fault {
     },
     /// A message of another generation. If it is higher, this member is stale after a forced promotion and needs
     /// `ha.rejoin`. If it is equal with another founder, two promotions were forced independently.
-    #[error("a message of generation {found}, founded by {founder}, came to a member of generation {ours}")]
+    #[error(
+        "received a message of generation {found} (created by {founder}), but this member is in generation {ours}"
+    )]
     OtherGeneration {
         /// Theirs.
         found: u32,
@@ -110,10 +112,10 @@ pub enum Fault {
         ours: u32,
     },
     /// A message for another member, or for an earlier incarnation of this one.
-    #[error("a message for {0} came here")]
+    #[error("received a message addressed to member {0}")]
     OtherMember(MemberId),
     /// A message that no correct member can have sent.
-    #[error("{from} sent what cannot be: {what}")]
+    #[error("invalid Raft message from member {from}: {what}")]
     Implausible {
         /// The sender.
         from: MemberId,
@@ -122,10 +124,10 @@ pub enum Fault {
     },
     /// The member's own records are corrupt, or entries that it acknowledged are missing. It must not continue under
     /// this incarnation.
-    #[error("this member's records are damaged: {0}")]
+    #[error("Raft log of this member is damaged: {0}")]
     Damaged(&'static str),
     /// There is no leader now, or it cannot take it; try again.
-    #[error("the group has no leader that takes a proposal now")]
+    #[error("group has no leader that can accept a proposal")]
     NoLeader,
     /// The command would change nothing.
     #[error(transparent)]

@@ -70,7 +70,7 @@ impl Reassembler {
         let (id, count, index, chunk) = (reader.u64()?, reader.u32()?, reader.u32()?, reader.bytes()?);
         reader.end()?;
         if index >= count || count > FRAGMENTS_MAX || chunk.len() > PAYLOAD_MAX_BYTES {
-            return Err(WireError::Inconsistent("a fragment outside its message"));
+            return Err(WireError::Inconsistent("fragment index or size is out of range"));
         }
         if self.message != (id, count) {
             self.message = (id, count);

@@ -80,10 +80,10 @@ impl Log {
             return Err("an entry is from a later term than the last one known");
         }
         if log.hard.commit > log.last() {
-            return Err("entries that were decided are missing");
+            return Err("committed entries are missing");
         }
         if log.base.is_none() && !log.entries.is_empty() {
-            return Err("the log has no beginning");
+            return Err("the initial snapshot is missing");
         }
         Ok(log)
     }
@@ -116,7 +116,7 @@ impl Log {
     /// A snapshot in place of the log up to its index.
     pub(crate) fn replace(&mut self, index: u64, term: u64, state: GroupState) -> Result<(), &'static str> {
         if index < self.base_index || index == 0 {
-            return Err("a snapshot is older than the log's beginning");
+            return Err("a snapshot is older than the start of the log");
         }
         if self.term_at(index) == Some(term) && index >= self.base_index {
             self.entries.drain(..(index - self.base_index) as usize);

@@ -110,7 +110,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(Header, Body), WireError> {
         RAFT => Body::Raft(Box::new(decode_raft(r, &header)?)),
         found => {
             return Err(WireError::Unknown {
-                what: "a message's tag",
+                what: "message tag",
                 found: u64::from(found),
             });
         }
@@ -126,7 +126,7 @@ fn decode_raft(r: &mut Reader<'_>, header: &Header) -> Result<Message, WireError
         .find(|(known, kind)| *known == number && *kind != MessageType::MsgUnreachable)
         .map(|(_, kind)| *kind)
         .ok_or(WireError::Unknown {
-            what: "a type of message",
+            what: "message type",
             found: u64::from(number),
         })?;
     let mut message = Message::default();
@@ -146,23 +146,21 @@ fn decode_raft(r: &mut Reader<'_>, header: &Header) -> Result<Message, WireError
     }
     let entries = r.list(read_entry)?;
     if message.term == 0 {
-        return Err(WireError::Inconsistent("a message without term"));
+        return Err(WireError::Inconsistent("message has no term"));
     }
     // Sums of indexes must not overflow.
     if [message.term, message.index, message.commit, message.reject_hint]
         .iter()
         .any(|number| *number > u64::MAX / 4)
     {
-        return Err(WireError::Inconsistent("an index beyond all limits"));
+        return Err(WireError::Inconsistent("index or term is out of range"));
     }
     for (place, entry) in entries.iter().enumerate() {
         if kind != MessageType::MsgAppend
             || entry.index != message.index + 1 + place as u64
             || entry.term > message.term
         {
-            return Err(WireError::Inconsistent(
-                "entries that do not belong to their message",
-            ));
+            return Err(WireError::Inconsistent("entries do not match their message"));
         }
     }
     if entries
@@ -170,14 +168,14 @@ fn decode_raft(r: &mut Reader<'_>, header: &Header) -> Result<Message, WireError
         .any(|pair| matches!(pair, [a, b] if b.term < a.term))
         || entries.first().is_some_and(|entry| entry.term < message.log_term)
     {
-        return Err(WireError::Inconsistent("entries whose terms decrease"));
+        return Err(WireError::Inconsistent("terms of entries decrease"));
     }
     message.entries = entries.iter().map(to_raft).collect::<Vec<_>>().into();
     if kind == MessageType::MsgSnapshot {
         let (index, term) = (r.u64()?, r.u64()?);
         let state: GroupState = decode_state(r.bytes()?)?;
         if index == 0 || term == 0 || term > message.term || index > u64::MAX / 4 {
-            return Err(WireError::Inconsistent("a snapshot without index or term"));
+            return Err(WireError::Inconsistent("snapshot has an invalid index or term"));
         }
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();

@@ -302,7 +302,7 @@ impl Consensus {
         }
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > log.last_index() => {
-                Err(Fault::Damaged("entries that it acknowledged are missing"))
+                Err(Fault::Damaged("acknowledged entries are missing"))
             }
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
                 if message.term == raft.term && raft.state == StateRole::Leader =>
@@ -311,7 +311,7 @@ impl Consensus {
             }
             MessageType::MsgAppend if message.index >= log.committed => {
                 if log.term(log.committed).is_ok_and(|term| message.log_term < term) {
-                    return implausible("it follows on an entry of an earlier term than a decided one");
+                    return implausible("its previous entry has an earlier term than a committed entry");
                 }
                 Ok(())
             }
@@ -325,7 +325,7 @@ impl Consensus {
                             .is_ok_and(|term| term != 0 && term != entry.term)
                     });
                 if contradicts {
-                    return implausible("an entry contradicts a decided one");
+                    return implausible("an entry conflicts with a committed entry");
                 }
                 Ok(())
             }
@@ -538,7 +538,7 @@ impl Consensus {
         let state = self
             .state
             .as_mut()
-            .ok_or(Fault::Damaged("the log has no beginning"))?;
+            .ok_or(Fault::Damaged("the initial snapshot is missing"))?;
         let change = membership(&command).filter(|_| raft.get_entry_type() != EntryType::EntryNormal);
         if change.is_none() && membership(&command).is_some() {
             // raft made an ordinary entry of it, since another change was under way: it has no effect.

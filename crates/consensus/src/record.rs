@@ -63,7 +63,7 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Result<Entry, WireError> {
         command: reader.bytes()?.to_vec(),
     };
     if entry.index == 0 || entry.term == 0 {
-        return Err(WireError::Inconsistent("an entry without index or term"));
+        return Err(WireError::Inconsistent("entry has no index or term"));
     }
     Ok(entry)
 }
@@ -116,7 +116,7 @@ impl Record {
             },
             found => {
                 return Err(WireError::Unknown {
-                    what: "a record's tag",
+                    what: "record tag",
                     found: u64::from(found),
                 });
             }

@@ -374,8 +374,8 @@ impl Field<'_> {
                     .to_owned()
             } else {
                 format!(
-                    "only {votes} of {voters} voters are there: if the others do not come back, call \
-                     ha.promote(force => true) on one that is to go on"
+                    "a majority is not reachable ({votes} of {voters} voters): if the others do not return, call \
+                     ha.promote(force => true) on the member that should become primary"
                 )
             });
         }
@@ -389,7 +389,7 @@ impl Field<'_> {
         for rule in &self.state.coverage {
             if !rule.covered_by(data, false) {
                 return Err(format!(
-                    "acknowledged commits may be on members that are not there: {} of {} must be",
+                    "acknowledged commits may be on unreachable members: at least {} of {} must be reachable",
                     rule.standbys.len() + 1 - rule.required as usize,
                     names(self.state, &rule.standbys)
                 ));
@@ -401,7 +401,7 @@ impl Field<'_> {
             .values()
             .any(|member| member.electable() && data(member.id.node))
         {
-            return Err("no member that is there may be primary".to_owned());
+            return Err("no reachable member is eligible to become primary".to_owned());
         }
         let reaches_floor = self
             .heard
@@ -457,8 +457,8 @@ impl Field<'_> {
             return sentence;
         }
         format!(
-            "{sentence}. {} cannot tell any more: if nobody else comes back, call ha.promote(force => true) on the member that \
-             is to go on",
+            "{sentence}. The WAL position of {} is not reliable: if no other member returns, call \
+             ha.promote(force => true) on the member that should become primary",
             names(self.state, &lost)
         )
     }
@@ -482,7 +482,7 @@ impl Field<'_> {
             return because("its tag nofailover is set");
         }
         if !self.fresh(node) {
-            return because("nothing has been heard of it for a lease's duration");
+            return because("it has not responded within lease_duration");
         }
         if let Some(impairment) = self.impairments.get(&node) {
             return because(&impairment.reason);
@@ -491,14 +491,14 @@ impl Field<'_> {
         let Some(end) = status.and_then(|status| status.end) else {
             return because(match status.map(|status| status.condition) {
                 Some(Condition::Attached | Condition::Stray | Condition::Cut) => {
-                    "its data are older than they were, or a copy, and it has not caught up with the primary since"
+                    "its data was restored or re-cloned, and it has not caught up with the primary since"
                 }
-                Some(Condition::Diverged) => "its data are to be copied anew",
-                _ => "its server is not consistent",
+                Some(Condition::Diverged) => "it must be re-cloned",
+                _ => "its server has not reached a consistent state",
             });
         };
         if !self.lag_allowed(end, end) {
-            return because("it is known to lack more than maximum_lag_on_failover");
+            return because("its lag exceeds maximum_lag_on_failover");
         }
         if self.state.paused {
             return because("automatic failover is paused");
@@ -517,7 +517,7 @@ pub(crate) fn names(state: &GroupState, nodes: &[NodeId]) -> String {
         state
             .members
             .get(node)
-            .map_or_else(|| node.to_string(), |member| member.name.clone())
+            .map_or_else(|| node.to_string(), |member| format!("\"{}\"", member.name))
     };
     let names: Vec<String> = nodes.iter().map(name).collect();
     if names.is_empty() {
@@ -536,13 +536,13 @@ impl Obstacle {
                 names(state, missing)
             ),
             Obstacle::BelowFloor => {
-                "nobody who reported has all commits that were acknowledged under an earlier sync policy"
+                "no reporting member has all commits that were acknowledged under an earlier sync policy"
                     .to_owned()
             }
             Obstacle::NoMajority => "a majority of the voters has not reported yet".to_owned(),
-            Obstacle::Lease { .. } => "the old primary's lease may still run".to_owned(),
-            Obstacle::Grace { .. } => "members that are alive are about to report".to_owned(),
-            Obstacle::NobodyEligible => "nobody who reported may be primary".to_owned(),
+            Obstacle::Lease { .. } => "the old primary's lease may not have expired".to_owned(),
+            Obstacle::Grace { .. } => "waiting for reports from reachable members".to_owned(),
+            Obstacle::NobodyEligible => "no reporting member is eligible to become primary".to_owned(),
         }
     }
 }

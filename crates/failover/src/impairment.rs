@@ -131,7 +131,7 @@ mod tests {
         };
         assert_eq!(start(None, 0), Start::Now);
         assert_eq!(start(Some(2), 0), Start::Later);
-        let rejected = Start::Nobody("n2 cannot take over: it is impaired".to_owned());
+        let rejected = Start::Nobody("\"n2\" cannot take over: it is impaired".to_owned());
         assert_eq!(start(Some(2), 3000), rejected);
     }
 }

@@ -78,7 +78,7 @@ impl Controller {
                 }),
                 Start::Later => {}
                 Start::Never(why) | Start::Nobody(why) => {
-                    self.note(format!("the planned change of primary is given up: {why}"));
+                    self.note(format!("canceling the scheduled switchover: {why}"));
                     self.propose(Command::SetSchedule(None));
                 }
             }
@@ -88,11 +88,14 @@ impl Controller {
             return;
         }
         if state.paused {
-            self.note("automatic failover is paused: the primary does not write".to_owned());
+            self.note("automatic failover is paused: the primary is unavailable".to_owned());
             return;
         }
         if self.now < self.calm_until(state) {
-            self.note("the primary does not write; after several changes the next one waits".to_owned());
+            self.note(
+                "the primary is unavailable; failover is delayed after several recent changes of primary"
+                    .to_owned(),
+            );
             return;
         }
         let could = self.field().map(|field| field.could_end(primary));
@@ -233,7 +236,7 @@ impl Controller {
             Err(obstacle) => {
                 let why = field.sentence(&obstacle);
                 if self.now.since(self.since) > state.settings.lease_duration {
-                    self.note(format!("nobody can be chosen: {why}"));
+                    self.note(format!("cannot choose a new primary: {why}"));
                 }
             }
         }

@@ -295,7 +295,7 @@ impl Message {
             },
             3 => Message::Status(Box::new(Status {
                 epoch: r.epoch()?,
-                condition: one_of("a condition", &Condition::ALL, r.u8()?)?,
+                condition: one_of("server condition", &Condition::ALL, r.u8()?)?,
                 end: r.option(read_end)?,
                 drained: r.bool()?,
                 replayed: r.lsn()?,
@@ -307,7 +307,7 @@ impl Message {
                     })
                 })?,
                 lease_left: r.millis()?,
-                sight: one_of("a sight", &SIGHTS, r.u8()?)?,
+                sight: one_of("primary health", &SIGHTS, r.u8()?)?,
                 primary_end: read_end(r)?,
                 upstream: r.option(Reader::node)?,
                 timelines: r.list(read_end)?,
@@ -316,7 +316,7 @@ impl Message {
             })),
             found => {
                 return Err(WireError::Unknown {
-                    what: "a message's tag",
+                    what: "message tag",
                     found: u64::from(found),
                 });
             }

@@ -57,22 +57,22 @@ impl Controller {
             return;
         };
         let found = format!(
-            "\"{}\" has WAL up to {end} that this primary has never written: the data here were set back to an earlier time",
+            "this primary has stale data: member \"{}\" has WAL up to {end}, which this server does not have",
             member.name
         );
         if self.proof == Proof::Given {
             // It has accepted commits since, which are as valid as the standby's.
             self.proof = heard;
             self.note(format!(
-                "{found}, and acknowledged commits may be there alone. To go on with those, stop this server and all \
-                 other members but that one, and call ha.promote(force => true) there; to go on with what is here, make that \
-                 member anew from a base backup"
+                "{found}. Acknowledged commits may exist only on that member. To keep them, stop this server and all \
+                 members except that one, and call ha.promote(force => true) there. To keep this server's data, \
+                 re-create that member from a base backup."
             ));
         } else {
             self.proof = Proof::Refuted;
             self.note(format!(
-                "{found}. This server has accepted no commit since it started; it becomes a standby, and is copied anew from \
-                 whom the group chooses"
+                "{found}. This server has accepted no commit since it started. It will become a standby and be \
+                 re-cloned from the new primary."
             ));
         }
     }

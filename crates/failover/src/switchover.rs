@@ -59,7 +59,7 @@ impl Field<'_> {
     pub(crate) fn start(&self, target: Option<NodeId>, waited: Millis, patience: Millis) -> Start {
         let primary = self.state.primary();
         if let Some(target) = target.filter(|target| Some(*target) == primary) {
-            return Start::Nobody(format!("{} is primary already", names(self.state, &[target])));
+            return Start::Nobody(format!("{} is already the primary", names(self.state, &[target])));
         }
         let able: Vec<NodeId> = self
             .state
@@ -72,7 +72,7 @@ impl Field<'_> {
         if able.is_empty() {
             return Start::Nobody(match target {
                 Some(target) => format!("{} cannot be primary", names(self.state, &[target])),
-                None => "no other member may be primary".to_owned(),
+                None => "no other member is eligible to become primary".to_owned(),
             });
         }
         // Where the primary is gone this is a failover, which does not wait.
@@ -94,7 +94,7 @@ impl Field<'_> {
                     names(self.state, &[*node]),
                     impairment.reason
                 )),
-                None => Start::Nobody(format!("nothing was heard of {}", names(self.state, &able))),
+                None => Start::Nobody(format!("no response from {}", names(self.state, &able))),
             };
         }
         if there.iter().any(|node| self.has_copies(*node)) {
@@ -103,7 +103,7 @@ impl Field<'_> {
             Start::Later
         } else {
             Start::Never(format!(
-                "{} lacks copies of logical slots of the primary, whose readers could not go on",
+                "{} lacks copies of the primary's logical slots, so their consumers could not continue",
                 names(self.state, &there)
             ))
         }
@@ -144,11 +144,11 @@ mod tests {
         let Start::Never(why) = start(Some(2), &[2], COPIES_PATIENCE.0) else {
             panic!("it would leave subscribers behind");
         };
-        assert!(why.starts_with("n2 "), "{why}");
+        assert!(why.starts_with("\"n2\" "), "{why}");
         let of_a_dead_one = start_under(9, Some(2), &[2], 0);
         assert_eq!(of_a_dead_one, Start::Now, "a failover does not wait");
         let nobody = |target, why: &str| assert_eq!(start(target, &[], 0), Start::Nobody(why.to_owned()));
-        nobody(Some(1), "n1 is primary already");
+        nobody(Some(1), "\"n1\" is already the primary");
         nobody(Some(7), "7 cannot be primary");
     }
 
@@ -170,7 +170,7 @@ mod tests {
                 |target: Option<u32>, waited| field.start(target.map(node), Millis(waited), COPIES_PATIENCE);
             assert_eq!(start(None, 0), Start::Now);
             assert_eq!(start(Some(3), 0), Start::Later);
-            let gone = Start::Nobody("nothing was heard of n3".to_owned());
+            let gone = Start::Nobody("no response from \"n3\"".to_owned());
             assert_eq!(start(Some(3), ABSENCE_PATIENCE.0), gone);
         });
     }

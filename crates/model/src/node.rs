@@ -79,13 +79,13 @@ pub enum NodeNameError {
     #[error("a node name cannot be empty")]
     Empty,
     /// The name does not fit into PostgreSQL's type `name`.
-    #[error("a node name can have {max} bytes, this one has {found}", max = NODE_NAME_MAX_BYTES)]
+    #[error("node name is too long ({found} bytes, maximum {max} bytes)", max = NODE_NAME_MAX_BYTES)]
     TooLong {
         /// Its length in bytes.
         found: usize,
     },
     /// The name has a line break, a tab or another control character, which would garble logs and slot names.
-    #[error("a node name cannot have control characters, this one has U+{code:04X} at byte {position}")]
+    #[error("node name contains control character U+{code:04X} at byte {position}")]
     ControlCharacter {
         /// The character's code point.
         code: u32,

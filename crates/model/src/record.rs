@@ -23,7 +23,7 @@ const MAGIC: [u8; 4] = *b"pHA1";
 
 /// Why a payload cannot become a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a record can hold {max} bytes, this payload has {found}", max = MAX_PAYLOAD_BYTES)]
+#[error("payload of {found} bytes exceeds the record limit of {max} bytes", max = MAX_PAYLOAD_BYTES)]
 pub struct PayloadTooLarge {
     /// The payload's length in bytes.
     pub found: usize,
@@ -55,7 +55,7 @@ pub enum UnsealError {
     #[error("not a pg_ha state file")]
     NotARecord,
     /// It ends before its record does.
-    #[error("the file is cut off: {wanted} bytes expected, {found} found")]
+    #[error("file is truncated: expected {wanted} bytes, found {found}")]
     Truncated {
         /// Bytes that the record should have, header included.
         wanted: usize,
@@ -63,16 +63,16 @@ pub enum UnsealError {
         found: usize,
     },
     /// The length in the header is above the limit.
-    #[error("the header's length of {found} bytes is above the limit of {max}", max = MAX_PAYLOAD_BYTES)]
+    #[error("record length of {found} bytes exceeds the limit of {max}", max = MAX_PAYLOAD_BYTES)]
     LengthOutOfRange {
         /// The length that the header claims.
         found: usize,
     },
     /// The content does not match its checksum.
-    #[error("the checksum does not match")]
+    #[error("checksum does not match")]
     Checksum,
     /// Something follows the record.
-    #[error("{found} bytes follow the end of the record")]
+    #[error("unexpected data of length {found} after the record")]
     TrailingBytes {
         /// How many.
         found: usize,

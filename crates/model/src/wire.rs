@@ -14,13 +14,13 @@ pub const MAX_LENGTH: usize = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum WireError {
     /// They end too early.
-    #[error("the bytes end in the middle of a value")]
+    #[error("unexpected end of data")]
     Truncated,
     /// More follows than was expected.
-    #[error("{0} bytes follow the end")]
+    #[error("unexpected trailing data of length {0}")]
     Trailing(usize),
     /// A version, tag or value that this version does not know.
-    #[error("{what} has the unknown value {found}")]
+    #[error("unrecognized {what}: {found}")]
     Unknown {
         /// The field that was read.
         what: &'static str,
@@ -28,10 +28,10 @@ pub enum WireError {
         found: u64,
     },
     /// A length above the limit.
-    #[error("a length of {0} is above the limit of {max}", max = MAX_LENGTH)]
+    #[error("length {0} exceeds the limit of {max}", max = MAX_LENGTH)]
     TooLong(usize),
     /// A text that is not UTF-8.
-    #[error("a text is not UTF-8")]
+    #[error("text is not valid UTF-8")]
     NotUtf8,
     /// Values that contradict each other.
     #[error("{0}")]
@@ -139,7 +139,7 @@ impl<'a> Reader<'a> {
         let found = reader.u8()?;
         if found != version {
             return Err(WireError::Unknown {
-                what: "the version",
+                what: "format version",
                 found: u64::from(found),
             });
         }
@@ -172,7 +172,7 @@ impl<'a> Reader<'a> {
             0 => Ok(false),
             1 => Ok(true),
             found => Err(WireError::Unknown {
-                what: "a flag",
+                what: "flag",
                 found: u64::from(found),
             }),
         }
@@ -215,7 +215,7 @@ impl<'a> Reader<'a> {
     pub fn node(&mut self) -> Result<NodeId, WireError> {
         let found = self.u32()?;
         NodeId::new(found).map_err(|_| WireError::Unknown {
-            what: "a node id",
+            what: "node id",
             found: u64::from(found),
         })
     }

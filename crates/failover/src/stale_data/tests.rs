@@ -231,7 +231,7 @@ fn an_old_primary_that_was_set_back_does_not_stand_for_its_commits() {
         assert_eq!(obstacle, Obstacle::NotCovered { missing });
         let sentence = field.sentence(&obstacle);
         assert!(
-            sentence.contains("n1 cannot tell") && sentence.contains("force => true"),
+            sentence.contains("position of \"n1\" is not reliable") && sentence.contains("force => true"),
             "{sentence}"
         );
     });

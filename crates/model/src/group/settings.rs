@@ -84,7 +84,7 @@ pub const SETTINGS: [SettingInfo; 6] = [
     SettingInfo {
         name: "sync_strict",
         default: "off",
-        description: "Whether writes wait when fewer than sync_count standbys are there, rather than going on with fewer copies.",
+        description: "Whether writes wait when fewer than sync_count standbys are available, instead of continuing with fewer copies.",
     },
     SettingInfo {
         name: "maximum_lag_on_failover",
@@ -94,12 +94,12 @@ pub const SETTINGS: [SettingInfo; 6] = [
     SettingInfo {
         name: "lease_duration",
         default: "2s",
-        description: "How long a primary that reaches no majority goes on accepting commits, 500ms to 60s, at least three times heartbeat_interval.",
+        description: "How long a primary that reaches no majority continues to accept commits, 500ms to 60s, at least three times heartbeat_interval.",
     },
     SettingInfo {
         name: "heartbeat_interval",
         default: "200ms",
-        description: "How often members speak to each other, 20ms to 10s.",
+        description: "How often members send heartbeats, 20ms to 10s.",
     },
 ];
 
@@ -107,10 +107,10 @@ pub const SETTINGS: [SettingInfo; 6] = [
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SettingError {
     /// There is no such setting.
-    #[error("there is no group setting \"{0}\"")]
+    #[error("unrecognized group setting \"{0}\"")]
     UnknownName(String),
     /// The value cannot be read.
-    #[error("\"{value}\" is no value for {name}: {wanted}")]
+    #[error("invalid value \"{value}\" for group setting \"{name}\": expected {wanted}")]
     Unreadable {
         /// The setting.
         name: &'static str,
@@ -120,7 +120,7 @@ pub enum SettingError {
         wanted: &'static str,
     },
     /// The value is outside its limits.
-    #[error("{value} is outside the limits of {name}: {wanted}")]
+    #[error("{value} is outside the valid range for group setting \"{name}\" ({wanted})")]
     OutOfRange {
         /// The setting.
         name: &'static str,
@@ -309,7 +309,7 @@ mod tests {
         }
         assert_eq!(
             settings.with("ttl", "1").unwrap_err().to_string(),
-            "there is no group setting \"ttl\""
+            "unrecognized group setting \"ttl\""
         );
     }
 }

@@ -57,7 +57,7 @@ impl Checks {
         if !known {
             let coverage = self.global.as_ref().map(|(_, state)| &state.coverage);
             self.violated(format!(
-                "names against the log: {} acknowledged in epoch {} at {} ms under {:?}, the log has {coverage:?}",
+                "sync rule is not in the log: {} acknowledged in epoch {} at {} ms under {:?}, the log has {coverage:?}",
                 ack.node, ack.epoch, ack.at, ack.rule
             ));
         }
@@ -84,7 +84,7 @@ impl Checks {
         let taken = *self.timelines.entry(timeline).or_insert((epoch, node));
         if taken != (epoch, node) {
             self.violated(format!(
-                "two reigns share timeline {timeline}: {taken:?} and {:?}",
+                "two epochs share timeline {timeline}: {taken:?} and {:?}",
                 (epoch, node)
             ));
         }
@@ -101,7 +101,7 @@ impl Checks {
                 *term < before.0 || (*term == before.0 && before.1.is_some() && before.1 != *vote);
             if forgotten {
                 self.violated(format!(
-                    "a vote is forgotten: {member} had {before:?} and has {:?}",
+                    "a vote is lost: {member} had {before:?} and has {:?}",
                     (term, vote)
                 ));
             }

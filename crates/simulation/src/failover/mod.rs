@@ -318,7 +318,7 @@ impl World {
             }
         }
         Err(format!(
-            "no way back: {} ms after the last fault the group is\n{}",
+            "no recovery: {} ms after the last fault the group is\n{}",
             BOUND,
             self.describe()
         ))
@@ -382,7 +382,7 @@ impl World {
             .count();
         if vouching < state.majority() {
             self.checks.violated(format!(
-                "a lease that nobody waits for: {id} may commit for {open} ms more, {vouching} voters know of it"
+                "a lease is unknown to the majority: {id} may commit for {open} ms more, {vouching} voters know of it"
             ));
         }
     }
@@ -632,7 +632,7 @@ impl World {
         let mut lines: Vec<String> = Vec::new();
         if let Some((index, state)) = &self.checks.global {
             lines.push(format!(
-                "log {index}: epoch {} {:?}\n  coverage {:?}\n  handover {:?} paused {} {:?}",
+                "log {index}: epoch {} {:?}\n  coverage {:?}\n  switchover {:?} paused {} {:?}",
                 state.epoch, state.reign, state.coverage, state.handover, state.paused, state.settings
             ));
         }
@@ -654,7 +654,7 @@ impl World {
             });
             let policy = node.controller.as_ref().map(|controller| {
                 format!(
-                    "{:?} x {:?} = {:?}, fence {:?}, sight {:?}",
+                    "{:?} x {:?} = {:?}, fence {:?}, primary health {:?}",
                     controller.condition(),
                     controller.word(),
                     controller.duty(),

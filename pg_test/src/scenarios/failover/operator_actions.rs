@@ -131,7 +131,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     group::wait_whole(&cluster)?;
     let logged = one.log_since(position)?;
     ensure!(
-        logged.contains("the data here were set back to an earlier time"),
+        logged.contains("this primary has stale data"),
         "the log of n1 does not say what was found: {logged}"
     );
     for node in &cluster.nodes {

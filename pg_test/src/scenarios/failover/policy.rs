@@ -271,7 +271,11 @@ fn choice(trial: &Trial<'_>) -> Result<()> {
     wait_explained(trial, three, &all)?;
     sensible(trial, two)?;
     two.kill_server()?;
-    wait_noted(trial, &[one, three], "no member that is there may be primary")?;
+    wait_noted(
+        trial,
+        &[one, three],
+        "no reachable member is eligible to become primary",
+    )?;
     nobody_takes_over(trial, &[one, three])?;
     two.start()?;
     trial.wait_whole()?;
