@@ -1,9 +1,8 @@
-//! Becoming a standby of another history, before the server starts: rewinding in `_PG_init` of the postmaster, when
-//! nothing of the server is there yet but the library.
+//! Rejoin: rewinding or re-cloning a diverged server so that it can follow the primary. It runs in the postmaster's
+//! `_PG_init`, before anything else of the server has started.
 //!
-//! The controller plans it in the journal and lets the server restart ([`restart`]). Every step can be
-//! interrupted: the journal says how far it came, and the next start goes on there. A data directory that is half
-//! rewound is never started.
+//! The controller plans it in the journal and restarts the server ([`restart`]). Every step can be interrupted: the
+//! journal records the progress, and the next start resumes there. A partially rewound data directory is never started.
 
 mod basebackup;
 mod diverged_wal;
@@ -38,23 +37,22 @@ use restart::HeldRequests;
 use staging::{CLONE, REWIND};
 use subprocess::is_out_of_reach;
 
-/// How often data that are half rewound are copied anew, where that fails though others can be reached, before the server
-/// gives up starting.
+/// The most failed attempts to re-clone a partially rewound server from reachable members, before startup fails.
 const MAX_ATTEMPTS: u32 = 20;
-/// How often whom it would read from is tried before anything was changed: with this server the others may be the majority
-/// that chooses another one.
+/// The most attempts to reach the source while nothing has been changed. The other members may need this server's vote
+/// to choose another primary.
 const MAX_CALLS: u32 = 4;
-/// What programs say of a full disk.
+/// The message that programs print for a full disk.
 const NO_SPACE: &str = "No space left on device";
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The same where it takes long.
+/// Between two attempts while no member is reachable.
 const LONG_PAUSE: Duration = Duration::from_secs(10);
 /// The slot that a member of a group of several keeps for its own next rewind.
 pub(crate) const REWIND_SLOT: &str = "ha_rewind";
 
-/// Does what the journal says. To be called in a postmaster that starts. When something was done, this does not return:
-/// the process becomes a new server, since this one has read files that are others now.
+/// Performs the rejoin in the journal, in a starting postmaster. After a completed rejoin this does not return: the
+/// process executes a new postmaster, because files that it has read were replaced.
 pub(crate) fn run_pending() -> Answer<()> {
     if journal::rejoin()?.is_none() {
         return reject_orphaned_rewind();
@@ -153,7 +151,7 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
         }
         Err(output) if is_out_of_reach(&output) => give_up(rejoin, "a rewind", &output),
         Err(output) => {
-            // WAL that it would have to read is gone, for instance: what is left is all data anew.
+            // For example, WAL that pg_rewind needs was removed. Only a re-clone remains.
             Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
@@ -170,7 +168,7 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
     }
 }
 
-/// Takes a new base backup beside the old data; those are touched only once it is complete.
+/// Takes a new base backup. The old data are not touched until it is complete.
 fn copy_anew(rejoin: &mut Rejoin) -> Answer<bool> {
     match basebackup::take_backup(&rejoin.source_dsn) {
         Ok(output) => {
@@ -197,8 +195,8 @@ fn advance(rejoin: &mut Rejoin, step: Step) -> Answer<()> {
     Ok(journal::note_rejoin(rejoin)?)
 }
 
-/// Nothing was changed. The source is tried again for a while; then the server starts as it is, and its controller
-/// plans anew by what the group says then.
+/// Handles a failure before anything was changed. An unreachable source is retried a few times. Then the server starts
+/// as it is, and its controller plans again from the group's current state.
 fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
     leave_staging()?;
     rejoin.attempts += 1;
@@ -210,7 +208,7 @@ fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
     }
     journal::forget_rejoin()?;
     if !out_of_reach {
-        // The next try goes further. Who was not there is no reason to copy all data.
+        // The next attempt escalates to a re-clone. An unreachable source is no reason for that.
         journal::count_failure()?;
     }
     forget_foreign_timelines()?;
@@ -254,7 +252,7 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
             .detail(&output)
             .log();
             if !rewind::has_begun() {
-                // Nothing was changed: as if it had not been tried.
+                // Nothing was changed, so plan again.
                 rejoin.clone = !is_out_of_reach(&output);
                 advance(rejoin, Step::Planned)?;
                 startup_status::pause(PAUSE);
@@ -264,8 +262,8 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
     Ok(())
 }
 
-/// A rewind has ended in the middle, and cannot be repeated: all data are copied anew, from any member that has them. The
-/// old ones are of no use any more, so that there is nothing to start with before that is through.
+/// Re-clones the server from any data member after an interrupted rewind, which cannot be repeated. The old data are
+/// unusable, so the server cannot start before this succeeds.
 fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     if !rejoin.clone {
         pgdata::restore_kept_files()
@@ -309,7 +307,7 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
         "pg_ha could not copy the data of this server anew, which are half rewound",
     )
     .detail(failures.join("\n"));
-    // Who cannot be reached is waited for.
+    // Attempts on unreachable members do not count.
     rejoin.attempts += u32::from(!out_of_reach);
     advance(rejoin, Step::Rewinding)?;
     if rejoin.attempts >= MAX_ATTEMPTS || server::asked_to_end() {
@@ -325,8 +323,8 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     Ok(())
 }
 
-/// A standby that cannot follow a history must not find it either, or it would not even start: the history files of
-/// timelines after its own are fetched again when it can.
+/// Removes the history files of timelines after this server's own. A standby does not start if it finds a history that
+/// it cannot follow. The files are fetched again when it can.
 pub(crate) fn forget_foreign_timelines() -> Answer<()> {
     let Some(own) = wal::own_timeline() else {
         return Ok(());
@@ -348,8 +346,8 @@ pub(crate) fn forget_foreign_timelines() -> Answer<()> {
     remove().map_err(refused("look through", &directory))
 }
 
-/// A standby aims at the newest timeline of which there is a history. Where that is one that was only reserved, since
-/// the server was stopped in the middle of its promotion, it would look for a checkpoint there for ever.
+/// Removes the history files of timelines that were only reserved, by an interrupted promotion. A standby targets the
+/// newest timeline with a history file, and would look for a checkpoint there forever.
 pub(crate) fn forget_unused_timelines() -> Answer<()> {
     if !server::data_directory().join("standby.signal").exists() {
         return Ok(());
@@ -358,7 +356,7 @@ pub(crate) fn forget_unused_timelines() -> Answer<()> {
         .map_err(refused("look through", &server::data_directory().join("pg_wal")))
 }
 
-/// What is left once the data are those of the other history.
+/// Completes the rejoin once the data are on the source's history.
 fn finish(rejoin: &Rejoin) -> Answer<()> {
     let data = server::data_directory();
     leave_staging()?;
@@ -366,7 +364,7 @@ fn finish(rejoin: &Rejoin) -> Answer<()> {
     settings::follow(&rejoin.settings)?;
     make_standby()?;
     if rejoin.clone {
-        // Whoever was there may have been copied, and may have had less than this member once had.
+        // The backup may come from any reachable member, which may have less WAL than this member had.
         journal::note_incomplete(Incomplete::Behind)?;
     }
     journal::forget_reached()?;
@@ -375,24 +373,24 @@ fn finish(rejoin: &Rejoin) -> Answer<()> {
     Ok(())
 }
 
-/// A server whose data and state do not belong together starts as a standby, and its group says what becomes of it. It
-/// must not begin a history of its own, nor go on with an old one:
+/// Starts a server as a standby if its data and its state do not belong together, and leaves its role to the group. It
+/// must neither begin a history of its own nor continue an old one. This applies to:
 ///
-/// - a base backup that is started for the first time; `ha.node_name` says that it is meant to be a member;
-/// - a member of a group of several that has lost its state directory;
-/// - one whose data were restored from a backup, or are older than they were: a snapshot of its disk was put back. What
-///   such a member reports does not count before it has caught up, whether it was a primary or a standby.
+/// - a base backup that is started for the first time, if `ha.node_name` shows that it is meant to be a member;
+/// - a member of a larger group that has lost its state directory;
+/// - a member with stale data, restored from a backup or a disk snapshot. Its reported position does not count until it
+///   has caught up, whether it was a primary or a standby.
 pub(crate) fn adopt_new_copy() -> Answer<()> {
     let data = server::data_directory();
     let is_standby = data.join("standby.signal").exists();
     let recovers = data.join("recovery.signal").exists();
     let is_copy = data.join("backup_label").exists();
     let member = match membership::load() {
-        // The controller says so, and removes it.
+        // The controller reports this and removes the file.
         Err(state_dir::Error::Damaged { .. }) => None,
         member => member?,
     };
-    // What became of the data of another cluster, after pg_upgrade for instance, is their administrator's affair.
+    // The data of another cluster, for example after pg_upgrade, are left to the administrator.
     let of_several = |member: &membership::Membership| {
         let own = wal::system_identifier().map(|number| number.to_string());
         member.several && member.witness.is_none() && own.is_some_and(|own| member.is_of(&own))
@@ -419,7 +417,7 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
         }
         Some(_) => return Ok(()),
         None if recovers => return Ok(()),
-        // Neither base backups nor rewinds bring slots.
+        // Neither base backups nor rewinds copy slots.
         None if data.join("pg_replslot").join(REWIND_SLOT).exists() => {
             "this server was a member of a group and has lost its state"
         }
@@ -433,7 +431,7 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
     make_standby()
 }
 
-/// What this member reports does not count until it has everything again that it may have acknowledged.
+/// Marks this member as incomplete until it has all WAL again that it may have acknowledged.
 fn count_out() -> Answer<()> {
     if journal::incomplete().is_none() {
         journal::note_incomplete(Incomplete::Behind)?;
@@ -441,7 +439,7 @@ fn count_out() -> Answer<()> {
     Ok(())
 }
 
-/// Settings of a recovery to some point.
+/// The settings of point-in-time recovery.
 const TARGETS: [&str; 5] = [
     "recovery_target",
     "recovery_target_lsn",
@@ -449,7 +447,7 @@ const TARGETS: [&str; 5] = [
     "recovery_target_time",
     "recovery_target_xid",
 ];
-/// Which timeline a standby follows, and what a member has there.
+/// The setting for the timeline that a standby follows, and the value that a member needs.
 const TIMELINE: &str = "recovery_target_timeline";
 const NEWEST: &str = "latest";
 
@@ -458,7 +456,7 @@ fn set_targets() -> Vec<&'static str> {
     TARGETS.into_iter().filter(set).collect()
 }
 
-/// Whoever recovers a member to some point wants those data, and its group has others.
+/// Rejects point-in-time recovery of a member: the group would replace the data that the user wants.
 fn refuse_target() -> Answer<()> {
     let targets = set_targets();
     if targets.is_empty() {
@@ -479,9 +477,9 @@ fn refuse_target() -> Answer<()> {
     )))
 }
 
-/// A member replays all that it gets. A cluster that was once recovered to some point mostly still has the setting for it,
-/// and so have all copies of its data: a primary passes it over, but a standby would stop there, and lose what came after when
-/// it is promoted. Or it would stay on its timeline when another member is.
+/// Overrides the recovery targets of a member. They often remain from an earlier point-in-time recovery, also in copies
+/// of the data. A primary ignores them, but a standby would stop at the target and lose later commits when it is
+/// promoted, or stay on its timeline when another member is promoted.
 pub(crate) fn replay_everything() -> Answer<()> {
     let data = server::data_directory();
     if !data.join("standby.signal").exists() {
@@ -507,12 +505,12 @@ pub(crate) fn replay_everything() -> Answer<()> {
         "pg_ha: this member replays all that it gets: {} of an earlier recovery does not count",
         names.join(", ")
     ));
-    // Where it stands in another file, each reload would say that it cannot be changed.
+    // If the setting is in another file, each reload reports that it cannot be changed.
     let gone: Vec<(&str, Option<&str>)> = names.iter().map(|name| (*name, None)).collect();
     change_settings(&gone)
 }
 
-/// Whether the data have lost a checkpoint that they had, or WAL after it.
+/// Whether the data are stale: they lack a checkpoint that they had, or WAL after it.
 fn is_older() -> Answer<bool> {
     let (Some(noted), Some(found)) = (journal::reached()?, wal::checkpoint()) else {
         return Ok(false);
@@ -523,7 +521,7 @@ fn is_older() -> Answer<bool> {
     let Some(written) = noted.written else {
         return Ok(false);
     };
-    // What is older than the checkpoint's beginning may have been removed, and a promotion cuts off what was not whole.
+    // WAL before the redo position may have been removed, and a promotion discards an incomplete record.
     let is_kept = written.lsn > found.redo.0
         && wal::own_timeline().is_some_and(|timeline| timeline <= written.end().timeline);
     let directory = server::data_directory().join("pg_wal");
@@ -536,7 +534,7 @@ pub(crate) fn make_standby() -> Answer<()> {
     let data = server::data_directory();
     pgdata::write_durably(&data.join("standby.signal"), b"")
         .map_err(refused("create standby.signal in", &data))?;
-    // Where there are both, a promotion removes only one, and the next start would be another recovery.
+    // If both files exist, a promotion removes only one, and the next start would be another recovery.
     pgdata::remove_durably(&data.join("recovery.signal"))
         .map_err(refused("remove recovery.signal from", &data))
 }

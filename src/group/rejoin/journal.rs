@@ -1,5 +1,5 @@
-//! What is to be done when the server ends or starts next: small files of the state directory, each gone once its work
-//! is done.
+//! The journal: small files in the state directory with work for the next shutdown or start. Each is removed once its
+//! work is done.
 
 use std::fs::{self, File};
 use std::io::{Seek, Write};
@@ -15,19 +15,19 @@ use crate::node::state_dir::{
     Error, directory, ensure_directory, private_file, read_sealed, remove, sync_directory, write_sealed,
 };
 
-/// A wish to be started again, by one run of the postmaster alone.
+/// A restart request, valid only for one run of the postmaster.
 #[derive(Debug, Serialize, Deserialize)]
 struct Restart {
     postmaster: i32,
     started_at: i64,
 }
 
-/// Where that stands.
+/// The path of the restart request.
 pub(crate) fn restart_path() -> PathBuf {
     directory().join("restart")
 }
 
-/// The postmaster of this run shall become a new one when it ends.
+/// Requests that this run of the postmaster restart in place when it exits.
 pub(crate) fn want_restart(postmaster: i32, started_at: i64) -> Result<(), Error> {
     ensure_directory()?;
     let wish = Restart {
@@ -37,16 +37,16 @@ pub(crate) fn want_restart(postmaster: i32, started_at: i64) -> Result<(), Error
     write_json(&restart_path(), &wish)
 }
 
-/// Whether this run of the postmaster is to become a new one. The wish is fulfilled once.
+/// Consumes the restart request, and returns whether there was one for this run of the postmaster.
 pub(crate) fn take_restart(postmaster: i32, started_at: i64) -> bool {
     let path = restart_path();
     let wish: Option<Restart> = read_json(&path).ok().flatten();
     let wanted = wish.is_some_and(|wish| wish.postmaster == postmaster && wish.started_at == started_at);
-    // A wish that cannot be taken away would be fulfilled again and again.
+    // A request that cannot be removed would cause endless restarts.
     wanted && remove(&path).is_ok()
 }
 
-/// How far the data are, as far as it was noted.
+/// The last recorded position of the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reached {
     /// Of the last checkpoint.
@@ -60,9 +60,9 @@ pub(crate) struct Reached {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Written {
     pub(crate) timeline: u32,
-    /// Where it ended.
+    /// The end position.
     pub(crate) lsn: u64,
-    /// The last of it, to be told from other WAL with the same position.
+    /// Its last bytes, which distinguish it from other WAL at the same position.
     pub(crate) bytes: Vec<u8>,
 }
 
@@ -75,14 +75,14 @@ impl Written {
     }
 }
 
-/// Where that stands.
+/// The path of the recorded position.
 pub(crate) fn reached_path() -> PathBuf {
     directory().join("reached")
 }
 
-/// Notes it at [`reached_path`], and does not have it on disk when it returns: a note that is lost only means that older data
-/// are not noticed by it. The disk may still hold it up, for longer than a lease after a checkpoint: to be called in a thread
-/// of its own. It asks nothing of PostgreSQL.
+/// Writes the position to [`reached_path`] without fsync: a lost write only means that stale data may go undetected.
+/// The write can still block for longer than a lease after a checkpoint, so call this in a separate thread. It calls
+/// nothing of PostgreSQL.
 pub(crate) fn note_reached(path: &Path, reached: &Reached) -> Result<(), Error> {
     let damaged = |reason| Error::Damaged {
         path: path.to_owned(),
@@ -101,7 +101,7 @@ pub(crate) fn note_reached(path: &Path, reached: &Reached) -> Result<(), Error> 
         .map_err(Error::io("write", path))
 }
 
-/// What was noted last, as far as that has reached the disk.
+/// The last recorded position that reached the disk.
 pub(crate) fn reached() -> Result<Option<Reached>, Error> {
     match read_json(&reached_path()) {
         Err(Error::Damaged { .. }) => Ok(None),
@@ -109,17 +109,17 @@ pub(crate) fn reached() -> Result<Option<Reached>, Error> {
     }
 }
 
-/// The data are others now.
+/// Removes the position after the data were replaced.
 pub(crate) fn forget_reached() -> Result<(), Error> {
     remove(&reached_path())
 }
 
-/// Why what this member reports does not count: it may have acknowledged what its data do not have.
+/// Why this member's reported position does not count: it may have acknowledged WAL that it no longer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Incomplete {
-    /// They are of an earlier time, or another member's. What is missing can be fetched.
+    /// The data are stale, or another member's. The missing WAL can be fetched.
     Behind,
-    /// It has gone on from an earlier time as a primary, so that its WAL is no part of what the others have.
+    /// The server ran as a primary on stale data, so its WAL has diverged from the other members'.
     Parted,
 }
 
@@ -127,34 +127,34 @@ fn incomplete_path() -> PathBuf {
     directory().join("incomplete")
 }
 
-/// Notes it; durable once this returns.
+/// Stores the incomplete mark durably.
 pub(crate) fn note_incomplete(why: Incomplete) -> Result<(), Error> {
     ensure_directory()?;
     write_json(&incomplete_path(), &why)
 }
 
-/// What was noted. What cannot be read counts as the worst.
+/// Reads the incomplete mark. An unreadable one counts as the worst case.
 pub(crate) fn incomplete() -> Option<Incomplete> {
     read_json(&incomplete_path()).unwrap_or(Some(Incomplete::Parted))
 }
 
-/// It has everything again.
+/// Removes the mark once the member has caught up.
 pub(crate) fn forget_incomplete() -> Result<(), Error> {
     remove(&incomplete_path())
 }
 
-/// How far a server has come on its way to become a standby of another history.
+/// The progress of a rejoin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Step {
     /// Nothing has been changed yet.
     Planned,
-    /// The data directory is neither the old nor the new one: it must not be started before this is through.
+    /// The data directory is inconsistent, and must not be started before the rejoin is complete.
     Rewinding,
-    /// A new base backup is complete beside the old data, which go now.
+    /// A new base backup is complete, and the old data are being removed.
     Removing,
-    /// The old data are gone; the new ones take their place.
+    /// The old data are removed, and the new ones are being moved into place.
     Moving,
-    /// The data are those of the source; what is left is configuration.
+    /// The data are the source's; only the configuration remains to be done.
     Rewound,
 }
 
@@ -162,7 +162,7 @@ pub(crate) enum Step {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rejoin {
     pub(crate) step: Step,
-    /// All data anew by a base backup, rather than a rewind.
+    /// Take a new base backup instead of rewinding.
     pub(crate) clone: bool,
     /// Name of the member whose history is taken.
     pub(crate) source_name: String,
@@ -185,13 +185,13 @@ pub(crate) fn rejoin() -> Result<Option<Rejoin>, Error> {
     read_json(&rejoin_path())
 }
 
-/// Notes how far it is; durable once this returns.
+/// Stores the rejoin's progress durably.
 pub(crate) fn note_rejoin(rejoin: &Rejoin) -> Result<(), Error> {
     ensure_directory()?;
     write_json(&rejoin_path(), rejoin)
 }
 
-/// It is done, or given up before anything was changed.
+/// Removes a rejoin that is complete, or was abandoned before anything was changed.
 pub(crate) fn forget_rejoin() -> Result<(), Error> {
     remove(&rejoin_path())
 }
@@ -200,13 +200,12 @@ fn failures_path() -> PathBuf {
     directory().join("rejoin-failures")
 }
 
-/// How often in a row this server could not be mended; the next try goes further.
+/// The number of consecutive failed rejoins, by which the next attempt escalates.
 pub(crate) fn failures() -> u32 {
     read_json(&failures_path()).ok().flatten().unwrap_or(0)
 }
 
-/// Whether it is too early for the next try: each takes a restart of the server, and what is in its way may need somebody
-/// to remove it.
+/// Whether it is too early for the next attempt. Each one restarts the server, and the obstacle may need an operator.
 pub(crate) fn failed_just_now() -> bool {
     const LONGEST_SECONDS: u64 = 300;
     let pause = Duration::from_secs(LONGEST_SECONDS.min(1 << failures().min(10)));
@@ -214,23 +213,23 @@ pub(crate) fn failed_just_now() -> bool {
     last.is_ok_and(|last| last.elapsed().is_ok_and(|age| age < pause))
 }
 
-/// One more.
+/// Counts a failed rejoin.
 pub(crate) fn count_failure() -> Result<(), Error> {
     write_json(&failures_path(), &failures().saturating_add(1))
 }
 
-/// It follows again.
+/// Resets the count once the server streams again.
 pub(crate) fn forget_failures() -> Result<(), Error> {
     remove(&failures_path())
 }
 
-/// What the program prints that works on the data directory.
+/// The path of the output of the program that works on the data directory.
 fn output_path() -> PathBuf {
     directory().join("rejoin-output")
 }
 
-/// A new file for what a program prints. Each message is on disk before the program goes on, also where the disk is full:
-/// the file has its length from the beginning.
+/// Creates the file for a program's output. Each message is on disk before the program continues. The file is
+/// preallocated, so that this also works on a full disk.
 pub(crate) fn new_output() -> Result<File, Error> {
     const LENGTH: usize = 64 * 1024;
     ensure_directory()?;
@@ -248,13 +247,13 @@ pub(crate) fn new_output() -> Result<File, Error> {
     Ok(file)
 }
 
-/// What the last program printed; None where that cannot be told.
+/// The last program's output; None if it cannot be read.
 pub(crate) fn output() -> Option<String> {
     let bytes = fs::read(output_path()).ok()?;
     Some(String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
-/// Where WAL is kept that this server has given up.
+/// The directory in which diverged WAL is saved.
 pub(crate) fn discarded_wal() -> PathBuf {
     directory().join("discarded")
 }
