@@ -343,7 +343,7 @@ impl Controller {
         };
         if !membership.is_of(&server::system_identifier().to_string()) {
             return Err(format!(
-                "the state directory is that of member \"{}\" of another group: its system identifier is {}",
+                "the state directory belongs to member \"{}\" of another group, with system identifier {}",
                 membership.node_name, membership.system_identifier
             ));
         }
@@ -351,8 +351,8 @@ impl Controller {
             membership.several && !crate::pg::encoding::is_spelling_of(name, &membership.node_name)
         }) {
             return Err(format!(
-                "the state directory is that of member \"{}\", and ha.node_name says \"{name}\": if this server was copied from \
-                 that one, remove the state directory and register it as a member of its own",
+                "the state directory belongs to member \"{}\", but \"ha.node_name\" is \"{name}\"; if this server \
+                 is a copy of that member, remove the state directory and register it as a new member",
                 membership.node_name
             ));
         }
@@ -370,7 +370,7 @@ impl Controller {
         };
         // Bootstrap writes the log before the membership. An invited member that has received nothing is invited again.
         if !core.has_begun() {
-            return self.lose_state("the group's log is gone");
+            return self.lose_state("the Raft log is missing");
         }
         if let Some(state) = core.state()
             && let Some(alone) = state.members.get(&me.node).filter(|_| state.members.len() == 1)
@@ -469,12 +469,12 @@ impl Controller {
         match error {
             error if error.is_loss() => {
                 if let Err(why) = self.lose_state(&error.to_string()) {
-                    log!("pg_ha controller ends: {why}");
+                    log!("pg_ha controller: exiting after an error: {why}");
                     bgworker::exit(1)
                 }
             }
             raft::Error::Disk(_) | raft::Error::Record(_) => {
-                log!("pg_ha controller ends: {error}");
+                log!("pg_ha controller: exiting after an error: {error}");
                 bgworker::exit(1)
             }
             // The proposal came too late, or there is no leader.
@@ -508,7 +508,7 @@ impl Controller {
                 part.membership.several = several;
                 let released = if several { Ok(()) } else { settings::release() };
                 if let Err(error) = released.and_then(|()| membership::save(&part.membership)) {
-                    log!("pg_ha controller ends: {error}");
+                    log!("pg_ha controller: exiting after an error: {error}");
                     bgworker::exit(1)
                 }
             }
@@ -593,7 +593,7 @@ fn record(decided: &Applied) {
     let (kind, message) = match command {
         Command::Depose { epoch, reason, .. } => (
             "primary_deposed",
-            format!("the reign of epoch {} has ended: {reason}", epoch.number),
+            format!("the primary of epoch {} was deposed: {reason}", epoch.number),
         ),
         Command::Choose { epoch, node, .. } => (
             "primary_chosen",
@@ -612,43 +612,43 @@ fn record(decided: &Applied) {
             ),
         ),
         Command::AddLearner(member) => ("member_added", format!("member \"{}\" was added", member.name)),
-        Command::PromoteLearner(id) => ("member_votes", format!("node {} votes from now on", id.node)),
+        Command::PromoteLearner(id) => ("member_votes", format!("node {} is now a voter", id.node)),
         Command::RemoveMember(id) => ("member_removed", format!("node {} was removed", id.node)),
         Command::RenewMember(id) => (
             "member_renewed",
-            format!("node {} has lost its state and learns it anew", id.node),
+            format!("node {} has lost its state and rejoins as a learner", id.node),
         ),
         Command::SettleSync { rule, .. } => (
             "sync_changed",
             format!(
-                "commits wait for {} of {} standbys",
+                "commits wait for {} of {}",
                 rule.required,
-                rule.standbys.len()
+                pg_ha_model::text::count(rule.standbys.len(), "standby", "standbys")
             ),
         ),
         Command::SetSchedule(Some((target, at))) => (
             "switchover_scheduled",
             format!(
-                "the primary is to change at {}{}",
+                "switchover is scheduled for {}{}",
                 crate::pg::time_text(at.0),
                 target.map_or_else(String::new, |node| format!(", to node {node}"))
             ),
         ),
         Command::SetSchedule(None) => (
             "switchover_scheduled",
-            "no change of primary is planned any more".to_owned(),
+            "the scheduled switchover was canceled".to_owned(),
         ),
         Command::BeginHandover { target, .. } => (
             "switchover",
             format!(
-                "the primary is about to give its place {}",
+                "starting switchover {}",
                 target.map_or_else(
                     || "to another member".to_owned(),
                     |node| format!("to node {node}")
                 )
             ),
         ),
-        Command::CancelHandover { .. } => ("switchover", "the primary keeps its place".to_owned()),
+        Command::CancelHandover { .. } => ("switchover", "the switchover was canceled".to_owned()),
         Command::SetPaused(paused) => (
             "paused",
             format!("automatic failover is {}", if *paused { "off" } else { "on" }),

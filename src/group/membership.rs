@@ -101,7 +101,7 @@ pub(crate) fn load() -> Result<Option<Membership>, Error> {
     match found {
         Some(found) if found.format != FORMAT || found.me().is_none() => Err(Error::Damaged {
             path: member_path(),
-            reason: "its format is not known".to_owned(),
+            reason: "its format is unknown".to_owned(),
         }),
         found => Ok(found),
     }
@@ -181,7 +181,7 @@ pub(crate) fn load_log() -> Result<Vec<Vec<u8>>, Error> {
         ReadEnd::Corrupt { offset, .. } => {
             return Err(Error::Damaged {
                 path,
-                reason: format!("the record at byte {offset} is not what was written"),
+                reason: format!("the record at offset {offset} is corrupt"),
             });
         }
         _ => {}
@@ -197,7 +197,7 @@ pub(crate) fn append_log(payloads: &[Vec<u8>], begun: bool) -> Result<(), Error>
     if is_new && begun {
         return Err(Error::Damaged {
             path,
-            reason: "it has vanished".to_owned(),
+            reason: "the file is missing".to_owned(),
         });
     }
     let mut file = private_file()

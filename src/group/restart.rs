@@ -179,7 +179,7 @@ pub(crate) fn shut_down() {
     if let Some(limit) = guc::stop_timeout().filter(|_| !is_to_be_rewound)
         && let Err(error) = end_after(limit)
     {
-        pgrx::log!("pg_ha: nobody watches how long this server takes to stop: {error}");
+        pgrx::log!("pg_ha: could not start the timer for \"ha.stop_timeout\": {error}");
     }
     signal_postmaster(libc::SIGINT);
 }

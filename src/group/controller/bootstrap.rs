@@ -29,7 +29,7 @@ impl Controller {
             member,
             wal: end,
             at: PgTimestamp(crate::pg::now()),
-            reason: "the server came back with another history".to_owned(),
+            reason: "the server was restored to another timeline".to_owned(),
         })
     }
 

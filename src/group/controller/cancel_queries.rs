@@ -32,11 +32,11 @@ impl Controller {
         let what = if self.promoting.is_some() {
             "the promotion"
         } else if !wal::receiver_runs() && self.is_missed() {
-            "a standby that commits should wait for"
+            "synchronous replication"
         } else {
             return;
         };
-        log!("pg_ha controller: reads that hold up {what} are cancelled");
+        log!("pg_ha controller: canceling queries that delay {what}");
         wal::cancel_reads();
         self.held_up = None;
     }

@@ -200,9 +200,9 @@ impl Controller {
         let unknown = || {
             Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
-                format!("node {node} cannot be followed"),
+                format!("cannot follow node {node}"),
             )
-            .detail("Its connection string is not known, or cannot be read.")
+            .detail("Its connection string is unknown or invalid.")
         };
         let part = self.part.as_ref().ok_or_else(unknown)?;
         let state = part.state().ok_or_else(unknown)?;
@@ -221,20 +221,17 @@ impl Controller {
 
     fn promote(&mut self, ticket: u64, timeline: Timeline) -> Answer<()> {
         let failed = |error: std::io::Error| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_IO_ERROR,
-                "this server could not be promoted",
-            )
-            .detail(error.to_string())
+            Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not promote this server")
+                .detail(error.to_string())
         };
         let current = wal::end().timeline;
         let last = wal::last_known_timeline(current);
         if last >= timeline {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("this server cannot take timeline {timeline}"),
+                format!("cannot promote this server to timeline {timeline}"),
             )
-            .detail(format!("Timeline {last} is known here already.")));
+            .detail(format!("Timeline {last} already exists on this server.")));
         }
         // Publish the new epoch's sync rule first, so that it is in force as soon as the server is primary.
         let rule = match self.part.as_ref().and_then(Part::state).map(|state| &state.reign) {
@@ -333,7 +330,7 @@ impl Controller {
             return Ok(true);
         }
         log!(
-            "pg_ha controller: this server has WAL that is no part of \"{}\"'s history",
+            "pg_ha controller: restarting to rejoin because this server cannot follow \"{}\"",
             member.name
         );
         journal::note_rejoin(&Rejoin {
@@ -438,7 +435,7 @@ impl Controller {
             restart::shut_down();
             return;
         };
-        log!("pg_ha controller: this server is restarted by ha.restart_command");
+        log!("pg_ha controller: restarting the server with \"ha.restart_command\"");
         // A separate process group lets the command outlive the server.
         let started = std::process::Command::new("/bin/sh")
             .arg("-c")
@@ -458,7 +455,7 @@ impl Controller {
             return;
         };
         let what = match child.try_wait() {
-            Ok(Some(status)) if !status.success() => format!("it ended with {status}"),
+            Ok(Some(status)) if !status.success() => format!("the command failed with {status}"),
             Err(error) => error.to_string(),
             _ if since.elapsed() > RESTARTING => "the server was not stopped".to_owned(),
             _ => return,
@@ -469,7 +466,7 @@ impl Controller {
     fn restart_failed(&mut self, what: &str) {
         self.restarting = None;
         self.observer.stopping = false;
-        let text = format!("ha.restart_command did not restart this server: {what}");
+        let text = format!("could not restart the server with \"ha.restart_command\": {what}");
         events::record("restart_failed", Severity::Error, &text, json!({}));
         self.complain(text);
     }

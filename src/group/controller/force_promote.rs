@@ -33,28 +33,30 @@ impl Controller {
         let own = part.membership.node_name.clone();
         let refused = |message: &str| Refused::new("55000", message);
         if let Some(other) = name.filter(|name| *name != own) {
-            return Err(refused("a promotion can only be forced on the member itself")
+            return Err(refused("cannot force the promotion of another member")
                 .detail(format!("This server is node \"{own}\"."))
-                .hint(format!("Connect to node \"{other}\" and call it there.")));
+                .hint(format!(
+                    "Connect to node \"{other}\" and call ha.promote() there."
+                )));
         }
         if part.is_witness() {
-            return Err(refused("a witness cannot be promoted")
-                .detail("It has no data.")
-                .hint("Call it on a member with data."));
+            return Err(refused("cannot promote a witness")
+                .detail("A witness has no data.")
+                .hint("Call ha.promote() on a member with data."));
         }
         if let Some(why) = &part.membership.left_behind {
-            return Err(refused("this member cannot be promoted").detail(sentence(why)).hint(
-                "If the group that went on is lost as well, make this server a group of its own: stop it, remove its state \
+            return Err(refused("cannot promote this member").detail(sentence(why)).hint(
+                "If the new generation is lost as well, make this server a group of its own: stop it, remove its state \
                  directory, start it, and promote it with pg_promote().",
             ));
         }
         if !part.rules.needs_force() {
-            return Err(refused("the group has its quorum and need not be forced")
-                .detail("A majority of its members reach each other, and among them are those that have all commits.")
-                .hint("Leave out force. If the others have been lost just now, wait for some seconds."));
+            return Err(refused("cannot force a promotion while the group has a quorum")
+                .detail("A majority of the members is reachable, including those that have all commits.")
+                .hint("Omit \"force\". If the other members have only just failed, wait a few seconds."));
         }
         if !matches!(self.status.role, ServerRole::Standby | ServerRole::Primary) {
-            return Err(refused("this server cannot be promoted now")
+            return Err(refused("cannot promote this server now")
                 .detail("It has not reached a consistent state yet, or is being restarted.")
                 .hint("Try again in a moment."));
         }
@@ -65,9 +67,9 @@ impl Controller {
             self.status.end,
             "promoted by force, without a quorum",
         )
-        .map_err(|refusal| refused("this member cannot be promoted").detail(format!("{refusal}.")))?;
+        .map_err(|refusal| refused("cannot promote this member").detail(format!("{refusal}.")))?;
         let failed =
-            |error: String| Refused::new("58030", "the new generation cannot be written down").detail(error);
+            |error: String| Refused::new("58030", "could not store the new generation").detail(error);
         // No standby is left to wait for.
         settings::set_synchronous_standby_names("").map_err(|report| failed(report.message().to_owned()))?;
         restart::reload();
@@ -83,7 +85,7 @@ impl Controller {
             raft::Core::start(next.founder, membership.group).map_err(|error| failed(error.to_string()))?;
         let generation = next.epoch.generation;
         let message =
-            format!("node \"{own}\" was promoted by force and founds generation {generation}. {lost}");
+            format!("node \"{own}\" was promoted by force and starts generation {generation}. {lost}");
         pgrx::log!("pg_ha controller: {message}");
         events::record(
             "forced_promotion",
@@ -124,12 +126,12 @@ impl Controller {
         }
         let Some(member) = state.members.values().find(|member| member.name == name) else {
             return Err(
-                Refused::new("42704", format!("node \"{name}\" is no member of the group"))
+                Refused::new("42704", format!("node \"{name}\" is not a member of the group"))
                     .detail(format!(
-                        "Members that were left behind: {}.",
+                        "Members of a stale generation: {}.",
                         names(&state.detached)
                     ))
-                    .hint("Register a new member with ha.standby_create."),
+                    .hint("Register a new member with ha.standby_create()."),
             );
         };
         let id = member.id;
@@ -198,17 +200,17 @@ fn names(members: &[Member]) -> String {
 
 fn loss_in_words(loss: Loss) -> String {
     match loss {
-        Loss::Nothing => "Every commit that was acknowledged is here.".to_owned(),
+        Loss::Nothing => "This server has every acknowledged commit.".to_owned(),
         Loss::Possible { here, primary } => {
             let known = match loss.known_bytes() {
-                0 => "what the primary wrote after that is not known".to_owned(),
+                0 => "the primary may have written more".to_owned(),
                 bytes => {
                     format!(
-                        "the primary was last heard to be {bytes} bytes further, at {primary}, and may have written more"
+                        "the primary last reported {primary}, {bytes} bytes ahead, and may have written more"
                     )
                 }
             };
-            format!("Acknowledged commits may be lost: this server has everything up to {here}; {known}.")
+            format!("Acknowledged commits may be lost: this server has WAL up to {here}; {known}.")
         }
     }
 }

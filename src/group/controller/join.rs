@@ -52,8 +52,8 @@ impl Part {
         if let Some(left) = state.detached.iter().find(|member| known(&member.id)) {
             return Some(Refusal {
                 why: format!(
-                    "the group has gone on without \"{0}\", since \"{1}\" was promoted by force. To take it back: SELECT \
-                     ha.rejoin('{0}')",
+                    "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; to readmit it, \
+                     run SELECT ha.rejoin('{0}')",
                     left.name, self.membership.node_name
                 ),
                 verdict: Some(Verdict::LeftBehind),
@@ -73,7 +73,7 @@ impl Part {
 impl Controller {
     /// Checks that the packet is for this member. A server without a membership accepts the packet's invitation.
     pub(super) fn welcome(&mut self, packet: &Packet) -> Result<(), Refusal> {
-        let to = packet.addressee().ok_or("the addressee has no number")?;
+        let to = packet.addressee().ok_or("the packet has no valid addressee")?;
         if let Some(part) = &self.part {
             let name = &part.membership.node_name;
             if part.membership.group != packet.group {
@@ -125,8 +125,8 @@ impl Controller {
             // The sender will retry.
             Claim::Unclear => Err("".into()),
             Claim::Stranger => Err(format!(
-                "two servers say to be member \"{}\": one of them is a copy of the other's machine. Stop it, remove its \
-                 state directory (ha.state_directory), and make it a member of its own",
+                "two servers claim to be member \"{}\"; stop the one that is a copy, remove its state directory \
+                 (ha.state_directory), and register it as a new member",
                 packet.from_name
             )
             .into()),
@@ -138,11 +138,11 @@ impl Controller {
         let own = server::system_identifier().to_string();
         let is_groups = packet.system_identifier == own;
         if packet.to_witness && is_groups {
-            return Err("the data here are the group's: a witness is a server of its own".into());
+            return Err("this server has the group's data, but a witness must be a separate cluster".into());
         }
         if !packet.to_witness && !is_groups {
             return Err(format!(
-                "the data here are not the group's: their system identifier is {own}, the group's is {}",
+                "this server does not have the group's data: its system identifier is {own}, the group's is {}",
                 packet.system_identifier
             )
             .into());
@@ -151,7 +151,7 @@ impl Controller {
             Some(name) if crate::pg::encoding::is_spelling_of(&name, &packet.to_name) => {}
             Some(name) => {
                 return Err(format!(
-                    "this server is node \"{name}\" by its ha.node_name, not \"{}\"",
+                    "ha.node_name is \"{name}\" on this server, not \"{}\"",
                     packet.to_name
                 )
                 .into());
@@ -161,14 +161,14 @@ impl Controller {
         }
         if packet.to_witness {
             if server::in_recovery() {
-                return Err("this server is a standby: a witness is a server of its own".into());
+                return Err("this server is a standby, but a witness must be a separate cluster".into());
             }
             if !matches!(identity::on_disk(), Ok(None)) {
                 return Err("this server is a node with data of its own".into());
             }
         } else if !server::in_recovery() {
             return Err(
-                "this server is no standby: it must be a base backup that was never started as a primary"
+                "this server is not a standby; it must be a base backup that was never started as a primary"
                     .into(),
             );
         }
@@ -183,7 +183,7 @@ impl Controller {
         self.could_be(packet)?;
         let Some(invitation) = &packet.invitation else {
             return Err(Refusal {
-                why: "this server has no state of a member, or has lost it".to_owned(),
+                why: "this server has no membership state".to_owned(),
                 verdict: Some(Verdict::Stateless),
             });
         };
@@ -221,14 +221,17 @@ impl Controller {
         let core = raft::Core::start(to, packet.group).map_err(|error| error.to_string())?;
         let part = self.part(membership, to, core);
         pgrx::log!(
-            "pg_ha controller: this server is member \"{}\" ({to}) from now on",
+            "pg_ha controller: this server has joined the group as member \"{}\" ({to})",
             packet.to_name
         );
         events::record_for(
             Some(packet.to_name.clone()),
             "joined",
             Severity::Info,
-            &format!("this server is member \"{}\" from now on", packet.to_name),
+            &format!(
+                "this server has joined the group as member \"{}\"",
+                packet.to_name
+            ),
             serde_json::json!({"incarnation": to.incarnation}),
         );
         self.begin(part);
@@ -268,7 +271,7 @@ impl Controller {
             self.complain(error.to_string());
             return;
         }
-        pgrx::log!("pg_ha controller: the group has dropped member \"{name}\", which this server was");
+        pgrx::log!("pg_ha controller: this server, member \"{name}\", was dropped from the group");
         events::record_for(
             Some(name),
             "left",
@@ -282,7 +285,7 @@ impl Controller {
     /// Discards this member's damaged or incomplete state. The member never votes again in this incarnation: its group
     /// renews it, and a group of one is bootstrapped again.
     pub(super) fn lose_state(&mut self, why: &str) -> Result<Option<Part>, String> {
-        pgrx::log!("pg_ha controller: this server has lost its state as a member: {why}");
+        pgrx::log!("pg_ha controller: this server has lost its membership state: {why}");
         events::record("state_lost", Severity::Warning, why, serde_json::json!({}));
         self.lost_state = true;
         self.part = None;
@@ -303,9 +306,7 @@ impl Controller {
             return Ok(None);
         }
         // Startup finds the rewind slot and makes the server a standby.
-        pgrx::log!(
-            "pg_ha controller: this server restarts as a standby, since its group does not know it any more"
-        );
+        pgrx::log!("pg_ha controller: restarting as a standby because this server has lost its membership");
         self.restart_server(&[])
             .map(|()| None)
             .map_err(|report| report.message().to_owned())
@@ -326,7 +327,7 @@ impl Controller {
             .chain([REWIND_SLOT])
         {
             if let Err(error) = wal::drop_slot(slot) {
-                self.complain(format!("slot {slot} cannot be dropped: {error}"));
+                self.complain(format!("could not drop replication slot \"{slot}\": {error}"));
             }
         }
         if let Some(area) = shmem::area() {

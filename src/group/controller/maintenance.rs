@@ -150,7 +150,9 @@ impl Controller {
             match note.join() {
                 Ok(Ok(reached)) => self.upkeep.reached = Some(reached),
                 Ok(Err(error)) => self.complain(error.to_string()),
-                Err(_) => self.complain("it could not be noted how far the data are".to_owned()),
+                Err(_) => {
+                    self.complain("could not record the WAL position in the state directory".to_owned())
+                }
             }
         }
         let checkpoint = self.observer.checkpoint();
@@ -295,7 +297,8 @@ impl Controller {
         } else if source.is_some_and(|node| self.lacks_wal(node, since.elapsed())) {
             if self.observer.wal_gone != source {
                 log!(
-                    "pg_ha controller: WAL from {} on is needed here, and the primary has it no more: the data are copied anew",
+                    "pg_ha controller: WAL at {} has already been removed from the primary; this standby will be \
+                     re-created from a new base backup",
                     end.lsn
                 );
             }
@@ -303,7 +306,7 @@ impl Controller {
         } else if source.is_some_and(|node| self.aims_elsewhere(node))
             && due(&mut self.upkeep.restarted, RESTARTS)
         {
-            log!("pg_ha controller: the server cannot stream and is restarted");
+            log!("pg_ha controller: restarting the server because recovery targets an abandoned timeline");
             let restarted = rejoin::forget_foreign_timelines().and_then(|()| self.restart_server(&[]));
             if let Err(report) = restarted {
                 self.complain(report.message().to_owned());
@@ -360,7 +363,7 @@ impl Controller {
                 self.slots.give_up(*node);
             }
             if let Err(error) = wal::ensure_slot(&slot) {
-                trouble = Some(format!("slot {slot} cannot be made: {error}"));
+                trouble = Some(format!("could not create replication slot \"{slot}\": {error}"));
             }
             // The slot is inactive here, so it advances to the position that its member reports.
             if advancing
@@ -368,7 +371,7 @@ impl Controller {
                 && let Some(heard) = self.heard.get(node)
                 && let Err(error) = wal::advance_slot(&slot, observe::flushed(&heard.vitals))
             {
-                trouble = Some(format!("slot {slot} cannot be moved: {error}"));
+                trouble = Some(format!("could not advance replication slot \"{slot}\": {error}"));
             }
         }
         for gone in wal::standby_slots() {
@@ -376,15 +379,19 @@ impl Controller {
                 .iter()
                 .any(|node| application_name::slot_name(*node) == gone);
             if !known && let Err(error) = wal::drop_slot(&gone) {
-                trouble = Some(format!("slot {gone} cannot be dropped: {error}"));
+                trouble = Some(format!("could not drop replication slot \"{gone}\": {error}"));
             }
         }
         if state.members.len() < 2 {
             if let Err(error) = wal::drop_slot(REWIND_SLOT) {
-                trouble = Some(format!("slot {REWIND_SLOT} cannot be dropped: {error}"));
+                trouble = Some(format!(
+                    "could not drop replication slot \"{REWIND_SLOT}\": {error}"
+                ));
             }
         } else if let Err(error) = self.keep_wal_for_rewinds(advancing) {
-            trouble = Some(format!("slot {REWIND_SLOT} cannot be kept: {error}"));
+            trouble = Some(format!(
+                "could not maintain replication slot \"{REWIND_SLOT}\": {error}"
+            ));
         }
         if let Some(trouble) = trouble {
             self.complain(trouble);

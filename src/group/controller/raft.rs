@@ -17,11 +17,11 @@ const MAX_WAITING: usize = 128;
 /// An error of Raft or its storage.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("the group's state cannot be written: {0}")]
+    #[error("could not access the Raft log: {0}")]
     Disk(#[from] state_dir::Error),
     #[error(transparent)]
     Fault(#[from] Fault),
-    #[error("the file of the group's state cannot be read: {0}")]
+    #[error("could not decode the Raft log: {0}")]
     Record(#[from] pg_ha_model::wire::WireError),
 }
 

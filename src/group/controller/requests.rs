@@ -78,7 +78,7 @@ impl Requests {
         let request: Request = match serde_json::from_slice(content) {
             Ok(request) => request,
             Err(error) => {
-                let refused = Refused::new("XX000", "the request cannot be read").detail(error.to_string());
+                let refused = Refused::new("XX000", "could not decode the request").detail(error.to_string());
                 reply(taken, &Err(refused));
                 return None;
             }
@@ -96,7 +96,7 @@ impl Requests {
         if let Request::AddMember(new) = &request
             && let Err(error) = membership::remember_uid(new.node_id, &new.node_uid)
         {
-            let refused = Refused::new("58030", "the new member cannot be noted").detail(error.to_string());
+            let refused = Refused::new("58030", "could not record the new member").detail(error.to_string());
             reply(taken, &Err(refused));
             return None;
         }
@@ -159,13 +159,11 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
     if let Goal::NewReign { note, .. } = &pending.goal {
         if leaving && note.is_empty() {
             return Some(Ok(json!(
-                "the planned change of primary has begun; this server becomes a standby"
+                "the switchover has begun; this server will become a standby"
             )));
         }
         if leaving {
-            return Some(Ok(json!(format!(
-                "this server restarts and is primary then{note}"
-            ))));
+            return Some(Ok(json!(format!("this server will restart as primary{note}"))));
         }
         pending.begun |= state.handover.is_some();
         // The primary declined the switchover, or could not complete it.
@@ -176,20 +174,20 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
             && matches!(&pending.command, Some(Command::BeginHandover { epoch, .. }) if *epoch == state.epoch)
             && state.handover.is_none()
         {
-            return Some(Err(Refused::new(
-                "55000",
-                "the planned change of primary was given up",
-            )
-            .detail(state.reason.clone())
-            .hint("Look at ha.events and ha.explain_failover(), and try again.")));
+            return Some(Err(Refused::new("55000", "the switchover was canceled")
+                .detail(state.reason.clone())
+                .hint("Check ha.events and ha.explain_failover(), and try again.")));
         }
     }
     // A switchover that has begun gets more time.
     let patience = if pending.begun { PATIENCE * 3 } else { PATIENCE };
     if pending.since.elapsed() > patience {
-        return Some(Err(Refused::new("57014", "the group did not decide in time")
-            .detail("A majority of its members must reach each other.")
-            .hint("Look at ha.status.")));
+        return Some(Err(Refused::new(
+            "57014",
+            "timed out waiting for the group's decision",
+        )
+        .detail("A majority of the members must be able to reach each other.")
+        .hint("Check ha.status.")));
     }
     if let Some(Command::BeginHandover { target, .. }) = &pending.command
         && pending.proposed.is_none()
@@ -199,19 +197,19 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
             Start::Now => {}
             Start::Later => return None,
             Start::Nobody(why) => {
-                return Some(Err(Refused::new("55000", "nobody could take over")
+                return Some(Err(Refused::new("55000", "no standby can take over")
                     .detail(format!("{why}."))
                     .hint(
-                        "ha.status shows who is there, ha.explain_failover() who may be primary.",
+                        "See ha.status for the reachable members and ha.explain_failover() for the eligible ones.",
                     )));
             }
             Start::Never(why) => {
-                return Some(Err(Refused::new("55000", "the change of primary would leave subscribers behind")
+                return Some(Err(Refused::new("55000", "switchover would lose logical replication slots")
                     .detail(format!("{why}."))
                     .hint(
-                        "copied_to in ha.status_slots shows who has which slot, and the log of the standby why one is \
-                         not there. Try again on the primary, which waits longer for them, name another standby, or \
-                         drop slots that nobody reads from.",
+                        "See copied_to in ha.status_slots for the missing copies, and the standby's log for the \
+                         cause. Try again on the primary, which waits longer for them, name another standby, or \
+                        drop unused slots.",
                     )));
             }
         }
@@ -220,7 +218,7 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
         // A client that has received an error does not expect the change to happen later.
         return Some(Err(Refused::new(
             "57014",
-            "nobody waits for the group's decision any more",
+            "the session stopped waiting for the group's decision",
         )));
     }
     // A proposal forwarded to a leader that has just failed is lost. A switchover must not begin twice.
@@ -252,7 +250,7 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
                 | raft::Error::Fault(pg_ha_consensus::Fault::Damaged(_))),
             ) => {
                 // Unwritten records must not count as durable later, so a new process starts from the log file.
-                pgrx::log!("pg_ha controller ends: {error}");
+                pgrx::log!("pg_ha controller: exiting after an error: {error}");
                 crate::pg::bgworker::exit(1)
             }
             // No leader now: try again.
@@ -273,9 +271,9 @@ fn refused(refusal: &pg_ha_consensus::Refusal) -> Refused {
         Refusal::Setting(_) | Refusal::TooMuch { .. } => "22023",
         _ => "55000",
     };
-    Refused::new(sqlstate, "the group refused the change")
+    Refused::new(sqlstate, "the group rejected the change")
         .detail(format!("{refusal}."))
-        .hint("Look at ha.status and ha.config.")
+        .hint("Check ha.status and ha.config.")
 }
 
 fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
@@ -302,7 +300,7 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
             let member = state.members.get(&from.node)?;
             return (member.id.incarnation > from.incarnation).then(|| {
                 json!(format!(
-                    "node \"{}\" is a member of the group in generation {}; ha.status shows how it does",
+                    "node \"{}\" is a member of the group in generation {}; see ha.status for its progress",
                     member.name, state.epoch.generation
                 ))
             });
@@ -324,17 +322,17 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
 
 /// The error for a server that is in no group.
 pub(super) fn no_member() -> Refused {
-    Refused::new("55000", "this server is no member of a group yet")
-        .detail("Its controller knows of no group.")
+    Refused::new("55000", "this server is not a member of a group yet")
+        .detail("The controller has no group state.")
         .hint(
-            "On a primary create the node first, on a standby register it on the primary with ha.standby_create.",
+            "On a primary, create the node first. Register a standby on its primary with ha.standby_create().",
         )
 }
 
 /// Describes the scheduled switchover.
 fn planned(schedule: Option<&Schedule>, state: &GroupState) -> String {
     let Some(schedule) = schedule else {
-        return "no change of primary is planned".to_owned();
+        return "no switchover is scheduled".to_owned();
     };
     let to = schedule
         .target
@@ -344,7 +342,7 @@ fn planned(schedule: Option<&Schedule>, state: &GroupState) -> String {
             |member| format!("\"{}\"", member.name),
         );
     format!(
-        "the change of primary to {to} is planned for {}",
+        "switchover to {to} is scheduled for {}",
         pg::time_text(schedule.at.0)
     )
 }
@@ -384,7 +382,7 @@ fn begin(request: Request, core: Option<&Core>) -> Begun {
         Request::SetSetting { name, value } => match state.settings.with(&name, &value) {
             Err(error) => Begun::Done(Err(Refused::new("22023", error.to_string())
                 .detail(format!("The value given is \"{value}\"."))
-                .hint("SELECT * FROM ha.config shows the settings and what they may be."))),
+                .hint("SELECT * FROM ha.config shows the settings and their valid values."))),
             Ok(_) => {
                 let goal = Goal::Setting {
                     name: name.clone(),
@@ -499,7 +497,7 @@ fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> Be
         ("region", region) => MemberChange::Region(region.to_owned()),
         ("priority", text) => match text.parse() {
             Ok(priority) if priority <= 1000 => MemberChange::Priority(priority),
-            _ => return unreadable(option, value, "a whole number from 0 to 1000"),
+            _ => return unreadable(option, value, "an integer from 0 to 1000"),
         },
         (_, text) => {
             let on = match text {
@@ -527,10 +525,10 @@ fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> Be
 fn unreadable(option: &str, value: &str, wanted: &str) -> Begun {
     Begun::Done(Err(Refused::new(
         "22023",
-        format!("\"{value}\" is no value for option \"{option}\""),
+        format!("invalid value for option \"{option}\": \"{value}\""),
     )
     .detail("The node was not changed.")
-    .hint(format!("Give {wanted}."))))
+    .hint(format!("Specify {wanted}."))))
 }
 
 fn find(name: &str, state: &GroupState) -> Result<NodeId, Refused> {
@@ -540,7 +538,7 @@ fn find(name: &str, state: &GroupState) -> Result<NodeId, Refused> {
         .find(|member| member.name == name)
         .map(|member| member.id.node)
         .ok_or_else(|| {
-            Refused::new("42704", format!("node \"{name}\" is no member of the group"))
+            Refused::new("42704", format!("node \"{name}\" is not a member of the group"))
                 .detail(format!(
                     "Members: {}.",
                     state
@@ -569,14 +567,15 @@ fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
             "there is no standby that could become primary",
         )
         .detail("The group has no other member with data and a vote.")
-        .hint("Register one with ha.standby_create.")));
+        .hint("Register one with ha.standby_create().")));
     }
     match (target, state.confirmed()) {
-        (Some(target), Some(primary)) if target == primary => {
-            Begun::Done(Err(Refused::new("55000", "that node is primary already")
-                .detail(format!("The group is in epoch {}.", state.epoch.number))
-                .hint("Name a standby.")))
-        }
+        (Some(target), Some(primary)) if target == primary => Begun::Done(Err(Refused::new(
+            "55000",
+            "the target node is already the primary",
+        )
+        .detail(format!("The group is in epoch {}.", state.epoch.number))
+        .hint("Name a standby."))),
         (_, Some(_)) => Begun::Propose(
             Command::BeginHandover {
                 epoch: state.epoch,
@@ -589,7 +588,7 @@ fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
         ),
         (_, None) => Begun::Done(Err(Refused::new(
             "55000",
-            "the group is choosing a primary right now",
+            "cannot switch over while the group is choosing a primary",
         )
         .detail(state.reason.clone())
         .hint("Wait until ha.status shows a primary, and try again."))),

@@ -186,23 +186,20 @@ impl Controller {
     fn take_question(&mut self, bytes: &[u8], actions: &mut Vec<Action>) -> Packet {
         let packet = match Packet::decode(bytes) {
             Ok(packet) => packet,
-            Err(error) => return refusal(format!("the message cannot be read: {error}"), None),
+            Err(error) => return refusal(format!("could not decode the packet: {error}"), None),
         };
         let welcome = self.welcome(&packet).and_then(|()| self.is_one(&packet));
         if let Err(Refusal { why, verdict }) = welcome {
             // Transient rejections are not logged.
             if !why.is_empty() {
-                self.complain(format!(
-                    "a message of \"{}\" was refused: {why}",
-                    packet.from_name
-                ));
+                self.complain(format!("rejected a packet from \"{}\": {why}", packet.from_name));
             }
             return refusal(why, verdict);
         }
         self.take_in(&packet, actions);
         self.take_decisions(actions);
         let Some(from) = packet.sender() else {
-            return refusal("the sender has no number".to_owned(), None);
+            return refusal("the packet has no valid sender".to_owned(), None);
         };
         // The rules' replies to the sender, such as a lease grant, go into this response.
         let mut kept = Vec::new();
@@ -214,7 +211,7 @@ impl Controller {
         }
         *actions = kept;
         self.packet(from)
-            .unwrap_or_else(|| refusal("this server is no member".to_owned(), None))
+            .unwrap_or_else(|| refusal("this server is not a member".to_owned(), None))
     }
 
     /// Handles a response from a peer's controller.
@@ -232,7 +229,7 @@ impl Controller {
                 verdict,
                 ..
             }) => {
-                self.complain(format!("node {} refuses: {why}", id.node));
+                self.complain(format!("node {} rejected a request: {why}", id.node));
                 if let Some(peer) = self.peers.get_mut(&id.node) {
                     peer.last_error = Some(why.clone());
                 }
@@ -249,7 +246,10 @@ impl Controller {
                 "the DSN of node {} leads to \"{}\"",
                 id.node, packet.from_name
             )),
-            Err(error) => self.complain(format!("the answer of node {} cannot be read: {error}", id.node)),
+            Err(error) => self.complain(format!(
+                "could not decode the response of node {}: {error}",
+                id.node
+            )),
         }
     }
 

@@ -16,7 +16,7 @@ use pg_ha_model::group::{GroupState, MemberKind};
 use pg_ha_model::{Epoch, Lsn, NodeId};
 use pgrx::prelude::*;
 
-use super::transport::packet::{Copies as Told, Offer, Piece, Slot, from_hex, to_hex};
+use super::transport::packet::{Copies, Offer, Piece, Slot, from_hex, to_hex};
 use super::{Controller, Part};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::slot_sync::state;
@@ -65,7 +65,7 @@ pub(super) struct Slots {
     /// When each member was last sent a report.
     spoken: BTreeMap<NodeId, Instant>,
     /// Each member's last report on its copies.
-    members: BTreeMap<NodeId, Told>,
+    members: BTreeMap<NodeId, Copies>,
     /// The catalog xmin retained here for each member.
     guarded: BTreeMap<NodeId, u32>,
     /// On a standby: the names of the primary's slots, once they are known.
@@ -97,7 +97,7 @@ impl Slots {
 
     /// Releases the catalog rows of a member that has lost its WAL and will be re-cloned.
     pub(super) fn give_up(&mut self, member: NodeId) {
-        self.members.insert(member, Told::default());
+        self.members.insert(member, Copies::default());
     }
 
     /// Discards offers from another epoch: their positions may lie after the fork, where the next primary writes
@@ -124,7 +124,7 @@ impl Slots {
     /// Logs once why a slot is not copied.
     fn complain(&mut self, name: &str, why: String) {
         if self.complaints.get(name) != Some(&why) {
-            let text = format!("slot \"{name}\" cannot be kept on this standby: {why}");
+            let text = format!("could not synchronize replication slot \"{name}\" to this standby: {why}");
             log!("pg_ha controller: {text}");
             events::record(
                 "slot_not_copied",
@@ -182,7 +182,7 @@ fn native_runs() -> bool {
 
 impl Controller {
     /// The slot reports for a member, if they are due.
-    pub(super) fn slot_news(&mut self, to: NodeId) -> (Option<Offer>, Option<Told>, Option<Piece>) {
+    pub(super) fn slot_news(&mut self, to: NodeId) -> (Option<Offer>, Option<Copies>, Option<Piece>) {
         let slots = &mut self.slots;
         let asked = slots.members.get_mut(&to).and_then(|told| told.wants.take());
         let piece = asked.map(|(lsn, offset)| {
@@ -217,7 +217,7 @@ impl Controller {
             Some(fetching) => Some((fetching.lsn.0, fetching.bytes.len() as u64)),
             None => slots.wanted_snapshot().map(|lsn| (lsn.0, 0)),
         };
-        let told = Told {
+        let told = Copies {
             needs: slots.needs(),
             names: slots
                 .local
@@ -237,7 +237,7 @@ impl Controller {
         &mut self,
         from: NodeId,
         offer: Option<&Offer>,
-        told: Option<&Told>,
+        told: Option<&Copies>,
         piece: Option<&Piece>,
     ) {
         if let Some(told) = told {
@@ -338,7 +338,7 @@ impl Controller {
         // Retain the rows before reading the slots, so that the offered positions are protected.
         if let Err(error) = self.guard_copies() {
             self.complain(format!(
-                "catalog rows cannot be kept for standbys' slots: {error}"
+                "could not retain catalog rows for the standbys' slots: {error}"
             ));
         }
         self.slots.local = logical::logical_slots();
@@ -348,7 +348,7 @@ impl Controller {
             self.follow_primary()
         };
         if let Err(error) = done {
-            self.complain(format!("logical slots cannot be copied: {error}"));
+            self.complain(format!("could not synchronize logical slots: {error}"));
         }
         self.show_copies();
     }
@@ -413,7 +413,7 @@ impl Controller {
         }
         if beyond {
             return Err(format!(
-                "there are more than {MAX_SLOTS}; the others do not survive a failover"
+                "only {MAX_SLOTS} slots are copied; the others will not survive a failover"
             ));
         }
         Ok(())
@@ -466,7 +466,7 @@ impl Controller {
         let mut lacks_wal = false;
         for name in slots.waiting.keys().cloned().collect::<Vec<_>>() {
             if foreign.contains(&name) {
-                slots.complain(&name, "there is another slot of that name here".to_owned());
+                slots.complain(&name, "another slot with that name already exists".to_owned());
                 slots.waiting.remove(&name);
                 continue;
             }
@@ -527,7 +527,10 @@ impl Controller {
             .filter(|slot| ours.contains(&slot.name))
         {
             if let Err(error) = logical::discard(slot) {
-                self.complain(format!("slot {} cannot be dropped: {error}", slot.name));
+                self.complain(format!(
+                    "could not drop replication slot \"{}\": {error}",
+                    slot.name
+                ));
             }
         }
     }
@@ -541,7 +544,7 @@ impl Controller {
             .iter()
             .flatten()
             .map(|slot| {
-                let has = |told: &&Told| told.names.contains(&slot.name);
+                let has = |told: &&Copies| told.names.contains(&slot.name);
                 let members = slots.members.iter().filter(|(_, told)| has(told));
                 (slot.name.as_str(), members.map(|(node, _)| *node).collect())
             })
@@ -593,7 +596,7 @@ impl Slots {
         let complete = || match snapshot {
             Some(lsn) if !snapshots::exists(lsn) => match self.fetched.get(&lsn) {
                 Some(bytes) => snapshots::write(lsn, bytes).map_err(|error| error.to_string()),
-                None => Err("the snapshot of its beginning was removed meanwhile".to_owned()),
+                None => Err("its initial snapshot was removed".to_owned()),
             },
             _ => Ok(()),
         };
@@ -606,7 +609,7 @@ impl Slots {
             Step::Make => logical::make(&theirs, marked, || {
                 if !snapshots::has_wal(theirs.place.restart) {
                     lacks_wal = true;
-                    return Err("the WAL that it begins with is not here any more".to_owned());
+                    return Err("the WAL at its restart position was removed".to_owned());
                 }
                 complete()
             }),

@@ -113,7 +113,8 @@ impl Controller {
         self.streams.reported.insert(node, Instant::now());
         let slot = application_name::slot_name(node);
         let message = format!(
-            "terminated walsender {pid} on replication slot \"{slot}\" because its client is not the running member \"{name}\""
+            "terminated walsender {pid} on replication slot \"{slot}\" because its client is not the running member \
+             \"{name}\""
         );
         pgrx::log!("pg_ha controller: {message}");
         let details = serde_json::json!({"slot_name": slot});

@@ -23,7 +23,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Stores the names of a rule. They are in force when [`Names::in_force`] says so.
+    /// Stores the names of a rule. They are in force when [`Self::in_force`] says so.
     pub(super) fn publish(&mut self, state: &GroupState, rule: &SyncRule) -> Answer<()> {
         let text = application_name::synchronous_names(state, rule);
         self.published = Some(rule.clone());

@@ -70,7 +70,7 @@ pub(super) fn keep(fork: Option<WalEnd>) {
         Ok(kept) if kept.files == 0 && kept.left_out == 0 => return,
         Ok(kept) => {
             let mut message = format!(
-                "WAL that this server gives up is kept from {} on timeline {} on: {} MB in \"{}\"",
+                "saved diverged WAL from {} on timeline {}: {} MB in \"{}\"",
                 from.lsn,
                 from.timeline,
                 kept.bytes >> 20,
@@ -80,7 +80,7 @@ pub(super) fn keep(fork: Option<WalEnd>) {
             if kept.left_out > 0 {
                 severity = Severity::Warning;
                 message.push_str(&format!(
-                    "; ha.discarded_wal_max_size left no room for the {} MB after that",
+                    "; the remaining {} MB exceeded \"ha.discarded_wal_max_size\"",
                     kept.left_out >> 20
                 ));
             }
@@ -100,7 +100,7 @@ pub(super) fn keep(fork: Option<WalEnd>) {
         Err(error) => (
             Severity::Warning,
             format!(
-                "WAL that this server gives up, from {} on timeline {} on, could not be kept: {error}",
+                "could not save diverged WAL from {} on timeline {}: {error}",
                 from.lsn, from.timeline
             ),
             json!({ "timeline": from.timeline.0, "position": from.lsn.to_string() }),

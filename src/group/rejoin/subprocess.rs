@@ -13,7 +13,7 @@ use crate::pg::subprocess;
 const MAX_OUTPUT_BYTES: usize = 1500;
 /// Between two polls of a running program.
 const LOOK: Duration = Duration::from_millis(20);
-const STOPPED: &str = "ended, since the server was asked to stop";
+const STOPPED: &str = "terminated because the server was asked to stop";
 
 /// Whether a program failed for a transient reason: its source was unreachable or not ready, it could not be started,
 /// or the server was asked to stop.
@@ -64,7 +64,7 @@ pub(super) fn run(
         startup_status::pause(LOOK);
         ended = child
             .try_wait()
-            .map_err(|error| format!("{name} was lost: {error}"))?;
+            .map_err(|error| format!("could not wait for {name}: {error}"))?;
         if ended.is_none() && !attend() {
             let _ended_already = child.kill();
             let _status = child.wait();

@@ -90,7 +90,7 @@ fn half_rewound(stage: &Stage) -> Result<()> {
             old.kill_server()?;
             old.start()
         })?;
-        let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 'this server is made anew%'";
+        let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
         let first = trial.cluster.node(1)?;
         ensure!(
             first.number(&trial.cluster.database, copied)? == 1,
@@ -131,7 +131,7 @@ fn without_room(stage: &Stage) -> Result<()> {
         old.start()?;
         let said = old.log_since(log)?;
         ensure!(
-            said.contains("there is no room for a copy"),
+            said.contains("not enough space for a new base backup"),
             "there was room:\n{said}"
         );
         Ok(())
@@ -237,7 +237,7 @@ pub(crate) fn kept_wal_is_readable(node: &Node, database: &str) -> Result<()> {
         node.text(
             database,
             &format!(
-                "SELECT details->>'{name}' FROM ha.events WHERE message LIKE 'WAL that this server gives up is kept%' \
+                "SELECT details->>'{name}' FROM ha.events WHERE message LIKE 'saved diverged WAL%' \
                  ORDER BY at DESC LIMIT 1"
             ),
         )

@@ -126,7 +126,7 @@ fn witness(stage: &Stage) -> Result<()> {
     third.exec("postgres", "CREATE EXTENSION pg_ha")?;
     primary.exec(database, &create)?;
     wait_witness(&cluster, "running")?;
-    wait_event(primary, database, "node 3 votes from now on")?;
+    wait_event(primary, database, "node 3 is now a voter")?;
 
     // It is there, and the primary goes.
     let writer = Writer::start(&cluster);
@@ -202,7 +202,7 @@ fn forced(stage: &Stage) -> Result<()> {
     let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let promote = "SELECT ha.promote('n2', force => true)";
-    ensure!(refusal(two, database, promote)?.contains("has its quorum"));
+    ensure!(refusal(two, database, promote)?.contains("has a quorum"));
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
     wait::until("n2 has the row", PATIENCE, || {
         let seen = two.text(database, SUM)?;
@@ -283,7 +283,7 @@ fn forced_primary(stage: &Stage) -> Result<()> {
     two.kill_server()?;
     let answer = force(&cluster, one)?;
     ensure!(
-        answer.contains("generation 2") && answer.contains("Every commit that was acknowledged is here"),
+        answer.contains("generation 2") && answer.contains("This server has every acknowledged commit"),
         "the answer was {answer}"
     );
     wait::until("n1 accepts writes alone", PATIENCE, || {

@@ -156,7 +156,7 @@ fn recovered_to_a_point(cluster: &Cluster, node: &Node) -> Result<()> {
     })?;
     let logged = node.log_since(position)?;
     for words in [
-        "a member of a group cannot be recovered to some point in time",
+        "cannot perform point-in-time recovery on a member of a group",
         "recovery_target is set",
         "remove the state directory",
     ] {
@@ -192,7 +192,7 @@ fn clone(stage: &Stage) -> Result<()> {
     clone.start()?;
     wait::until("the group tells of the clone", PATIENCE, || {
         let logged = primary.log_since(position)?;
-        let told = logged.contains(&format!("two servers say to be member \"{}\"", two.name));
+        let told = logged.contains(&format!("two servers claim to be member \"{}\"", two.name));
         Ok(Probe::when(told, "the log of the primary says nothing of it"))
     })?;
     clone.stop(Stop::Fast)?;
@@ -208,7 +208,7 @@ fn clone(stage: &Stage) -> Result<()> {
     })?;
     let logged = clone.log_since(position)?;
     ensure!(
-        logged.contains("if this server was copied from that one, remove the state directory"),
+        logged.contains("if this server is a copy of that member, remove the state directory"),
         "the log of the clone does not tell what to do: {logged}"
     );
     group::wait_whole(&cluster)

@@ -179,7 +179,7 @@ fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
     })?;
     let answer = two.text(database, "SELECT ha.promote(force => true)")?;
     ensure!(
-        answer.contains("Every commit that was acknowledged is here"),
+        answer.contains("This server has every acknowledged commit"),
         "the answer was {answer}"
     );
     wait::until("n2 accepts writes", PATIENCE, || {

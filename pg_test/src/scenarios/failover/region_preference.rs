@@ -37,7 +37,7 @@ fn regions(stage: &Stage) -> Result<()> {
     next.exec(database, "SELECT ha.switchover('n2', now() + interval '3 s')")?;
     let answer = next.text(database, "SELECT ha.switchover(at => 'infinity')")?;
     ensure!(
-        answer.contains("no change of primary is planned"),
+        answer.contains("no switchover is scheduled"),
         "the answer was {answer}"
     );
     wait::holds("n3 stays primary", std::time::Duration::from_secs(5), || {

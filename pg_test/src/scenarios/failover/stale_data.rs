@@ -176,7 +176,7 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
     wait::until("it was copied anew", PATIENCE, || {
         let copied = away.number(
             database,
-            "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE '%made anew%'",
+            "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE 're-creating this server%'",
         )?;
         Ok(Probe::when(copied > 0, "it was not"))
     })?;
@@ -220,7 +220,7 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     group::other_primary(&cluster, one)?;
     one.start()?;
     group::wait_whole(&cluster)?;
-    let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 'this server is made anew%'";
+    let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
     ensure!(one.number(database, copied)? == 1, "n1 was not copied anew, once");
     kept_wal_is_readable(one, database)?;
     ensure!(data.is_symlink(), "the WAL is in the data directory now");
@@ -263,7 +263,7 @@ fn wrong_server(stage: &Stage) -> Result<()> {
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     group::join(&cluster, cluster.node(2)?)?;
     group::join(&cluster, three)?;
-    wait_told(one, &cluster, "n3", "is node \"nx\" by its ha.node_name")?;
+    wait_told(one, &cluster, "n3", "ha.node_name is \"nx\" on this server")?;
 
     // A server with data of its own.
     let apart = stage.cluster(Plan::nodes(1))?;
@@ -276,7 +276,7 @@ fn wrong_server(stage: &Stage) -> Result<()> {
             literal(&other.dsn("postgres"))
         ),
     )?;
-    wait_told(one, &cluster, "n4", "their system identifier is")?;
+    wait_told(one, &cluster, "n4", "its system identifier is")?;
     one.exec(database, "SELECT ha.node_drop('n4')")?;
 
     // Under its right name it is taken in.

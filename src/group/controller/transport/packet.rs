@@ -205,7 +205,7 @@ impl Packet {
         let packet: Packet = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if packet.version != VERSION {
             return Err(format!(
-                "its form is version {}, this server speaks version {VERSION}",
+                "its format version is {}, but this server supports version {VERSION}",
                 packet.version
             ));
         }
