@@ -78,7 +78,7 @@ pub(crate) fn run_pending() -> Answer<()> {
             Step::Moving => {
                 CLONE
                     .install()
-                    .map_err(refused("fill", &server::data_directory()))?;
+                    .map_err(refused("move the base backup into", &server::data_directory()))?;
                 advance(&mut rejoin, Step::Rewound)?;
             }
             Step::Rewound => {
@@ -86,10 +86,10 @@ pub(crate) fn run_pending() -> Answer<()> {
                 restart::become_new_server();
                 return Err(Report::new(
                     Code::ERRCODE_SYSTEM_ERROR,
-                    "pg_ha could not start the server again after rewinding it",
+                    "pg_ha: could not restart the server after its rejoin",
                 )
                 .detail(io::Error::last_os_error().to_string())
-                .hint("Start the server once more."));
+                .hint("Start the server again."));
             }
         }
     }
@@ -155,7 +155,7 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
             Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
-                    "pg_ha: this server cannot be rewound to follow \"{}\"",
+                    "pg_ha: cannot rewind this server to follow \"{}\"",
                     rejoin.source_name
                 ),
             )
@@ -185,7 +185,7 @@ fn made_anew(source: &str, output: &str) {
     events::record(
         "rejoin",
         Severity::Info,
-        &format!("this server is made anew from \"{source}\""),
+        &format!("re-creating this server from a base backup of \"{source}\""),
         json!({ "output": output }),
     );
 }
@@ -215,7 +215,7 @@ fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
     Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!(
-            "pg_ha: {what} to follow \"{}\" is not possible now",
+            "pg_ha: could not start {what} to follow \"{}\"",
             rejoin.source_name
         ),
     )
@@ -224,7 +224,7 @@ fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
     events::record(
         "rejoin",
         Severity::Warning,
-        &format!("{what} to follow \"{}\" could not be begun", rejoin.source_name),
+        &format!("could not start {what} to follow \"{}\"", rejoin.source_name),
         json!({ "output": output }),
     );
     Ok(false)
@@ -245,7 +245,7 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
             Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
-                    "pg_ha: rewinding this server to follow \"{}\" failed",
+                    "pg_ha: could not rewind this server to follow \"{}\"",
                     rejoin.source_name
                 ),
             )
@@ -272,7 +272,7 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
         rejoin.attempts = 0;
         advance(rejoin, Step::Rewinding)?;
         let message = format!(
-            "rewinding this server to follow \"{}\" was interrupted: all data are copied anew",
+            "rewinding this server to follow \"{}\" was interrupted; taking a new base backup",
             rejoin.source_name
         );
         log(&format!("pg_ha: {message}"));
@@ -285,9 +285,7 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     for (name, dsn) in &sources {
         let mut copied = basebackup::take_backup(dsn);
         if copied.as_ref().is_err_and(|output| output.contains(NO_SPACE)) {
-            log(
-                "pg_ha: there is no room for a copy beside the data, which are of no use any more: they are removed first",
-            );
+            log("pg_ha: not enough space for a new base backup; removing the unusable data first");
             basebackup::make_room().map_err(refused("empty", &server::data_directory()))?;
             copied = basebackup::take_backup(dsn);
         }
@@ -304,20 +302,23 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     }
     let failed = Report::new(
         Code::ERRCODE_DATA_CORRUPTED,
-        "pg_ha could not copy the data of this server anew, which are half rewound",
+        "pg_ha: could not take a new base backup after an incomplete rewind",
     )
-    .detail(failures.join("\n"));
+    .detail(format!(
+        "The data directory is partially rewound and cannot be used.\n{}",
+        failures.join("\n")
+    ));
     // Attempts on unreachable members do not count.
     rejoin.attempts += u32::from(!out_of_reach);
     advance(rejoin, Step::Rewinding)?;
     if rejoin.attempts >= MAX_ATTEMPTS || server::asked_to_end() {
         return Err(failed.hint(
-            "The data directory cannot be used as it is. Start the server again to go on, or replace the data \
-             directory by a new base backup and remove the file \"rejoin\" from the state directory.",
+            "Start the server again to retry, or replace the data directory with a new base backup and remove the \
+             file \"rejoin\" from the state directory.",
         ));
     }
     failed
-        .hint("It is tried again until one of the members can be reached.")
+        .hint("The backup is retried until a member can be reached.")
         .log();
     startup_status::pause(if out_of_reach { LONG_PAUSE } else { PAUSE });
     Ok(())
@@ -343,7 +344,7 @@ pub(crate) fn forget_foreign_timelines() -> Answer<()> {
         }
         fs::File::open(&directory)?.sync_all()
     };
-    remove().map_err(refused("look through", &directory))
+    remove().map_err(refused("remove timeline history files from", &directory))
 }
 
 /// Removes the history files of timelines that were only reserved, by an interrupted promotion. A standby targets the
@@ -352,8 +353,10 @@ pub(crate) fn forget_unused_timelines() -> Answer<()> {
     if !server::data_directory().join("standby.signal").exists() {
         return Ok(());
     }
-    wal::forget_reserved_timelines()
-        .map_err(refused("look through", &server::data_directory().join("pg_wal")))
+    wal::forget_reserved_timelines().map_err(refused(
+        "remove timeline history files from",
+        &server::data_directory().join("pg_wal"),
+    ))
 }
 
 /// Completes the rejoin once the data are on the source's history.
@@ -398,7 +401,7 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
     let what = match member {
         Some(member) if is_standby => {
             if of_several(&member) && is_older()? {
-                log("pg_ha: the data of this member are older than they were");
+                log("pg_ha: the data directory of this member was reverted to an earlier state");
                 count_out()?;
             }
             return Ok(());
@@ -413,7 +416,7 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
         }
         Some(member) if of_several(&member) && is_older()? => {
             count_out()?;
-            "the data of this member are older than they were"
+            "the data directory of this member was reverted to an earlier state"
         }
         Some(_) => return Ok(()),
         None if recovers => return Ok(()),
@@ -426,7 +429,7 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
         }
         None => return Ok(()),
     };
-    log(&format!("pg_ha: {what}, and starts as a standby"));
+    log(&format!("pg_ha: {what}; starting as a standby"));
     settings::detach()?;
     make_standby()
 }
@@ -464,15 +467,15 @@ fn refuse_target() -> Answer<()> {
     }
     Err(Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "pg_ha: a member of a group cannot be recovered to some point in time",
+        "pg_ha: cannot perform point-in-time recovery on a member of a group",
     )
     .detail(format!(
-        "There is a recovery.signal, {} is set, and the state directory is that of a member of a group of several.",
+        "File \"recovery.signal\" exists, {} is set, and the state directory belongs to a group with other members.",
         targets.join(", ")
     ))
     .hint(format!(
-        "To take this server back into its group, remove the setting: it gets all that the others have. To recover these \
-         data as a server of its own, take ha.node_name out of the configuration and remove the state directory \"{}\".",
+        "To return this server to its group and replay all WAL, remove the setting. To recover it as a separate \
+         server, unset ha.node_name and remove the state directory \"{}\".",
         state_dir::directory().display()
     )))
 }
@@ -502,7 +505,7 @@ pub(crate) fn replay_everything() -> Answer<()> {
     }
     let names: Vec<&str> = wrong.iter().map(|(name, _)| *name).collect();
     log(&format!(
-        "pg_ha: this member replays all that it gets: {} of an earlier recovery does not count",
+        "pg_ha: ignoring {} from an earlier recovery because a member must replay all WAL",
         names.join(", ")
     ));
     // If the setting is in another file, each reload reports that it cannot be changed.

@@ -173,7 +173,7 @@ fn rejoin(stage: &Stage) -> Result<()> {
 fn source_dies(trial: &Trial<'_>) -> Result<()> {
     trial.writer.wait_for_more(50)?;
     let first = trial.primary()?;
-    let copies = "SELECT count(*) FROM ha.events WHERE message LIKE 'this server is made anew%'";
+    let copies = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
     let before = first.number(&trial.cluster.database, copies)?;
     diverge(first)?;
     let second = group::other_primary(&trial.cluster, first)?;

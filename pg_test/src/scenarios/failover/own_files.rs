@@ -94,7 +94,7 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     old.launch()?;
     old.wait_accepting()?;
     group::wait_whole(&cluster)?;
-    let recloned = old.log_since(0)?.contains("cannot be rewound");
+    let recloned = old.log_since(0)?.contains("cannot rewind this server");
     let can_rewind = method == Method::Rewind || old.text(database, "SHOW data_checksums")? == "on";
     ensure!(recloned != can_rewind, "the other method was used");
 
