@@ -1,13 +1,13 @@
 //! The supervisor: one per server, started by the postmaster once recovery is over, started again a second after it
 //! ends.
 //!
-//! It waits until this server has an identity, connects to the identity's database, publishes who this node is and
-//! which nodes it knows, and keeps a receiver running for every enabled subscription (which starts its own applier),
-//! with a growing delay while one keeps failing. `ha.*` functions that change the catalogs wake it at their commit.
-//! It waits for nothing but its latch and,
-//! reading the catalogs, for whoever has locked them. When the identity ends it exits, since a worker cannot leave a database
-//! otherwise, and its successor waits anew. If it crashes, the server starts everything again; nothing of it is
-//! state.
+//! It waits until this server has an identity, connects to the identity's database, and publishes the local node and
+//! the known nodes. It keeps a receiver (which starts its own applier) running for every enabled subscription, with a
+//! growing delay while one keeps failing. `ha.*` functions that change the catalogs wake it at their commit.
+//!
+//! It blocks only on its latch and on catalog locks. When the identity is removed it exits, since a worker cannot leave
+//! a database otherwise, and its successor waits for a new one. If it crashes, the server restarts everything; it holds
+//! no state that must survive.
 
 mod announce_members;
 pub(crate) mod cleanup_worker;
@@ -39,38 +39,38 @@ use crate::node::identity::{self, Identity};
 use crate::pg::{bgworker, latch, spi};
 use crate::shmem::{self, Status, layout, subscription, tombstone_hints, watermarks};
 
-/// Longest time between two looks at everything.
+/// Longest time between two iterations.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Time between two tries to undo what ended subscriptions left on other nodes.
+/// Time between two attempts at the pending cleanup on other nodes.
 const CLEANING: Duration = Duration::from_secs(15);
 
-/// Shortest time between two starts of the process that lets rows return.
+/// Shortest time between two starts of the unpark worker.
 const RETURNING: Duration = Duration::from_millis(100);
 
-/// Time between two purges of what is older than the conflict horizon.
+/// Time between two purges of `ha.row_versions`.
 const PURGE: Duration = Duration::from_secs(60);
-/// and while there is more of that than one batch.
+/// The same while more than one batch is left.
 const MORE: Duration = Duration::from_millis(100);
 
 /// A worker that ran for so long was not failing: its next failure starts with the shortest delay again.
 const HEALTHY: Duration = Duration::from_secs(30);
 
-/// What the supervisor remembers of one subscription.
+/// The supervisor's state for one subscription.
 struct Kept {
     place: usize,
     backoff: Backoff,
     started: Option<Instant>,
     next_start: Instant,
-    /// What the workers were started with; a change of it restarts them.
+    /// The configuration that the workers were started with; a change restarts them.
     fingerprint: String,
-    /// The transaction that they know is to be passed over.
+    /// The skip LSN that the workers know of.
     skip_lsn: Option<u64>,
 }
 
 impl Kept {
-    /// Takes a place in shared memory for a new subscription. None when all are taken; `ha.sub_create` refuses more
-    /// subscriptions than there are places.
+    /// Claims a shared memory entry for a new subscription. None when all are taken; `ha.sub_create` rejects more
+    /// subscriptions than there are entries.
     fn claim(subscription: &PlannedSubscription) -> Option<Kept> {
         let place = subscription::claim(
             subscription.id,
@@ -137,7 +137,7 @@ pub(crate) fn run() {
                     }
                     row_memory.plan(&found.nodes, &found.subscriptions);
                     if area.catalog_generation.load(Acquire) != current {
-                        // Somebody else's changes may come here since.
+                        // The catalogs changed again: changes from more origins may now arrive here.
                         shmem::tombstone_hints::want_all_for_now();
                     }
                     planned = found.subscriptions;
@@ -151,7 +151,7 @@ pub(crate) fn run() {
                     give_up(area, current);
                 }
                 Err(error) => {
-                    // Somebody may hold a lock on the catalogs. What runs goes on; look again soon.
+                    // The catalogs may be locked. Running workers continue; try again soon.
                     if complained != error {
                         log!("pg_ha cannot read its catalogs: {error}");
                         complained = error;
@@ -159,7 +159,7 @@ pub(crate) fn run() {
                 }
             }
         }
-        // Before anything is applied: from what may be refused for it.
+        // Before anything is applied, load the times of force-pruned tombstones: older changes must be rejected.
         if generation.is_some()
             && let Err(error) = row_memory.learn_forgotten()
         {
@@ -213,7 +213,7 @@ pub(crate) fn run() {
             purge_next = Instant::now() + pause;
         }
         let next = next.min(purge_next.saturating_duration_since(Instant::now()));
-        // Until the catalogs could be read, look more often.
+        // Until the catalogs could be read, poll more often.
         latch::wait(if generation.is_none() {
             next.min(Duration::from_secs(1))
         } else {
@@ -228,7 +228,7 @@ fn forget(_: usize) {
     }
 }
 
-/// Waits until there is an identity, and one that has not been found to be nobody's since the catalogs last changed.
+/// Waits until there is an identity that has not been found invalid since the catalogs last changed.
 fn wait_for_identity(area: &layout::Area) -> Identity {
     let mut complained = String::new();
     loop {
@@ -250,7 +250,7 @@ fn wait_for_identity(area: &layout::Area) -> Identity {
     }
 }
 
-/// Tells subscribers of the sequences that are used. One that somebody has locked is looked at the next time.
+/// Announces the sequences that have advanced. A locked sequence is checked again the next time.
 fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut String) {
     for relation in published {
         let told = bgworker::with_setting(c"lock_timeout", c"100ms", || {
@@ -265,15 +265,15 @@ fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut String) {
     }
 }
 
-/// What the catalogs say.
+/// The supervisor's copy of the catalogs.
 struct Seen {
     nodes: Vec<KnownNode>,
     subscriptions: Vec<PlannedSubscription>,
-    /// Of each subscription with a quarantine the commit time of the oldest transaction there.
+    /// For each subscription with quarantined transactions, the commit time of the oldest.
     quarantined: Vec<(i32, i64)>,
     /// The tables whose copy is due.
     pending: Vec<PendingTable>,
-    /// The sequences that subscribers are told of.
+    /// The sequences in replication sets.
     sequences: Vec<pg_sys::Oid>,
 }
 
@@ -308,7 +308,7 @@ fn publish(identity: &Identity, nodes: &[KnownNode]) {
         .take((guc::max_nodes().max(1) as usize).min(layout::MAX_NODES))
         .map(layout::NodeView::new)
         .collect();
-    // Before who we are: streams that start want to know both.
+    // Before the local node is published: a stream that starts needs both.
     shmem::publish_nodes(&views);
     clock::meets_others(nodes.iter().any(|node| node.group_name != identity.group_name));
     if let Some(area) = shmem::area() {
@@ -328,7 +328,7 @@ fn publish(identity: &Identity, nodes: &[KnownNode]) {
     }
 }
 
-/// Ends the supervisor because the identity is nobody's (any more).
+/// Exits because the identity does not belong to a known node.
 fn give_up(area: &layout::Area, generation: u64) -> ! {
     // Not a node, and not to be tried again before the catalogs change.
     area.local.write(|local| local.node_id = u32::MAX);
@@ -347,7 +347,7 @@ fn stop_everything(area: &layout::Area) {
     }
 }
 
-/// Brings the workers in line with the plan; returns how long nothing will have to be done.
+/// Starts and stops workers to match the catalog; returns the time until the next check.
 fn supervise(
     area: &layout::Area,
     planned: &[PlannedSubscription],
@@ -368,7 +368,7 @@ fn supervise(
     next
 }
 
-/// Ends the workers of subscriptions that are no longer there, and gives their places back once they are gone.
+/// Stops the workers of dropped subscriptions, and releases their shared memory entries once the workers are gone.
 fn drop_unplanned(area: &layout::Area, planned: &[PlannedSubscription], kept: &mut HashMap<i32, Kept>) {
     for (index, place) in area.subscriptions.iter().enumerate() {
         let id = place.id.load(Acquire);
@@ -392,7 +392,7 @@ fn backoff() -> Backoff {
     )
 }
 
-/// What restarts the workers when it changes.
+/// The configuration whose change restarts the workers.
 fn fingerprint(subscription: &PlannedSubscription) -> String {
     let options = &subscription.options;
     format!(
@@ -412,14 +412,14 @@ fn fingerprint(subscription: &PlannedSubscription) -> String {
 fn tend(place: &layout::Subscription, subscription: &PlannedSubscription, kept: &mut Kept) -> Duration {
     let now = Instant::now();
     let print = fingerprint(subscription);
-    // The applier takes it out by itself once the transaction is passed over.
+    // The applier clears the skip LSN itself once it has skipped the transaction.
     let skip = subscription.skip_lsn != kept.skip_lsn && subscription.skip_lsn.is_some();
     kept.skip_lsn = subscription.skip_lsn;
     if kept.fingerprint != print || skip {
         kept.fingerprint = print;
         kept.backoff = backoff();
         kept.next_start = now;
-        // Copies go on: what they bring does not depend on what else the stream carries.
+        // Table copies continue: their contents do not depend on what else the stream carries.
         place.wake_stream_to_end();
     }
     if !subscription.enabled {
@@ -460,7 +460,7 @@ fn tend(place: &layout::Subscription, subscription: &PlannedSubscription, kept: 
         );
         place.set_status(Status::Down);
     }
-    // The receiver says that it runs once it does; a start that fails shows as workers missing at the next look.
+    // The receiver registers itself once it runs; a failed start shows as missing workers at the next check.
     Duration::from_millis(500)
 }
 

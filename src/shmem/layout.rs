@@ -1,4 +1,4 @@
-//! What stands in shared memory. Every field's zero is valid and means "nothing yet".
+//! The layout of shared memory. Every field's zero is valid and means "nothing yet".
 
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicPtr, AtomicU32, AtomicU64};
 
@@ -27,7 +27,7 @@ pub(crate) const MAX_REGION_BYTES: usize = 256;
 pub(crate) struct Area {
     /// Process id of the supervisor, 0 while there is none.
     pub(crate) supervisor_pid: AtomicI32,
-    /// Process id of the cleaner, 0 while there is none.
+    /// Process id of the cleanup worker, 0 while there is none.
     pub(crate) cleaner_pid: AtomicI32,
     /// Grows with every committed change of the ha.* catalogs.
     pub(crate) catalog_generation: AtomicU64,
@@ -40,37 +40,37 @@ pub(crate) struct Area {
     pub(crate) copies: [RunningCopy; MAX_COPIES],
     /// For each node: the commit time up to which all of its changes are applied here; see [`super::watermarks`].
     pub(crate) reached: [AtomicI64; MAX_NODES + 1],
-    /// The same as the nodes themselves told it, which no commit time can.
+    /// The floors that the nodes reported themselves. Unlike commit times, they are exact.
     pub(crate) floors: [AtomicI64; MAX_NODES + 1],
     /// For each subscription: the commit time of the oldest transaction in quarantine; 0 = none.
     pub(crate) held_back: [AtomicI64; MAX_SUBSCRIPTIONS],
-    /// Whose it is; 0 = that of any node.
+    /// The origin of that transaction; 0 = any node.
     pub(crate) held_origins: [AtomicU32; MAX_SUBSCRIPTIONS],
-    /// For each node: up to when it had everything of everybody, as it told last.
+    /// For each node: the applied watermark that it last reported.
     pub(crate) told_settled: [AtomicI64; MAX_NODES + 1],
-    /// For each node: how far answers that it got were ahead of what it had applied, as it told.
+    /// For each node: the newest version that it reported to have fetched ahead of its streams.
     pub(crate) told_ahead: [AtomicI64; MAX_NODES + 1],
-    /// For each node: the time of the newest transaction that it told to have set aside.
+    /// For each node: the time of the newest transaction that it reported to have quarantined.
     pub(crate) told_gap: [AtomicI64; MAX_NODES + 1],
-    /// The newest version of a row that another node was asked for.
+    /// The newest version of a row that was fetched from another node.
     pub(crate) learned: AtomicI64,
-    /// Up to when everything of everybody is applied here.
+    /// All changes of all origins up to this time are applied here.
     pub(crate) settled: AtomicI64,
-    /// Up to when everybody had everything, as far as they told.
+    /// All nodes have reported that they have applied everything up to this time.
     pub(crate) acknowledged: AtomicI64,
-    /// Up to when deletes were forgotten too early.
+    /// Tombstones up to this time were pruned early.
     pub(crate) forgotten: AtomicI64,
-    /// The same for those of each node; those of 0 are of nobody knows whom.
+    /// The same for each origin; index 0 is for unknown origins.
     pub(crate) forgotten_of: [AtomicI64; MAX_NODES + 1],
     /// The newest commit time here, local or applied, and whether it is known since the server started; see
     /// [`crate::logical::clock`].
     pub(crate) clock_floor: AtomicI64,
     pub(crate) clock_built: AtomicU32,
-    /// This node's rows are nobody else's: it knows no other group.
+    /// 1 if this node knows no other group, so that no other node writes its rows.
     pub(crate) clock_alone: AtomicU32,
-    /// What is remembered of rows, see [`super::tombstone_hints`].
+    /// Which tables have conflict metadata, see [`super::tombstone_hints`].
     pub(crate) memory: Memory,
-    /// What nodes had applied of others when, see [`super::seen_history`].
+    /// Recent version vectors of other nodes, see [`super::seen_history`].
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
     pub(crate) fence: Fence,
     pub(crate) streams: super::streams::Streams,
@@ -81,21 +81,21 @@ pub(crate) struct Area {
     pub(crate) mailboxes: [Mailbox; MAILBOXES],
     /// Process id of the controller, 0 while there is none.
     pub(crate) controller_pid: AtomicI32,
-    /// Whether the postmaster tells a service manager how it is, see [`crate::group::restart::systemd`].
+    /// Whether the postmaster notifies a service manager of its state, see [`crate::group::restart::systemd`].
     pub(crate) service_manager: AtomicU32,
 }
 
-/// Of how many pairs of other nodes it is kept what one had applied of the other, when it wrote.
+/// Most (node, origin) pairs with a version vector history.
 pub(crate) const MAX_SEEN_HISTORIES: usize = 64;
 /// How many entries there are of each.
 pub(crate) const SEEN_ENTRIES: usize = 512;
 
-/// How far one node had applied one other origin, at each of its last commits that told so.
+/// How far one node had applied one other origin, at each of its recent commits that reported progress.
 #[repr(C)]
 pub(crate) struct SeenHistory {
-    /// The node in the upper, the origin in the lower half; 0 = a free place.
+    /// The node in the upper, the origin in the lower half; 0 = free.
     pub(crate) key: AtomicU32,
-    /// How many entries were written; they go round.
+    /// How many entries were written; `entries` is a ring buffer.
     pub(crate) written: AtomicU64,
     pub(crate) entries: [SeenEntry; SEEN_ENTRIES],
 }
@@ -107,36 +107,36 @@ pub(crate) struct SeenEntry {
     pub(crate) reached: AtomicI64,
 }
 
-/// Most tables, or groups of tables, of which it is known apart whether anything is remembered of their rows.
+/// The number of hash buckets for tables in the tombstone hints.
 pub(crate) const MEMORY_PLACES: usize = 4096;
 
-/// What is known, without a look into the catalogs, of what is remembered of rows.
+/// Counters that show, without a catalog lookup, which tables may have conflict metadata.
 #[repr(C)]
 pub(crate) struct Memory {
-    /// 1 once the counters below tell of everything that was remembered before the server started.
+    /// 1 once the counters below include the metadata from before the server started.
     pub(crate) counted: AtomicU32,
-    /// Which deletes have to be remembered: 0 = nobody has said yet, all; 1 = none; 2 = those made here; 3 = all.
+    /// Which deletes need tombstones: 0 = not decided yet, so all; 1 = none; 2 = local ones; 3 = all.
     pub(crate) wanted: AtomicU32,
-    /// How many subscriptions are being made: meanwhile all have to be.
+    /// How many subscriptions are being created; meanwhile all deletes need tombstones.
     pub(crate) beginning: AtomicU32,
-    /// By table: how many deletes were remembered; 0 = none is.
+    /// By table: how many tombstones were recorded; 0 = none exists.
     pub(crate) deaths: [AtomicU64; MEMORY_PLACES],
-    /// By table: how many rows' true versions were noted; 0 = none is. Those that copies brought do not count.
+    /// By table: how many row versions were recorded; 0 = none exists. Those from table copies do not count.
     pub(crate) versions: [AtomicU64; MEMORY_PLACES],
-    /// 0: no row of any table waits for a unique value.
+    /// 0: no row of any table is parked.
     pub(crate) any_waiting: AtomicU32,
-    /// By table: how often one of its rows had to wait for a unique value; 0 = none waits.
+    /// By table: how often one of its rows was parked; 0 = none is.
     pub(crate) waiting: [AtomicU64; MEMORY_PLACES],
-    /// By table: by when rows had been deleted that were gone when another node was asked for them.
+    /// By table: rows that were gone when they were fetched from a provider had been deleted by this time.
     pub(crate) left_out: [AtomicI64; MEMORY_PLACES],
-    /// Process id of the returner, 0 while there is none.
+    /// Process id of the unpark worker, 0 while there is none.
     pub(crate) returner_pid: AtomicI32,
 }
 
 /// Until when this server may acknowledge commits; see [`super::fence`].
 #[repr(C)]
 pub(crate) struct Fence {
-    /// 0: needs nobody's permission. 1: closed. Else CLOCK_BOOTTIME in milliseconds.
+    /// 0: needs no lease. 1: closed. Else CLOCK_BOOTTIME in milliseconds.
     pub(crate) writable_until: AtomicU64,
     /// [`super::fence::Reason`] as a number, while closed.
     pub(crate) reason: AtomicU32,
@@ -144,7 +144,7 @@ pub(crate) struct Fence {
     pub(crate) commits_wait: AtomicU32,
 }
 
-/// What `ha.status` and refusals say of the local group; written by the controller alone.
+/// The local group, for `ha.status` and error messages; written by the controller alone.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct GroupView {
@@ -183,14 +183,14 @@ pub(crate) struct MemberView {
     pub(crate) clock_skew: i64,
     pub(crate) server_version_num: u32,
     pub(crate) extension_version: Text<32>,
-    /// Why it cannot be asked, or does not take what it is asked.
+    /// Why it cannot be reached, or rejects requests.
     pub(crate) trouble: Text<512>,
 }
 
 /// Most logical slots that are copied to standbys: they have to fit into one packet of the controller.
 pub(crate) const MAX_SLOTS: usize = 100;
 
-/// Who has copies of this primary's logical slots; written by the controller alone.
+/// The standbys that have copies of this primary's logical slots; written by the controller alone.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct SlotsView {
@@ -219,14 +219,14 @@ impl SlotsView {
     }
 }
 
-/// Most rules that subscribers wait for at once: one, and more while it changes.
+/// Most holdback rules at once: one, and more while it changes.
 pub(crate) const MAX_HOLDS: usize = 8;
 
-/// What logical subscribers wait for, see [`super::holdback`].
+/// The holdback rules, see [`super::holdback`].
 #[derive(Clone, Copy, Default)]
 #[repr(C)]
 pub(crate) struct HoldsView {
-    /// 1 once the controller has said it.
+    /// 1 once the controller has published them.
     pub(crate) known: u32,
     pub(crate) count: u32,
     pub(crate) holds: [HoldView; MAX_HOLDS],
@@ -254,7 +254,7 @@ pub(crate) struct HeldSender {
 /// the answer to it; see [`super::mailbox`].
 #[repr(C)]
 pub(crate) struct Mailbox {
-    /// [`super::mailbox`] tells the states.
+    /// See [`super::mailbox`] for the states.
     pub(crate) state: AtomicU32,
     /// The session that waits.
     pub(crate) pid: AtomicI32,
@@ -262,7 +262,7 @@ pub(crate) struct Mailbox {
     pub(crate) content: MailboxContent<MAX_MAIL_BYTES>,
 }
 
-/// Who this server is, once its identity has been found in the catalog of its database.
+/// This server's identity, once it has been found in the catalog of its database.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct LocalNode {
@@ -271,7 +271,7 @@ pub(crate) struct LocalNode {
     pub(crate) node_uid: Text<40>,
     pub(crate) node_name: Text<64>,
     pub(crate) group_name: Text<64>,
-    /// The node that founded the group: whose changes others take this server's for, whichever member is primary.
+    /// The node that bootstrapped the group: the origin of this server's changes, whichever member is primary.
     pub(crate) origin_id: u32,
     pub(crate) origin_uid: Text<40>,
 }
@@ -293,10 +293,11 @@ pub(crate) struct NodeView {
     pub(crate) last_seen: i64,
 }
 
-/// One subscription: numbers are atomics that one worker at a time writes or only raises, so that the hot path takes no lock.
+/// One subscription: numbers are atomics that one worker at a time writes or only raises, so that the hot path takes no
+/// lock.
 #[repr(C)]
 pub(crate) struct Subscription {
-    /// Its id in the catalog; 0 = a free place.
+    /// Its id in the catalog; 0 = a free entry.
     pub(crate) id: AtomicI32,
     /// The node that its changes come from: the primary of the provider's group.
     pub(crate) provider_node: AtomicU32,
@@ -309,15 +310,15 @@ pub(crate) struct Subscription {
     pub(crate) receiver_pid: AtomicI32,
     pub(crate) applier_pid: AtomicI32,
     /// The catalog generation (`Area::catalog_generation`) as of which the running applier knows which tables are
-    /// being copied; 0 before it has looked.
+    /// being copied; 0 before it has read them.
     pub(crate) gates_generation: AtomicU64,
     /// 1 while the provider's commits wait for this subscription.
     pub(crate) synchronous: AtomicU32,
-    /// 1 when a copier waits for the applier to say how far it is.
+    /// 1 when a tablesync worker waits for the applier to report its position.
     pub(crate) handover: AtomicU32,
-    /// Grows when something of what is in quarantine was retried or discarded.
+    /// Grows when a quarantined transaction is retried or discarded.
     pub(crate) exceptions_generation: AtomicU64,
-    /// Where the transaction ends that could not be applied and came in many frames: it is gathered when it comes again.
+    /// The end LSN of a failed transaction that spans many frames: it is buffered when it is received again.
     pub(crate) to_gather: AtomicU64,
     /// Newest position of the provider heard of.
     pub(crate) provider_lsn: AtomicU64,
@@ -340,7 +341,7 @@ pub(crate) struct Subscription {
     pub(crate) conflicts: AtomicU64,
     pub(crate) skipped: AtomicU64,
     pub(crate) retries: AtomicU64,
-    /// What the applier keeps of transactions in progress: bytes in memory, bytes on disk, and how many they are.
+    /// The applier's spool: bytes in memory, bytes on disk, and the number of transactions.
     pub(crate) spool_memory: AtomicU64,
     pub(crate) spool_disk: AtomicU64,
     pub(crate) spool_transactions: AtomicU64,
@@ -357,10 +358,10 @@ pub(crate) struct SubscriptionText {
     pub(crate) last_error: Text<1024>,
 }
 
-/// What one subscription did to one table; found by open addressing on (subscription, relation).
+/// One subscription's counters for one table; found by open addressing on (subscription, relation).
 #[repr(C)]
 pub(crate) struct TableCounters {
-    /// subscription id in the upper, relation oid in the lower half; 0 = a free place.
+    /// Subscription id in the upper, relation oid in the lower half; 0 = a free entry.
     pub(crate) key: AtomicU64,
     pub(crate) inserted: AtomicU64,
     pub(crate) updated: AtomicU64,
@@ -368,23 +369,23 @@ pub(crate) struct TableCounters {
     pub(crate) conflicts: AtomicU64,
 }
 
-/// One running copy of a table: the supervisor takes the place, the copier gives it back when it ends. One process may
-/// bring several small tables together; they then have a place each.
+/// One running copy of a table: the supervisor claims the entry, and the tablesync worker releases it when it exits.
+/// One worker may copy several small tables together; they then have an entry each.
 #[repr(C)]
 pub(crate) struct RunningCopy {
-    /// Subscription id in the upper, table id (`ha.subscription_tables`) in the lower half; 0 = a free place.
+    /// Subscription id in the upper, table id (`ha.subscription_tables`) in the lower half; 0 = a free entry.
     pub(crate) key: AtomicU64,
     pub(crate) pid: AtomicI32,
-    /// 0 where the process was started for this table; else the place, counted from 1, of the table that it was started
-    /// for and with which it brings this one.
+    /// 0 if the worker was started for this table; else the index, counted from 1, of the entry of the table that it
+    /// was started for and with which it copies this one.
     pub(crate) leader: AtomicU32,
-    /// [`super::tablesync::Phase`] as a number.
+    /// [`super::tablesync::SyncPhase`] as a number.
     pub(crate) phase: AtomicU32,
-    /// In the phase catchup: the position of the applier, which waits there; the copier has to reach it.
+    /// In the phase catchup: the position at which the applier waits; the tablesync worker has to reach it.
     pub(crate) target: AtomicU64,
     pub(crate) rows: AtomicU64,
     pub(crate) bytes: AtomicU64,
-    /// TimestampTz at which the place was taken.
+    /// TimestampTz at which the entry was claimed.
     pub(crate) started_at: AtomicI64,
 }
 

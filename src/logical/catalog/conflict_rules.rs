@@ -1,7 +1,7 @@
-//! `ha.column_merge_rules` and `ha.conflict_resolvers`: how concurrent changes of a table are settled.
+//! `ha.column_merge_rules` and `ha.conflict_resolvers`: how concurrent changes to a table are resolved.
 //!
-//! Every change tells running decoding sessions and appliers to look at the table again, by an invalidation that comes
-//! with the commit.
+//! Every change sends an invalidation with its commit, so that running decoding sessions and appliers reload the
+//! table's rules.
 
 use pg_ha_replication::conflict::MergeRule;
 use pg_ha_replication::conflict::types::{ConflictType, Version};
@@ -49,7 +49,8 @@ pub(crate) fn column(relation: Oid, name: &str) -> Result<Option<Column>, Error>
     )
 }
 
-/// Whether rows of the table can be found by an index: the replica identity's, or a primary key that is checked at once.
+/// Whether rows of the table can be found by an index: the replica identity's, or a primary key that is checked at
+/// once.
 pub(crate) fn has_key_index(relation: Oid) -> Result<bool, Error> {
     Ok(read_one(
         "SELECT 1 FROM pg_catalog.pg_index i WHERE i.indrelid = $1 AND i.indisvalid \
@@ -108,12 +109,12 @@ pub(crate) fn set_merge_rule(relation: Oid, column: &str, number: i16, rule: Mer
     invalidate(relation)
 }
 
-/// The trigger's name: after those of most users, since what they change of a row has to be told too.
+/// The trigger's name. It sorts after most user triggers, since the pre-image must include their changes to the row.
 pub(crate) const TRIGGER: &str = "~ha_merge_columns";
 
-/// For queries: whether trigger `g` of a table tells decoding the numbers of the columns with the rule `delta`. A dump brings them
-/// as they were, and the columns have others there when some had been dropped.
-/// Those of dropped columns do not matter.
+/// An SQL condition: the arguments of trigger `g`, which decoding reads, are the numbers of the table's `delta`
+/// columns. A dump restores the old numbers, which are wrong if columns had been dropped. Numbers of dropped columns
+/// are ignored.
 const TELLS: &str = "ARRAY(SELECT n.column_number FROM ha.column_merge_rules n \
                             WHERE n.relation = g.tgrelid::regclass AND n.rule = 'delta' ORDER BY 1) \
      = ARRAY(SELECT o.attnum FROM pg_catalog.pg_attribute o \
@@ -146,7 +147,7 @@ pub(crate) fn mend_triggers() -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the table has the trigger: None if not, else whether it tells the columns with the rule `delta`.
+/// Whether the table has the trigger: None if not, else whether its arguments match the `delta` columns.
 pub(crate) fn trigger(relation: Oid) -> Result<Option<bool>, Error> {
     read_one(
         &format!(
@@ -159,8 +160,8 @@ pub(crate) fn trigger(relation: Oid) -> Result<Option<bool>, Error> {
     )
 }
 
-/// Gives a table the trigger, or takes it away. `table`: its name, qualified and quoted; `counted`: the numbers of the columns
-/// with the rule `delta`, which decoding reads there.
+/// Creates or drops a table's trigger. `table`: its name, qualified and quoted; `delta_columns`: the numbers of the
+/// columns with the rule `delta`, which decoding reads from the trigger's arguments.
 pub(crate) fn set_trigger(table: &str, counted: Option<&[i16]>) -> Result<(), Error> {
     let name = pgrx::spi::quote_identifier(TRIGGER);
     let there = read_one(
@@ -181,7 +182,7 @@ pub(crate) fn set_trigger(table: &str, counted: Option<&[i16]>) -> Result<(), Er
         ),
         &[],
     )?;
-    // Else it would stand in the way of DROP EXTENSION.
+    // Otherwise it would block DROP EXTENSION.
     execute(
         &format!("ALTER TRIGGER {name} ON {table} DEPENDS ON EXTENSION pg_ha"),
         &[],
@@ -223,7 +224,7 @@ pub(crate) fn lock(table: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sets who decides conflicts of a type; None: nobody but the setting for all tables.
+/// Sets the resolver for a conflict type; None: use the setting for all tables.
 pub(crate) fn set_resolver(
     relation: Oid,
     conflict_type: &str,
@@ -258,13 +259,13 @@ pub(crate) struct Function {
     pub(crate) kind: char,
     pub(crate) returns_set: bool,
     pub(crate) volatile: bool,
-    /// Its arguments are what a resolver is given.
+    /// It has the arguments of a resolver.
     pub(crate) fits: bool,
     /// The table's owner may call it.
     pub(crate) callable: bool,
 }
 
-/// What a resolver function is given.
+/// The argument types of a resolver function.
 pub(crate) const RESOLVER_ARGUMENTS: &str =
     "text, jsonb, timestamp with time zone, name, jsonb, timestamp with time zone, name";
 
@@ -327,7 +328,7 @@ impl Side {
     }
 }
 
-/// Calls a resolver function as the current user; returns its answer. What it raises is raised.
+/// Calls a resolver function as the current user and returns its result. Its errors propagate.
 pub(crate) fn call_resolver(
     function: Oid,
     kind: ConflictType,
@@ -373,7 +374,7 @@ pub(crate) fn parse_name(name: &str) -> Result<Vec<String>, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
-/// The rules of a table as nodes tell one another: readable, and equal exactly where they are.
+/// A table's rules in the form that nodes compare: readable text that is equal exactly if the rules are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Described {
     pub(crate) schema: String,
@@ -382,7 +383,7 @@ pub(crate) struct Described {
     pub(crate) resolvers: String,
 }
 
-/// What one node asks another.
+/// The query for those summaries, also run on other nodes.
 pub(crate) const DESCRIBE: &str =
     "SELECT nspname::text, relname::text, columns, resolvers FROM ha.rules_of($1::text[])";
 
@@ -420,7 +421,8 @@ pub(crate) fn describe(tables: &[String]) -> Result<Vec<Described>, Error> {
     })
 }
 
-/// Tables with merge rules and without the trigger that carries them out, or with one that does not fire, or not for all.
+/// Tables with merge rules and without the trigger that carries them out, or with one that does not fire, or not for
+/// all.
 pub(crate) fn without_trigger() -> Result<Vec<String>, Error> {
     read(
         &format!(

@@ -1,5 +1,5 @@
-//! Which columns of a table are merged, as triggers and appliers need it: by their place in the table that holds the
-//! rows. And values of such columns: what they are in memory, and which of two is greater.
+//! Merge columns for triggers and appliers: a cache of each table's merge columns, numbered as in the table that holds
+//! the rows, and the comparison and raw form of their values.
 #![allow(unsafe_code)]
 
 use std::borrow::Cow;
@@ -31,7 +31,7 @@ pub(crate) struct MergeColumn {
 /// Those of a table.
 pub(crate) type MergeColumns = Rc<[MergeColumn]>;
 
-/// Who decides conflicts of a table, by type; functions by their oid.
+/// A table's resolvers, by conflict type; functions by their oid.
 #[derive(Default, Debug)]
 pub(crate) struct TableResolvers(Vec<(ConflictType, Resolver, Option<pg_sys::Oid>)>);
 
@@ -196,7 +196,7 @@ unsafe fn above(relation: pg_sys::Relation) -> Vec<pg_sys::Oid> {
     }
 }
 
-/// Who decides conflicts of a table.
+/// The resolvers of a table.
 ///
 /// # Safety
 /// As [`of`].

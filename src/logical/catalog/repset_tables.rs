@@ -1,7 +1,7 @@
 //! `ha.replication_set_tables`: which tables belong to which sets.
 //!
-//! Every change tells running decoding sessions to look again, by an invalidation of the tables concerned: it stands
-//! in the WAL with the commit, so that they notice at exactly that position.
+//! Every change invalidates the tables concerned. The invalidation is in the WAL with the commit, so that running
+//! decoding sessions notice it at exactly that position.
 
 use pgrx::pg_sys::Oid;
 
@@ -38,7 +38,7 @@ pub(crate) fn of_set(set_id: i32) -> Result<Vec<Oid>, Error> {
     )
 }
 
-/// A table's place in a set.
+/// A table's membership in a set.
 pub(crate) struct Member {
     pub(crate) relation: Oid,
     /// None: all columns.
@@ -113,8 +113,8 @@ fn relation_kind(relation: Oid) -> Result<Option<char>, Error> {
     Ok(kind.and_then(|kind| kind.chars().next()))
 }
 
-/// Gives a table the trigger that remembers deletes, if neither it nor a table above it has one. It goes with the
-/// extension. (Its name is the table's own, since a partition gets those of the tables above it as well.)
+/// Creates the trigger that records tombstones, unless the table or an ancestor has one. It is dropped with the
+/// extension. (Its name includes the table's oid, since a partition also inherits its ancestors' triggers.)
 fn remember_deletes(relation: Oid) -> Result<(), Error> {
     let table: Option<String> = read_one(
         "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) \
@@ -140,7 +140,7 @@ fn remember_deletes(relation: Oid) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes that trigger from tables that are in no set any more. Where somebody is writing it stays, and does no harm.
+/// Drops that trigger from tables that are no longer in any set. On a table that is in use it stays, and does no harm.
 fn forget_deletes(relations: &[Oid]) -> Result<(), Error> {
     let triggers: Vec<(Oid, String)> = read(
         "SELECT t.tgrelid, pg_catalog.format('DROP TRIGGER %I ON %I.%I', t.tgname, n.nspname, c.relname) \
@@ -189,7 +189,7 @@ pub(crate) fn delete_set(set_id: i32) -> Result<(), Error> {
     forget_deletes(&tables)
 }
 
-/// Makes decoding sessions look again at all tables of a set.
+/// Makes decoding sessions reload all tables of a set.
 pub(crate) fn invalidate_set(set_id: i32) -> Result<(), Error> {
     of_set(set_id)?.into_iter().try_for_each(invalidate)
 }
