@@ -196,18 +196,18 @@ fn waits() -> bool {
 fn too_far(floor: i64, behind: Duration, most: Duration) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the clock of this server is behind the newest commit that it has",
+        "system clock is behind the newest commit on this server",
     )
     .detail(format!(
-        "That commit is of {}, {} ms ahead of the clock; ha.max_clock_skew is {} ms. A change committed now would lose against \
-         what it was made from.",
+        "The newest commit timestamp is {}, {} ms ahead of the clock, and ha.max_clock_skew is {} ms. A change \
+         committed now would be older than the rows that it modifies.",
         time_text(floor),
         behind.as_millis(),
         most.as_millis()
     ))
     .hint(
-        "Set the clock right, here or on the node that is ahead (clock_skew in ha.status tells), with a time service (NTP, \
-         chrony); or try again once the clock has passed that time.",
+        "Synchronize the clocks with a time service such as NTP or chrony; clock_skew in ha.status shows which node is \
+         ahead. Alternatively, try again once the clock has passed that time.",
     )
 }
 

@@ -133,7 +133,7 @@ pub(crate) fn run() {
                     }
                     publish(&identity, &found.nodes);
                     if let Err(error) = subscribers.tell_members(&identity.group_name) {
-                        log!("pg_ha cannot tell subscribers who the members of its group are: {error}");
+                        log!("pg_ha could not send the group members to subscribers: {error}");
                     }
                     row_memory.plan(&found.nodes, &found.subscriptions);
                     if area.catalog_generation.load(Acquire) != current {
@@ -153,7 +153,7 @@ pub(crate) fn run() {
                 Err(error) => {
                     // The catalogs may be locked. Running workers continue; try again soon.
                     if complained != error {
-                        log!("pg_ha cannot read its catalogs: {error}");
+                        log!("pg_ha could not read its catalogs: {error}");
                         complained = error;
                     }
                 }
@@ -164,7 +164,7 @@ pub(crate) fn run() {
             && let Err(error) = row_memory.learn_forgotten()
         {
             if complained != error {
-                log!("pg_ha cannot read ha.forgotten_deletes: {error}");
+                log!("pg_ha could not read ha.forgotten_deletes: {error}");
                 complained = error;
             }
             latch::wait(Duration::from_secs(1));
@@ -201,7 +201,7 @@ pub(crate) fn run() {
         if purge_next <= Instant::now() {
             let purged =
                 bgworker::read(|| row_versions::purge(watermarks::settled())).unwrap_or_else(|error| {
-                    log!("pg_ha cannot purge ha.row_versions: {error}");
+                    log!("pg_ha could not prune ha.row_versions: {error}");
                     0
                 });
             // As long as there is more, between other work.
@@ -241,7 +241,7 @@ fn wait_for_identity(area: &layout::Area) -> Identity {
             Err(error) => {
                 let error = error.to_string();
                 if error != complained {
-                    log!("pg_ha cannot read who this server is: {error}");
+                    log!("pg_ha could not read the identity file: {error}");
                     complained = error;
                 }
             }
@@ -259,7 +259,10 @@ fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut String) {
         if let Err(error) = told
             && *complained != error
         {
-            log!("pg_ha cannot look at sequence {}: {error}", relation.to_u32());
+            log!(
+                "pg_ha could not announce the value of sequence with OID {}: {error}",
+                relation.to_u32()
+            );
             *complained = error;
         }
     }
@@ -455,7 +458,7 @@ fn tend(place: &layout::Subscription, subscription: &PlannedSubscription, kept: 
     kept.started = Some(now);
     if bgworker::start_receiver(kept.place).is_none() && place.set_error("no free background worker") {
         log!(
-            "pg_ha subscription \"{}\" cannot start: all max_worker_processes are in use",
+            "pg_ha could not start subscription \"{}\": all max_worker_processes are in use",
             subscription.name
         );
         place.set_status(Status::Down);

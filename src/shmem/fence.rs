@@ -56,16 +56,16 @@ impl Reason {
                 "It has not yet been confirmed as primary by a quorum of its group since it started."
             }
             Reason::LeaseLapsed => {
-                "Its lease has lapsed: it does not reach a quorum of its group, which may choose another primary."
+                "Its lease has lapsed: it cannot reach a quorum of its group, which may choose another primary."
             }
             Reason::Deposed => "Its group has chosen another primary, or is about to.",
-            Reason::Switchover => "Another member of its group is taking over as planned.",
-            Reason::PostmasterGone => "The server's main process is gone.",
+            Reason::Switchover => "Another member of its group is taking over in a switchover.",
+            Reason::PostmasterGone => "The postmaster has exited.",
             Reason::SynchronizationPending => {
-                "What it recovered is not yet on as many standbys as the group's sync policy asks for."
+                "Its recovered WAL is not yet on as many standbys as the group's sync policy requires."
             }
             Reason::NotAMember => {
-                "Its data belongs to a group of which this server, as it is set up, is no member."
+                "Its data belongs to a group of which this server, as configured, is not a member."
             }
         }
     }

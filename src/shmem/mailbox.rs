@@ -28,13 +28,13 @@ const ABANDONED: u32 = 5;
 /// Why there is no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("the controller does not run")]
+    #[error("pg_ha controller is not running")]
     NoController,
-    #[error("too many sessions wait for the controller already")]
+    #[error("too many sessions are waiting for the controller")]
     Full,
-    #[error("the message is too long for the controller")]
+    #[error("request is too large for the controller")]
     TooLong,
-    #[error("the controller did not answer within {0:?}")]
+    #[error("controller did not respond within {0:?}")]
     Timeout(Duration),
 }
 

@@ -30,7 +30,7 @@ pub const MAX_BUFFER: i64 = 1_000_000;
 
 /// Provider and subscriber count in different directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it counts in the other direction here")]
+#[error("the local sequence counts in the opposite direction")]
 pub struct OtherDirection;
 
 impl Shape {

@@ -21,13 +21,13 @@ pub const MAX_WORKERS: u16 = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SubscriptionOptionError {
     /// Not a JSON object.
-    #[error("the options are not a JSON object")]
+    #[error("subscription options must be a JSON object")]
     NotAnObject,
     /// A key that does not exist.
-    #[error("there is no subscription option \"{0}\"")]
+    #[error("unrecognized subscription option \"{0}\"")]
     Unknown(String),
     /// A value that does not fit its key.
-    #[error("subscription option \"{key}\" is {found}, wanted: {wanted}")]
+    #[error("invalid value {found} for subscription option \"{key}\": expected {wanted}")]
     Invalid {
         /// The key.
         key: &'static str,
@@ -265,10 +265,13 @@ mod tests {
 
     #[test]
     fn wrong_options_are_named() {
-        assert_eq!(alter(json!([])).unwrap_err(), "the options are not a JSON object");
+        assert_eq!(
+            alter(json!([])).unwrap_err(),
+            "subscription options must be a JSON object"
+        );
         assert_eq!(
             alter(json!({"stream": true})).unwrap_err(),
-            "there is no subscription option \"stream\""
+            "unrecognized subscription option \"stream\""
         );
         for (change, wanted) in [
             (json!({"streaming": "on"}), "true or false"),

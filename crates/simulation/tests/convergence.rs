@@ -56,9 +56,9 @@ fn everything_happens() {
     let sum = |count: fn(&Summary) -> usize| found.iter().map(count).sum::<usize>();
     for (what, count) in [
         ("conflicts", sum(|summary| summary.conflicts)),
-        ("changes set aside", sum(|summary| summary.refused)),
-        ("rows asked for", sum(|summary| summary.asked)),
-        ("waiting rows", sum(|summary| summary.waiting)),
+        ("quarantined changes", sum(|summary| summary.refused)),
+        ("fetched rows", sum(|summary| summary.asked)),
+        ("parked rows", sum(|summary| summary.waiting)),
     ] {
         assert!(count > 0, "no {what}");
     }

@@ -60,7 +60,7 @@ pub(crate) struct Settled {
 /// Writes the watermark message. It is not transactional, and the caller does not wait for it to be durable.
 pub(crate) fn tell(settled: &Settled) -> Result<(), Error> {
     let content = serde_json::to_string(settled).map_err(|error| Error::Content {
-        table: "the message of what is settled",
+        table: "the watermark message",
         reason: error.to_string(),
     })?;
     origin::log_message(MESSAGE, &content, false);

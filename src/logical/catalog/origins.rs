@@ -128,8 +128,7 @@ fn lock_to_map() -> Result<(), spi::Error> {
             );
             if !stands_for(Origin(number as u16), node_id) {
                 pgrx::warning!(
-                    "pg_ha finds that replication origin {number}, which told how far the changes of node {node_id} are \
-                     applied, was dropped"
+                    "replication origin {number}, which tracked the progress of node {node_id}, was dropped"
                 );
                 client.update(
                     "DELETE FROM ha.origin_ids WHERE roident = $1::oid",

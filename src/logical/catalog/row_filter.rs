@@ -230,7 +230,7 @@ fn examine<T>(
     let Ok(source) = crate::pg::encoding::c_string(text) else {
         return Err(invalid(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "It has a zero byte in it.".to_owned(),
+            "It contains a zero byte.".to_owned(),
         ));
     };
     if text.trim().is_empty() {
@@ -273,7 +273,7 @@ unsafe fn parse(relation: pg_sys::Relation, text: &CStr) -> Parsed {
     unsafe {
         let statements = pg_sys::raw_parser(text.as_ptr(), pg_sys::RawParseMode::RAW_PARSE_PLPGSQL_EXPR);
         let Some(condition) = sole_expression(statements) else {
-            wrong(Code::ERRCODE_SYNTAX_ERROR, "it is not one single condition");
+            wrong(Code::ERRCODE_SYNTAX_ERROR, "it is not a single expression");
         };
         let mut names = Names {
             desc: (*relation).rd_att,
@@ -369,7 +369,7 @@ unsafe extern "C-unwind" fn column(
         let (true, Some(name)) = (count == 1, text(0)) else {
             wrong(
                 Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                "columns must be named alone, without a table and one by one",
+                "only unqualified column names are allowed",
             );
         };
         let name = CStr::from_ptr(name);

@@ -31,9 +31,9 @@ pub(crate) struct SequenceValue {
 /// Why a sequence could not be set.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SetError {
-    #[error("sequence {0} does not exist on this node")]
+    #[error("sequence \"{0}\" does not exist on this node")]
     Missing(String),
-    #[error("sequence {name} cannot be set: {source}")]
+    #[error("cannot set sequence \"{name}\": {source}")]
     Direction { name: String, source: OtherDirection },
     #[error(transparent)]
     Catalog(#[from] Error),

@@ -54,7 +54,7 @@ impl Subscribers {
         }
         match read(view::readers) {
             Ok(readers) => readers.into_iter().for_each(latch::terminate),
-            Err(error) => log!("pg_ha cannot look at the replication slots: {error}"),
+            Err(error) => log!("pg_ha could not read the replication slots: {error}"),
         }
         Some(FENCED)
     }

@@ -65,7 +65,7 @@ impl History {
             }
             Err(error) => {
                 if self.complained != error {
-                    log!("pg_ha cannot purge ha.conflict_history and ha.exceptions: {error}");
+                    log!("pg_ha could not prune ha.conflict_history and ha.exceptions: {error}");
                     self.complained = error;
                 }
                 LOOK

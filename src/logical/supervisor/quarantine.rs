@@ -82,7 +82,7 @@ impl Mended {
                 if again {
                     self.pause = (self.pause * 2).min(LONGEST);
                 } else {
-                    log!("pg_ha retries what waits in ha.exceptions: table {table} was changed");
+                    log!("pg_ha is retrying quarantined transactions because table \"{table}\" was altered");
                     self.pause = MENDING;
                 }
                 self.last = Some((table, Instant::now()));
@@ -95,7 +95,7 @@ impl Mended {
             }
             Err(error) => {
                 if !self.complained {
-                    log!("pg_ha cannot look whether what waits in ha.exceptions can be retried: {error}");
+                    log!("pg_ha could not check whether quarantined transactions can be retried: {error}");
                     self.complained = true;
                 }
                 LOOK
@@ -135,7 +135,7 @@ impl Holds {
                 }
             }
             Err(error) if !self.complained => {
-                log!("pg_ha cannot read what waits in ha.exceptions: {error}");
+                log!("pg_ha could not read the quarantined transactions: {error}");
                 self.complained = true;
             }
             Err(_) => {}

@@ -37,7 +37,7 @@ impl Retention {
         let slots = match bgworker::read(view::retaining) {
             Ok(slots) => slots,
             Err(error) => {
-                self.complain(format!("pg_ha cannot look at the replication slots: {error}"));
+                self.complain(format!("pg_ha could not read the replication slots: {error}"));
                 self.looked = Some(Instant::now());
                 return Some(LOOK);
             }
@@ -64,7 +64,7 @@ impl Retention {
                     // Its reader has reconnected, or the slot was dropped: the next check shows which.
                     Err(error) => {
                         self.complain(format!(
-                            "pg_ha could not end replication slot \"{}\": {error}",
+                            "pg_ha could not invalidate replication slot \"{}\": {error}",
                             slot.name
                         ));
                         ending = true;
@@ -86,20 +86,20 @@ impl Retention {
 
 fn tell(slot: &Retaining, limit: u64) {
     let what = format!(
-        "replication slot \"{}\" held back {} bytes of WAL and was ended",
+        "replication slot \"{}\" was invalidated because it retained {} bytes of WAL",
         slot.name, slot.retained
     );
     let hint = if slot.temporary {
-        "The copy of a table that it served starts over."
+        "The table copy that used this slot will restart."
     } else {
-        "Its subscription fails from now on: drop it on its node and make it again, then copy its tables anew. The \
-         slot shows as lost in ha.status_slots until then."
+        "Re-create the subscription on its node and resynchronize its tables. Until then the subscription fails, and \
+         ha.status_slots shows the slot as lost."
     };
     Report::new(PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, what.clone())
         .detail(format!(
-            "ha.max_slot_retained allows {limit} bytes. The slot kept WAL from {}, its reader had confirmed {}.",
+            "ha.max_slot_retained allows {limit} bytes. The slot's restart LSN was {} and its confirmed LSN was {}.",
             slot.restart,
-            slot.confirmed.as_deref().unwrap_or("nothing")
+            slot.confirmed.as_deref().unwrap_or("not set")
         ))
         .hint(hint)
         .warn();

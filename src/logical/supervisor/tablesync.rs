@@ -160,7 +160,7 @@ impl Copies {
             copy.release();
         }
         pgrx::log!(
-            "pg_ha cannot copy table {} yet: all max_worker_processes are in use",
+            "pg_ha could not start copying table \"{}\": all max_worker_processes are in use",
             first.qualified_name()
         );
         let mut pause = LOOK;

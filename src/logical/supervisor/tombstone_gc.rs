@@ -117,7 +117,7 @@ impl Memory {
         match done {
             Ok(()) => self.complained.clear(),
             Err(error) if self.complained != error => {
-                log!("pg_ha cannot tend ha.dead_row_entries: {error}");
+                log!("pg_ha could not prune ha.dead_row_entries: {error}");
                 self.complained = error;
             }
             Err(_) => {}
@@ -197,7 +197,7 @@ impl Memory {
             if let Err(error) = file::save(floor) {
                 let error = error.to_string();
                 if self.complained != error {
-                    log!("pg_ha cannot write down how far its clock was: {error}");
+                    log!("pg_ha could not save the clock floor: {error}");
                     self.complained = error;
                 }
                 return;
@@ -213,7 +213,7 @@ impl Memory {
         });
         match told {
             Ok(()) => self.told_settled = self.told_settled.max(settled.settled),
-            Err(error) => log!("pg_ha cannot tell subscribers what is settled: {error}"),
+            Err(error) => log!("pg_ha could not send the watermark to subscribers: {error}"),
         }
         self.told_at = pg::current_wal();
     }
@@ -294,8 +294,8 @@ impl Memory {
 
     fn complain(at: i64) {
         let what = format!(
-            "deletes up to {} had to be forgotten (ha.dead_row_retention, ha.max_dead_rows) although older changes may still \
-             arrive: such changes will be refused where they would make a row",
+            "pruned tombstones up to {} early because of ha.dead_row_retention or ha.max_dead_rows; older changes that \
+             would create a row will be rejected",
             pg::time_text(at)
         );
         log!("pg_ha {what}");

@@ -36,7 +36,7 @@ impl Flush {
         let passed = self.read_at.elapsed();
         if let Some(lost) = self.clock.read(PgTimestamp(now()), passed) {
             log!(
-                "pg_ha finds that the clock of this server was set back by {} ms",
+                "pg_ha detected that the system clock moved backwards by {} ms",
                 lost.as_millis()
             );
         }

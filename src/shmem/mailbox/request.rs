@@ -164,10 +164,10 @@ pub(crate) fn ask(request: &Request, timeout: Duration) -> Answer<Value> {
         Ok(Err(refused)) => Err(report(refused)),
         Err(_) => Err(Report::new(
             Code::ERRCODE_CANNOT_CONNECT_NOW,
-            "the controller was restarted and gave no answer",
+            "controller was restarted before it responded",
         )
-        .detail("Whether it carried the request out is not known.")
-        .hint("Look at ha.status, and try again.")),
+        .detail("The request may or may not have been executed.")
+        .hint("Check ha.status and try again.")),
     }
 }
 
@@ -200,9 +200,9 @@ fn report(refused: Refused) -> Report {
 /// The error for a session when the controller does not respond.
 pub(crate) fn no_answer(error: mailbox::Error) -> Report {
     let detail = match &error {
-        mailbox::Error::NoController => "The process \"pg_ha controller\" is not there.",
-        mailbox::Error::Full => "All its mailboxes are taken.",
-        mailbox::Error::TooLong => "There is a limit to what it takes at once.",
+        mailbox::Error::NoController => "There is no \"pg_ha controller\" process.",
+        mailbox::Error::Full => "All of its mailboxes are in use.",
+        mailbox::Error::TooLong => "The request does not fit into a mailbox.",
         mailbox::Error::Timeout(_) => "The group may have no quorum now.",
     };
     Report::new(
@@ -214,5 +214,5 @@ pub(crate) fn no_answer(error: mailbox::Error) -> Report {
         error.to_string(),
     )
     .detail(detail)
-    .hint("Look at ha.status and the server's log, and try again.")
+    .hint("Check ha.status and the server log, and try again.")
 }

@@ -133,7 +133,7 @@ pub struct Limits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
     /// Too many changes.
-    #[error("{found} changes are in quarantine already and ha.max_exceptions is {limit}")]
+    #[error("too many quarantined changes (currently {found}, ha.max_exceptions is {limit})")]
     Changes {
         /// The number of quarantined changes.
         found: u64,
@@ -141,7 +141,7 @@ pub enum Full {
         limit: u64,
     },
     /// Too many bytes.
-    #[error("{found} bytes are in quarantine already and ha.exceptions_max_size is {limit} bytes")]
+    #[error("quarantine is too large (currently {found} bytes, ha.exceptions_max_size is {limit} bytes)")]
     Bytes {
         /// The size of the quarantined changes.
         found: u64,

@@ -31,9 +31,7 @@ pub enum Step {
 
 /// A chunk would exceed the disk limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error(
-    "transactions in progress on the provider need more than {limit} bytes on this node's disk ({open} of them are open)"
-)]
+#[error("spool for streamed transactions exceeds {limit} bytes on disk (open transactions: {open})")]
 pub struct Full {
     /// The limit.
     pub limit: u64,
@@ -43,7 +41,7 @@ pub struct Full {
 
 /// A message about a transaction that never began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("change stream: the end of transaction {0}, of which nothing has come")]
+#[error("change stream: received the end of unknown transaction {0}")]
 pub struct Unknown(pub u32);
 
 /// The space used by one session's transactions in progress.

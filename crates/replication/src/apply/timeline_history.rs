@@ -20,7 +20,7 @@ pub struct Lineage {
 
 /// The text is not a timeline history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a history is written as timelines with their ends, like 1@0/3000000,2")]
+#[error("invalid timeline history (expected a form such as \"1@0/3000000,2\")")]
 pub struct ParseLineageError;
 
 impl Lineage {

@@ -13,13 +13,13 @@ use super::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum OptionError {
     /// An option that this version does not know.
-    #[error("unknown pg_ha output plugin option \"{name}\"")]
+    #[error("unrecognized pg_ha output plugin option \"{name}\"")]
     Unknown {
         /// Its name.
         name: String,
     },
     /// An option given twice.
-    #[error("pg_ha output plugin option \"{name}\" given twice")]
+    #[error("pg_ha output plugin option \"{name}\" specified more than once")]
     Repeated {
         /// Its name.
         name: &'static str,
@@ -31,7 +31,7 @@ pub enum OptionError {
         name: &'static str,
     },
     /// A value that does not fit its option.
-    #[error("pg_ha output plugin option \"{name}\" is \"{found}\", wanted: {wanted}")]
+    #[error("invalid value \"{found}\" for pg_ha output plugin option \"{name}\": expected {wanted}")]
     Invalid {
         /// The option's name.
         name: &'static str,
@@ -45,8 +45,8 @@ pub enum OptionError {
     NodeName(#[from] NodeNameError),
     /// No protocol version that both ends speak.
     #[error(
-        "no common pg_ha protocol version: the subscriber \"{node_name}\" (pg_ha {extension_version}) speaks \
-         {theirs_min} to {theirs_max}, the provider speaks {ours_min} to {ours_max}"
+        "no common pg_ha protocol version: the subscriber \"{node_name}\" (pg_ha {extension_version}) supports \
+         {theirs_min} to {theirs_max}, the provider supports {ours_min} to {ours_max}"
     )]
     NoCommonProtocol {
         /// The subscriber's node.
@@ -257,7 +257,7 @@ fn text(name: &'static str, value: Option<&str>) -> Result<String, OptionError> 
         "" => Err(OptionError::Invalid {
             name,
             found: String::new(),
-            wanted: "a text that is not empty",
+            wanted: "a string that is not empty",
         }),
         text => Ok(text.to_owned()),
     }
@@ -413,12 +413,12 @@ mod tests {
         let text = |result: Result<PluginOptions, OptionError>| result.unwrap_err().to_string();
         assert_eq!(
             text(with("compression", "on")),
-            "unknown pg_ha output plugin option \"compression\""
+            "unrecognized pg_ha output plugin option \"compression\""
         );
-        assert!(text(with("streaming", "on")).contains("wanted: true or false"));
+        assert!(text(with("streaming", "on")).contains("expected true or false"));
         assert_eq!(
             text(with("proto_max", "x")),
-            "pg_ha output plugin option \"proto_max\" is \"x\", wanted: a number in range"
+            "invalid value \"x\" for pg_ha output plugin option \"proto_max\": expected a number in range"
         );
         assert!(text(with("proto_max", "+1")).contains("proto_max"));
         assert!(text(with("proto_max", "0")).contains("not below proto_min"));
@@ -490,7 +490,7 @@ mod tests {
         subscriber.proto_max = 2;
         assert_eq!(
             negotiate(&subscriber, &provider).unwrap_err().to_string(),
-            "no common pg_ha protocol version: the subscriber \"n2\" (pg_ha 0.1.0) speaks 2 to 2, the provider speaks 3 to 9"
+            "no common pg_ha protocol version: the subscriber \"n2\" (pg_ha 0.1.0) supports 2 to 2, the provider supports 3 to 9"
         );
         assert_eq!(
             negotiate(&sample(), &ProviderVersions::of_this_build(180_000)).map(|agreed| agreed.protocol),

@@ -23,10 +23,12 @@ pub enum StreamError {
         found: &'static str,
     },
     /// A second Hello.
-    #[error("change stream: a second Hello in one session")]
+    #[error("change stream: duplicate Hello message")]
     HelloRepeated,
     /// A protocol version that this code does not speak.
-    #[error("change stream: protocol version {found}, this server speaks {PROTOCOL_MIN} to {PROTOCOL_MAX}")]
+    #[error(
+        "change stream: unsupported protocol version {found}, this server supports {PROTOCOL_MIN} to {PROTOCOL_MAX}"
+    )]
     Protocol {
         /// The version in Hello.
         found: u16,
@@ -44,7 +46,7 @@ pub enum StreamError {
         found: &'static str,
     },
     /// A commit position before one that was already there.
-    #[error("change stream: a transaction with commit position {found} after one with {previous}")]
+    #[error("change stream: commit LSN {found} precedes the previous commit LSN {previous}")]
     CommitGoesBack {
         /// The position in Begin.
         found: Lsn,
@@ -52,7 +54,7 @@ pub enum StreamError {
         previous: Lsn,
     },
     /// A commit record that ends before it begins.
-    #[error("change stream: a commit record from {commit_lsn} to {end_lsn}")]
+    #[error("change stream: commit record at {commit_lsn} has invalid end LSN {end_lsn}")]
     EndBeforeCommit {
         /// Its beginning.
         commit_lsn: Lsn,
@@ -82,7 +84,7 @@ pub enum StreamError {
         found: &'static str,
     },
     /// A Prior that is not followed by an insert or update of its relation.
-    #[error("change stream: {found} after what was told before a change of relation {relation}")]
+    #[error("change stream: unexpected {found} after a pre-image for relation {relation}")]
     PriorAlone {
         /// The relation of the Prior.
         relation: u32,
@@ -93,9 +95,7 @@ pub enum StreamError {
     #[error("change stream: more than {MAX_RELATIONS} relations in one session")]
     TooManyRelations,
     /// A tuple that does not fit its relation's description.
-    #[error(
-        "change stream: a tuple of {found} columns for relation {relation}, which has {wanted} of that kind"
-    )]
+    #[error("change stream: wrong number of columns for relation {relation}: {found}, expected {wanted}")]
     ColumnCount {
         /// The relation's id.
         relation: u32,

@@ -229,7 +229,7 @@ impl World {
     pub fn check(&self) -> Result<(), String> {
         if self.backdated > 0 {
             return Err(format!(
-                "{} transactions would lose against what they were made from",
+                "{} transactions are older than rows that their node had",
                 self.backdated
             ));
         }
@@ -237,7 +237,7 @@ impl World {
             // Quarantined changes are visible to the operator, and the nodes differ by them.
             return match self.settings.death_limit {
                 Some(_) => Ok(()),
-                None => Err(format!("{} changes were set aside", self.refused)),
+                None => Err(format!("{} changes were quarantined", self.refused)),
             };
         }
         if self.settings.in_turn && !self.conflicts.is_empty() {
@@ -271,7 +271,7 @@ impl World {
                 };
                 if !fits {
                     return Err(format!(
-                        "node {} has {found:?} at key {key} (waiting: {}), expected {wanted:?} (waiting: {place})",
+                        "node {} has {found:?} at key {key} (parked: {}), expected {wanted:?} (parked: {place})",
                         node.id,
                         node.waits(key)
                     ));

@@ -129,7 +129,7 @@ fn behind(stage: &Stage) -> Result<()> {
     let log = three.log_since(0)?;
     ensure!(
         log.lines()
-            .any(|line| line.contains("WARNING") && line.contains("clock of this server is behind")),
+            .any(|line| line.contains("WARNING") && line.contains("system clock is behind")),
         "a commit below the floor went through without a word"
     );
     let same = "SELECT (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 70) < (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 2)";

@@ -193,7 +193,9 @@ fn mended(stage: &Stage) -> Result<()> {
             Ok(Probe::when(error.contains(words), error))
         })
     };
-    wait_failed("public.turned cannot be set: it counts in the other direction")?;
+    wait_failed(
+        "cannot set sequence \"public.turned\": the local sequence counts in the opposite direction",
+    )?;
     first.exec(db, "INSERT INTO t VALUES (1)")?;
     second.exec(db, "DROP SEQUENCE turned; CREATE SEQUENCE turned")?;
     cluster.sync(1, 2)?;
@@ -215,7 +217,7 @@ fn mended(stage: &Stage) -> Result<()> {
 
     second.exec(db, "DROP SEQUENCE missing")?;
     first.exec(db, "SELECT nextval('missing'), ha.sync_seq('missing')")?;
-    wait_failed("sequence public.missing does not exist")?;
+    wait_failed("sequence \"public.missing\" does not exist")?;
     first.exec(db, "INSERT INTO t VALUES (2)")?;
     second.exec(db, "CREATE SEQUENCE missing")?;
     cluster.sync(1, 2)?;

@@ -36,7 +36,7 @@ pub enum Fault {
         tag: u8,
     },
     /// The body continues after the message's last field.
-    #[error("{count} left-over bytes")]
+    #[error("trailing data of length {count}")]
     LeftOver {
         /// How many bytes.
         count: usize,
@@ -70,16 +70,16 @@ pub enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EncodeError {
     /// The message would be longer than allowed.
-    #[error("a change stream message can have {max} bytes, this one has more", max = MAX_BODY_BYTES)]
+    #[error("change stream message exceeds the maximum of {max} bytes", max = MAX_BODY_BYTES)]
     BodyTooLong,
     /// More columns than a PostgreSQL tuple can have.
-    #[error("a tuple can have {max} columns, this one has {found}", max = MAX_COLUMNS)]
+    #[error("number of columns ({found}) exceeds limit ({max})", max = MAX_COLUMNS)]
     TooManyColumns {
         /// The number asked for.
         found: usize,
     },
     /// The number of columns written is not the number announced, or a tuple is missing.
-    #[error("the columns written are not the columns announced")]
+    #[error("number of columns written does not match the tuple header")]
     ColumnCount,
     /// A message was begun before the previous one was finished, or finished without being begun. Both are discarded.
     #[error("a message was begun before the previous one was finished, or finished without being begun")]

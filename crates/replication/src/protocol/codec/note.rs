@@ -73,7 +73,7 @@ impl<'a> Note<'a> {
             b'U' => NoteKind::Update,
             found => {
                 return Err(Fault::UnknownCode {
-                    field: "kind of note",
+                    field: "pre-image kind",
                     found,
                 });
             }
@@ -113,7 +113,7 @@ fn flag(r: &mut Reader<'_>) -> Result<bool, Fault> {
         0 => Ok(false),
         1 => Ok(true),
         found => Err(Fault::UnknownCode {
-            field: "flag of a note",
+            field: "pre-image flag",
             found,
         }),
     }

@@ -124,7 +124,7 @@ impl<'a> Relay<'a> {
             },
             found => {
                 return Err(Fault::UnknownCode {
-                    field: "kind of relay",
+                    field: "relay kind",
                     found,
                 });
             }
