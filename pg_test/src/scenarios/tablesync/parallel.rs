@@ -278,9 +278,8 @@ fn killed(stage: &Stage) -> Result<()> {
     // Blocks while the lock is held.
     second.exec(
         db,
-        "CREATE FUNCTION slow(int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$
-         BEGIN PERFORM pg_advisory_lock_shared(42); PERFORM pg_advisory_unlock_shared(42); RETURN $1; END $$;
-         CREATE INDEX ON big (slow(id)); CREATE INDEX ON big (v)",
+        "CREATE FUNCTION slow(bigint) RETURNS void LANGUAGE internal IMMUTABLE AS 'pg_advisory_xact_lock_shared_int8';
+         CREATE INDEX ON big ((slow(42 + id - id)::text || id)); CREATE INDEX ON big (v)",
     )?;
     first.exec(
         db,
@@ -327,7 +326,8 @@ fn killed(stage: &Stage) -> Result<()> {
     tables.push("big");
     compare::identical(&cluster, &tables)?;
     all_usable(second, db)?;
-    let found = "SET enable_seqscan = off; SELECT count(*) FROM big WHERE slow(id) BETWEEN 1 AND 20000";
+    let found =
+        "SET enable_seqscan = off; SELECT count(*) FROM big WHERE (slow(42 + id - id)::text || id) > ''";
     let found = second.number(db, found)?;
     ensure!(found == 20_000, "the index finds {found} of 20000 rows");
     // The killed worker's pages were released before the next worker wrote.
