@@ -167,7 +167,7 @@ fn list() {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "a tool's complaints go to stderr")]
+#[expect(clippy::print_stderr, reason = "a tool's errors go to stderr")]
 fn complain(message: &str) {
     eprintln!("{message}");
 }

@@ -128,7 +128,7 @@ impl Group {
         let primary = self
             .primary()
             .and_then(|primary| self.members.get(primary))
-            .context("nobody is primary")?;
+            .context("the group has no primary")?;
         let position = primary.sql(&self.database, "SELECT pg_current_wal_flush_lsn()")?;
         self.members
             .iter()

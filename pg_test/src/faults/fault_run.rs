@@ -110,7 +110,7 @@ impl<'a> Trial<'a> {
         };
         ensure!(
             gap < limit,
-            "after {what} nobody could write for {:.1} s",
+            "after {what} the write gap was {:.1} s",
             gap.as_secs_f64()
         );
         Ok(())
@@ -187,14 +187,10 @@ impl<'a> Trial<'a> {
         let database = &self.cluster.database;
         let story = "SELECT string_agg(epoch || ' ' || node_name || ' ' || timeline, ', ' ORDER BY epoch) FROM ha.history";
         for node in &self.cluster.nodes {
-            wait::until(
-                &format!("{} tells of {count} reigns", node.name),
-                PATIENCE,
-                || {
-                    let found = self.reigns(node)?;
-                    Ok(Probe::when(found == count, format!("{found} reigns")))
-                },
-            )?;
+            wait::until(&format!("{} shows {count} epochs", node.name), PATIENCE, || {
+                let found = self.reigns(node)?;
+                Ok(Probe::when(found == count, format!("{found} epochs")))
+            })?;
             let last = node.text(
                 database,
                 "SELECT node_name FROM ha.history ORDER BY epoch DESC LIMIT 1",
@@ -202,7 +198,7 @@ impl<'a> Trial<'a> {
             ensure!(last == primary.name, "{} says that {last} is primary", node.name);
             ensure!(
                 node.text(database, story)? == primary.text(database, story)?,
-                "{} tells another history than {}",
+                "{} shows a different history than {}",
                 node.name,
                 primary.name
             );
@@ -210,7 +206,7 @@ impl<'a> Trial<'a> {
         let twice = "SELECT count(*) - count(DISTINCT timeline) FROM ha.history";
         ensure!(
             primary.number(database, twice)? == 0,
-            "two reigns share a timeline"
+            "two epochs share a timeline"
         );
         Ok(())
     }

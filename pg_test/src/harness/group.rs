@@ -93,18 +93,22 @@ pub(crate) fn wait_whole(cluster: &Cluster) -> Result<()> {
 
 /// The same where all standbys are in one of these states of `sync_state`.
 pub(crate) fn wait_streaming(cluster: &Cluster, sync_states: &[&str]) -> Result<()> {
-    wait::until("the group is whole", PATIENCE, || {
-        let mut seen = Vec::new();
-        let mut primaries = 0;
-        let mut whole = true;
-        for node in &cluster.nodes {
-            let status = node.status(&cluster.database, cluster.nodes.len(), sync_states)?;
-            seen.push(format!("{}:\n{}", node.name, status.text));
-            whole &= status.complete;
-            primaries += usize::from(node.accepts_writes(&cluster.database)?);
-        }
-        Ok(Probe::when(whole && primaries == 1, seen.join("\n")))
-    })
+    wait::until(
+        "the group has a primary and all standbys stream",
+        PATIENCE,
+        || {
+            let mut seen = Vec::new();
+            let mut primaries = 0;
+            let mut whole = true;
+            for node in &cluster.nodes {
+                let status = node.status(&cluster.database, cluster.nodes.len(), sync_states)?;
+                seen.push(format!("{}:\n{}", node.name, status.text));
+                whole &= status.complete;
+                primaries += usize::from(node.accepts_writes(&cluster.database)?);
+            }
+            Ok(Probe::when(whole && primaries == 1, seen.join("\n")))
+        },
+    )
 }
 
 /// The member that accepts writes now; waits for it.

@@ -130,7 +130,7 @@ impl Region {
         let standbys = self.members.len() - 1;
         let sql = "SELECT count(*) FILTER (WHERE role = 'standby' AND state = 'streaming' AND sync_state = 'quorum') \
                      FROM ha.status s WHERE s.group_name = (SELECT group_name FROM ha.status WHERE is_local)";
-        wait::until("the region is whole", CHANGE, || {
+        wait::until("all standbys of the region stream", CHANGE, || {
             let primary = self.primary()?;
             let seen = primary.text(self.database(), sql)?;
             Ok(Probe::when(

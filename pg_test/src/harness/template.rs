@@ -112,7 +112,7 @@ fn write_wal_identifier(segment: &Path, old: u64, new: u64) -> Result<()> {
     let found = u64::from_le_bytes(field(&bytes, WAL_IDENTIFIER_AT)?);
     if found != old {
         bail!(
-            "{} bears system identifier {found}, its control file {old}",
+            "{} has system identifier {found}, its control file {old}",
             segment.display()
         );
     }

@@ -66,9 +66,9 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Resul
     }
     Ok(Section {
         name: "idle",
-        title: "When nothing happens",
-        preface: "`cargo bench-peers --parts idle`: processor time of pg_ha's processes over a minute, in percent of a core. Others are \
-                  the supervisor and the sessions over which the other members' controllers ask.",
+        title: "Idle CPU use",
+        preface: "`cargo bench-peers --parts idle`: CPU time of pg_ha's processes over a minute, in percent of a \
+                  core. Others are the supervisor and the sessions that serve the other members' controllers.",
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 1,

@@ -220,7 +220,7 @@ pub(super) fn chosen(only: Option<&str>, major: u16) -> Result<Vec<Kind>> {
         kinds.retain(|kind| *kind != Kind::Pglogical);
     }
     if kinds.is_empty() {
-        bail!("nobody to compare");
+        bail!("no kind of replication is selected");
     }
     Ok(kinds)
 }

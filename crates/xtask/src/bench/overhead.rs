@@ -148,7 +148,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
             let speed = answer
                 .lines()
                 .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok())
-                .context("pgbench tells no tps")?;
+                .context("pgbench reported no tps")?;
             subject.runs.push((speed, used / TRANSACTIONS as f64 * 1e6));
             rest(subject)?;
         }
@@ -167,10 +167,11 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
     }
     Ok(Section {
         name: "overhead",
-        title: "What it costs a server's own sessions",
-        preface: "`cargo bench-peers --parts overhead`: pgbench's TPC-B (scale 10, 2 clients, 10,000 transactions a run), in turn on a \
-                  server without the extension and on a node with its workers and its commit fence: alone, and as the primary of two \
-                  standbys of which commits wait for one. The CPU is the primary's. Medians, and the best run.",
+        title: "Overhead for local sessions",
+        preface: "`cargo bench-peers --parts overhead`: pgbench's TPC-B (scale 10, 2 clients, 10,000 transactions \
+                  a run), alternately on a server without the extension and on a node with its workers and commit \
+                  fence. Each runs alone, and as a primary whose commits wait for one of two standbys. CPU is \
+                  that of the primary. Figures are medians and the best run.",
         header: header.map(str::to_owned).to_vec(),
         rows,
         names: 1,

@@ -110,7 +110,8 @@ pub(super) fn machine(version: &str) -> Result<String> {
 
 const BEGIN: &str = "<!-- bench-peers: begin; written by `cargo bench-peers --write` -->";
 const END: &str = "<!-- bench-peers: end -->";
-const PREFACE: &str = "# Benchmarks\n\nFigures are for comparing the columns of one table with one another: they were taken in one run, in turn, on\none machine. Below 15% a difference means nothing.\n\n";
+const PREFACE: &str =
+    "# Benchmarks\n\nCompare figures only within one table. Differences below 15% are noise.\n\n";
 
 /// Replaces the section between the two marks, or adds it.
 pub(super) fn write(all: &[Results], machine: &str) -> Result<PathBuf> {
@@ -118,12 +119,13 @@ pub(super) fn write(all: &[Results], machine: &str) -> Result<PathBuf> {
     let date = process::answer(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let mut section = format!(
-        "{BEGIN}\n## Against native logical replication and pglogical\n\n`cargo bench-peers`: medians of the rounds, all kinds \
-         in turn. A backlog waits while the subscription is disabled, and is measured from the\nstart of the stream until \
-         its last row is visible. The applier is everything that works on the subscriber for it (pg_ha: receiver and\n\
-         applier); a microsecond per row is a CPU second per million rows. MB is the peak of anonymous memory. A copy \
-         begins with an empty\ndatabase (native: pg_dump brings the structure, which is counted in) and ends when every \
-         table replicates; its CPU is that of both whole\nservers.\n"
+        "{BEGIN}\n## Against native logical replication and pglogical\n\n`cargo bench-peers`: medians of \
+         the rounds, with the three systems measured alternately. A backlog builds up while the \
+         subscription is disabled, and is timed from the start of the stream until its last row is \
+         visible. The applier columns cover all replication processes on the subscriber (pg_ha: receiver \
+         and applier). A microsecond per row is a CPU second per million rows. MB is the peak of \
+         anonymous memory. A copy begins with an empty database and ends when every table replicates \
+         (native: including the schema copy with pg_dump); its CPU is that of both servers.\n"
     );
     for results in all {
         let rounds = results.of.first().map_or(0, |(_, measures)| measures.len());

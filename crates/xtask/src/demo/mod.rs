@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
     }
     say!(
         "{}",
-        bold("pg_ha: PostgreSQL servers that all take writes, and servers that stand in for one another")
+        bold("pg_ha: multi-master replication and automatic failover for PostgreSQL")
     );
     let server = server::prepare(server::chosen(arguments.build.pg))?;
     let user = ServerUser::find()?;
@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
 
     say!(
         "\n{}",
-        bold("First act: three servers, all taking writes, one content")
+        bold("Part 1: three servers that all accept writes and converge")
     );
     let cluster = Cluster::start(&prefix, &user, &directory.path)?;
     let length = Duration::from_secs(arguments.seconds);
@@ -51,7 +51,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
 
     say!(
         "\n{}",
-        bold("Second act: a primary with two standbys, and the primary is killed")
+        bold("Part 2: a primary with two standbys, and the primary is killed")
     );
     let group = takeover::start(&prefix, &user, &directory.path)?;
     takeover::play(&group, &prefix, &user).map_err(|error| with_logs(error, &group.members))?;
@@ -90,10 +90,10 @@ fn with_logs(error: Error, nodes: &[Instance]) -> Error {
     });
     match copied {
         Ok(()) => error.context(format!(
-            "the demo did not come to its end; server logs are in {}",
+            "the demo did not finish; server logs are in {}",
             directory.display()
         )),
-        Err(_) => error.context("the demo did not come to its end"),
+        Err(_) => error.context("the demo did not finish"),
     }
 }
 
@@ -127,7 +127,7 @@ fn tour(cluster: &Cluster, length: Duration) -> Result<()> {
     say!(
         "\n{}",
         green(&bold(
-            "Four tables, three nodes, one content, and not a penny lost."
+            "All four tables are identical on the three nodes, and no update is lost."
         ))
     );
     Ok(())
@@ -151,26 +151,23 @@ fn look_around(prefix: &Prefix, nodes: &[Instance], members: &[Instance]) {
     say!("\n{}", bold("and there:"));
     for (sql, what) in [
         ("SELECT * FROM ha.status;", "the nodes as this one sees them"),
-        (
-            "SELECT ha.switchover('g3');",
-            "in the group: a planned change of primary",
-        ),
+        ("SELECT ha.switchover('g3');", "in the group: a switchover"),
         (
             "SELECT * FROM ha.history;",
-            "in the group: who was primary, and why",
+            "in the group: past primaries, with reasons",
         ),
         (
             "SELECT * FROM ha.status_subscriptions;",
-            "what it receives, and how far behind it is",
+            "subscriptions and their lag",
         ),
         ("SELECT * FROM ha.status_tables;", "rows applied, table by table"),
         (
             "SELECT * FROM ha.conflicts ORDER BY conflict_id DESC LIMIT 5;",
-            "what was merged",
+            "merged conflicts",
         ),
         (
             "SELECT * FROM ha.events ORDER BY at DESC LIMIT 20;",
-            "what happened here",
+            "events on this node",
         ),
         (
             "UPDATE pgbench_branches SET filler = 'hello' WHERE bid = 1;",

@@ -115,7 +115,7 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
                     new = primary;
                     gap = client.longest_gap();
                     let text = format!(
-                        "{} has taken over and accepts writes; nobody could write for {:.2} s",
+                        "{} was promoted and accepts writes; the write gap was {:.2} s",
                         name(new),
                         gap.as_secs_f64()
                     );
@@ -152,7 +152,7 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
         }
         if since.elapsed() > LIMIT {
             bail!(
-                "nothing changes any more; the last that was seen:\n  {}",
+                "the group makes no progress; last state:\n  {}",
                 lines.join("\n  ")
             );
         }

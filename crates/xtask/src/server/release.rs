@@ -54,7 +54,7 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     for package in &packages {
         process::answer(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
-    step.progress("telling programs where their libraries are");
+    step.progress("setting the library paths of the programs");
     adopt_libraries(&tree, &root, major)?;
     let _ = fs::remove_dir_all(&root);
     if fs::rename(&tree, &root).is_err() && debian_layout(&root, major, &origin).is_err() {

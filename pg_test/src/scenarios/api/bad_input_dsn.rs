@@ -60,7 +60,7 @@ fn wrong_strings(database: &str, node: &Node) -> Result<Vec<Wrong>> {
             &["no-such-host.invalid"],
         ),
         (
-            "nobody listens",
+            "a closed port",
             format!("host=127.0.0.1 port={closed} dbname={database} user=link password={SECRET}"),
             unreachable,
             &["refused"],

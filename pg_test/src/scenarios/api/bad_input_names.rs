@@ -15,7 +15,7 @@ use crate::scenarios::support::{inventory, left_nothing, refused};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "bad_input_names",
-        "two nodes bear one name or number, here or through a third node, and changes are mixed up",
+        "two nodes have the same name or id, directly or through a third node, and changes are mixed up",
         names,
     ),
     Scenario::new(
@@ -178,7 +178,7 @@ fn unlogged(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     one.exec(db, "INSERT INTO t VALUES (1)")?;
-    wait::until("the change is set aside", PATIENCE, || {
+    wait::until("the change is quarantined", PATIENCE, || {
         let said = sql::show(&two.rows(db, "SELECT message FROM ha.exceptions")?);
         Ok(Probe::when(
             said.contains("unlogged") && said.contains("SET LOGGED"),

@@ -115,7 +115,7 @@ fn doctor_says(node: &Node, database: &str, setting: &str) -> Result<()> {
     let rows = node.rows(database, &sql)?;
     anyhow::ensure!(
         rows.len() == 1,
-        "ha.doctor() on {} should have one complaint about {setting}: {rows:?}",
+        "ha.doctor() on {} should have one finding about {setting}: {rows:?}",
         node.name
     );
     Ok(())

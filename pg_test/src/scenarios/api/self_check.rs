@@ -19,8 +19,8 @@ use crate::workload::tpcb::{self, Branches, Schema, Writer};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "self_check_servers",
-        "a kill that spares a process, or copies of one server that cannot be told apart, make crash \
-         tests pass for nothing",
+        "a kill that spares a process, or indistinguishable copies of one server, make crash tests pass \
+         trivially",
         servers,
     )
     .stock(),
@@ -40,7 +40,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .stock(),
     Scenario::new(
         "self_check_disk",
-        "a full disk that still has room makes every disk test pass for nothing",
+        "a full disk that still has free space makes every disk test pass trivially",
         disk,
     )
     .needs(&[Need::Root])
@@ -154,8 +154,14 @@ fn network(stage: &Stage) -> Result<()> {
         "the nodes do not reach each other before any cut"
     );
     network.cut(1, 2, Direction::BothWays)?;
-    ensure!(!reaches(one, two)?, "n1 reaches n2 although both ways are cut");
-    ensure!(!reaches(two, one)?, "n2 reaches n1 although both ways are cut");
+    ensure!(
+        !reaches(one, two)?,
+        "n1 reaches n2 although both directions are cut"
+    );
+    ensure!(
+        !reaches(two, one)?,
+        "n2 reaches n1 although both directions are cut"
+    );
     ensure!(
         reaches(one, three)?,
         "n1 does not reach n3, which was not cut off"
@@ -169,7 +175,7 @@ fn network(stage: &Stage) -> Result<()> {
     network.isolate(3)?;
     ensure!(
         !reaches(three, one)? && !reaches(three, two)?,
-        "n3 reaches somebody although it is isolated"
+        "n3 reaches another node although it is isolated"
     );
     ensure!(
         reaches(two, one)?,

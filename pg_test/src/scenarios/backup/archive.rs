@@ -38,7 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "archive_limit",
-        "a dead archive fills the disks of the standbys, or leaves a gap that nobody reports",
+        "a failing archive fills the disks of the standbys, or leaves an unreported gap",
         limit,
     ),
     Scenario::new(

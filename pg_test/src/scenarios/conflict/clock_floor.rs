@@ -27,7 +27,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "clock_floor_set_back",
-        "after a clock was set back, or a restart with a wrong one, new changes lose against old ones",
+        "after a clock steps backwards, or a restart with a wrong clock, new changes lose against old ones",
         set_back,
     ),
 ];
@@ -72,7 +72,7 @@ fn behind(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     // How far it is off shows before it does harm.
     let skew = "SELECT node_name, round(extract(epoch FROM clock_skew)) FROM ha.status ORDER BY 1";
-    wait::until("ha.status tells of the clock that is ahead", PATIENCE, || {
+    wait::until("ha.status reports the clock that is ahead", PATIENCE, || {
         let seen = sql::show(&one.rows(db, skew)?);
         Ok(Probe::when(seen == "n1 | 0\nn2 | 20\nn3 | 0", seen))
     })?;

@@ -26,8 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_c4_update_before_insert",
-        "an update that arrives before the insert of its row is lost, or the two are told of as a \
-         conflict",
+        "an update that arrives before the insert of its row is lost, or the two are reported as a conflict",
         update_before_insert,
     ),
     Scenario::new(
@@ -75,8 +74,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_in_turn",
-        "three nodes that change rows in turn, each having seen the others' changes, are told of \
-         conflicts that are none",
+        "three nodes that change rows alternately, each having seen the others' changes, report false \
+         conflicts",
         in_turn,
     ),
     Scenario::new(
@@ -86,13 +85,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_crash",
-        "servers that crash forget what they deleted, and an older change brings it back",
+        "a crash loses tombstones, and an older change brings a deleted row back",
         crash,
     ),
     Scenario::new(
         "converges_forgets",
-        "deletes are remembered for ever, or so short that a node that was cut off brings deleted rows \
-         back",
+        "tombstones are kept for ever, or so briefly that a node that was cut off brings deleted rows back",
         forgets,
     ),
 ];
@@ -177,7 +175,7 @@ impl Three {
         let found = node.value(&self.0.database, sql)?.unwrap_or_default();
         ensure!(
             found == wanted,
-            "{} should tell of {wanted:?} and tells of {found:?}:\n{}",
+            "{} should report {wanted:?} and reports {found:?}:\n{}",
             node.name,
             sql::show(&node.rows(
                 &self.0.database,
@@ -195,7 +193,7 @@ impl Three {
                 "SELECT count(*) FROM ha.conflicts WHERE conflict_type || ' ' || resolution = '{wanted}'"
             ),
         )?;
-        ensure!(found > 0, "{} tells of no {wanted}", node.name);
+        ensure!(found > 0, "{} reports no {wanted}", node.name);
         Ok(())
     }
 
@@ -575,7 +573,7 @@ fn joins(stage: &Stage) -> Result<()> {
     nodes.on(1, "DELETE FROM t WHERE id <> 2")?;
     cluster.sync(1, 2)?;
     // Neither of these two nodes needs the tombstones any more, and new rows are not looked up.
-    wait::until("both have told that they have the deletes", PATIENCE, || {
+    wait::until("the watermarks of both nodes cover the deletes", PATIENCE, || {
         let told =
             "SELECT NOT EXISTS (SELECT FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND NOT ok)";
         let found = nodes.node(1)?.text(&cluster.database, told)?;
@@ -635,11 +633,11 @@ fn forgets(stage: &Stage) -> Result<()> {
     let remembered = |number: usize, wanted: &str| -> Result<()> {
         let node = nodes.node(number)?;
         wait::until(
-            &format!("{} remembers {wanted} deletes", node.name),
+            &format!("{} has {wanted} tombstones", node.name),
             PATIENCE,
             || {
                 let found = node.text(&nodes.0.database, "SELECT count(*) FROM ha.dead_rows")?;
-                Ok(Probe::when(found == wanted, format!("it remembers {found}")))
+                Ok(Probe::when(found == wanted, format!("it has {found}")))
             },
         )
     };
@@ -660,7 +658,7 @@ fn forgets(stage: &Stage) -> Result<()> {
     let forgotten = nodes
         .node(1)?
         .text(&nodes.0.database, "SELECT count(*) FROM ha.forgotten_deletes")?;
-    ensure!(forgotten == "0", "nothing was forgotten too early");
+    ensure!(forgotten == "0", "no tombstone was pruned early");
 
     // Above the tombstone limit, the node reports up to which time it has pruned, and continues.
     let one = nodes.node(1)?;
@@ -676,9 +674,9 @@ fn forgets(stage: &Stage) -> Result<()> {
     let bound =
         "SELECT (SELECT count(*) <= 1000 FROM ha.dead_rows) AND EXISTS (SELECT FROM ha.forgotten_deletes)
                         AND EXISTS (SELECT FROM ha.events WHERE kind = 'deletes_forgotten')";
-    wait::until("n1 forgets the oldest", PATIENCE, || {
+    wait::until("n1 prunes the oldest tombstones", PATIENCE, || {
         let seen = one.text(&nodes.0.database, bound)?;
-        Ok(Probe::when(seen == "t", "it remembers them all"))
+        Ok(Probe::when(seen == "t", "it still has them all"))
     })?;
     nodes.heal(3, 1)?;
     nodes.settled()?;

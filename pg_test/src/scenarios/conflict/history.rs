@@ -522,7 +522,7 @@ fn burst(stage: &Stage) -> Result<()> {
         let started = Instant::now();
         enable(&cluster, two, one)?;
         met += rows as u64;
-        wait::until("every conflict is met", PATIENCE, || {
+        wait::until("every conflict is detected", PATIENCE, || {
             let seen = counter(&cluster, one, &name, CONFLICTS)?;
             Ok(Probe::when(seen == met, seen.to_string()))
         })?;

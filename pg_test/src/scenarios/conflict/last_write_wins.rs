@@ -20,8 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .smoke(),
     Scenario::new(
         "conflict_lww_in_turn",
-        "nodes that change a row in turn, each having seen the other's change, are told of conflicts \
-         that are none",
+        "nodes that change a row alternately, each having seen the other's change, report false conflicts",
         in_turn,
     ),
     Scenario::new(

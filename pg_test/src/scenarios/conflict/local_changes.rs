@@ -17,7 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "unsent_changes_are_reported",
-        "a DELETE on an insert-only table stays on one node, and nobody is told",
+        "a DELETE on an insert-only table silently stays on one node",
         unsent,
     ),
 ];

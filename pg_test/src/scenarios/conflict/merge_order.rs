@@ -31,26 +31,26 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "merge_order_retried",
-        "a change waits in quarantine until everybody knows of a delete that its writer did not, and \
+        "a change stays quarantined until all nodes have a delete that its writer had not seen, and \
          brings the row back",
         retried,
     ),
     Scenario::new(
         "merge_order_truncated",
-        "one transaction deletes a row and truncates its table, and the lives before and after the \
-         TRUNCATE are added up",
+        "one transaction deletes a row and truncates its table, and the row generations before and after \
+         the TRUNCATE are summed",
         truncated,
     ),
     Scenario::new(
         "merge_order_partition_emptied",
-        "a row moves to a key whose partition was emptied after its delete, and the stream stands still \
-         for good",
+        "a row moves to a key whose partition was truncated after its delete, and the stream stalls \
+         permanently",
         partition_emptied,
     ),
     Scenario::new(
         "merge_order_split",
-        "of a transaction that deletes a row and makes it anew only the insert is set aside, and counts \
-         as dead when it is retried",
+        "a transaction deletes and reinserts a row, only the insert is quarantined, and its retry treats \
+         the row as deleted",
         split,
     ),
     Scenario::new(

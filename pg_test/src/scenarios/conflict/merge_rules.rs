@@ -34,7 +34,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(2),
     Scenario::new(
         "merge_refused",
-        "two nodes sell the last piece at once, and the nodes disagree for ever, or nobody is told",
+        "two nodes sell the last item at once, and they disagree for ever, or nothing is reported",
         refused,
     ),
     Scenario::new(
@@ -587,7 +587,7 @@ fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
     let refused = "SELECT count(*) FROM ha.exceptions WHERE state = 'pending' AND operation = 'TRUNCATE'";
     ensure!(
         one.number(&cluster.database, refused)? == 1,
-        "the TRUNCATE is not set aside on n1"
+        "the TRUNCATE is not quarantined on n1"
     );
     write(cluster, two, "INSERT INTO zones VALUES (1)")?;
     cluster.sync(2, 1)?;
@@ -628,7 +628,7 @@ fn two_ways(stage: &Stage) -> Result<()> {
     both_ways()?;
     write(&cluster, three, "ALTER TABLE t DROP CONSTRAINT small")?;
     let retried = three.rows(&cluster.database, "SELECT * FROM ha.exception_retry()")?;
-    ensure!(!retried.is_empty(), "nothing was set aside");
+    ensure!(!retried.is_empty(), "nothing was quarantined");
     both_ways()?;
     expect(
         &cluster,

@@ -30,8 +30,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "merge_rules_differ",
-        "two nodes merge by different rules, and nobody is told why their rows differ; or a dump loses \
-         the rules",
+        "two nodes merge by different rules, and their rows differ without a warning; or a dump loses the \
+         rules",
         rules_differ,
     ),
 ];
@@ -153,7 +153,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
             )?;
             ensure!(
                 found == 1,
-                "{} has set {found} changes aside for resolver {resolver}",
+                "{} has quarantined {found} changes for resolver {resolver}",
                 node.name
             );
         }
@@ -258,7 +258,7 @@ fn rules_differ(stage: &Stage) -> Result<()> {
                   insert_exists skip on node \"n1\"";
     ensure!(
         logged.contains(wanted),
-        "the log of n2 does not tell what differs when it subscribes: {logged}"
+        "n2 does not log the difference when it subscribes: {logged}"
     );
     let doctor = |node: &Node, other: &str| {
         node.rows(
@@ -285,7 +285,7 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     };
     default("SET ha.conflict_resolution = 'first_update_wins'")?;
     let wanted = "f|ha.conflict_resolution is first_update_wins here and last_update_wins on node \"n1\"";
-    wait::until("ha.doctor() tells of the other default", PATIENCE, || {
+    wait::until("ha.doctor() reports the different default", PATIENCE, || {
         let found = shown(&doctor(two, "n1")?);
         Ok(Probe::when(found == wanted, found))
     })?;

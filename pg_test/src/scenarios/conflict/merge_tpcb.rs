@@ -22,8 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(3),
     Scenario::new(
         "merge_tpcb_in_turn",
-        "nodes that count in turn, each having seen what the others counted, are told of conflicts that \
-         are none",
+        "nodes that update counters alternately, each having seen the others' updates, report false \
+         conflicts",
         in_turn,
     )
     .weight(3)

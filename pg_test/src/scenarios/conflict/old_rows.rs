@@ -11,7 +11,8 @@ use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "conflict_old_rows",
-    "rows that were written thousands of transactions ago are judged by the times of their neighbours",
+    "conflicts on rows written thousands of transactions ago are resolved by the commit times of \
+     neighbouring transactions",
     run,
 )];
 
@@ -39,6 +40,6 @@ fn run(stage: &Stage) -> Result<()> {
         2,
         "SELECT string_agg(concat(key ->> 'id', local_commit_ts < remote_commit_ts), ' ' ORDER BY key) FROM ha.conflicts",
     )?;
-    ensure!(told == "1t 2f", "n2 tells of {told:?}");
+    ensure!(told == "1t 2f", "n2 reports {told:?}");
     Ok(())
 }

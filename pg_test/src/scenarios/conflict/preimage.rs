@@ -29,7 +29,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_told_comes_again",
-        "a stream that starts anew brings a row back that was deleted before it came",
+        "a restarted stream brings back a row that was deleted before it arrived",
         comes_again,
     ),
 ];
@@ -58,7 +58,7 @@ fn comes_again(stage: &Stage) -> Result<()> {
     }
     cluster.sync(3, 1)?;
     one.exec(db, &format!("SELECT ha.sub_enable({})", literal(&name)))?;
-    wait::until("n1 has passed over both rows", PATIENCE, || {
+    wait::until("n1 has skipped both rows", PATIENCE, || {
         let now = counter(&cluster, one, &name, "rows_skipped")?;
         Ok(Probe::when(
             now >= skipped + 2,

@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     random(
         "converges_random_counters",
-        "counters that all nodes count, delete and make anew through the same faults end differently",
+        "counters that all nodes update, delete and reinsert through the same faults end differently",
         |stage| {
             run(
                 stage,
@@ -33,7 +33,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     random(
         "converges_random_pair",
-        "both end differently on two nodes, which remember less than three",
+        "both end differently on two nodes, which keep less conflict metadata than three",
         |stage| {
             run(
                 stage,
@@ -48,13 +48,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     random(
         "converges_random_line",
-        "both end differently on two nodes that hear of each other only through a third one",
+        "both end differently on two nodes that are connected only through a third one",
         |stage| run(stage, Setup { ways: LINE, ..PLAIN }),
     )
     .full_only(),
     random(
         "converges_random_ring",
-        "both end differently where each node hears only of the one before it",
+        "both end differently where each node subscribes only to its predecessor in a ring",
         |stage| run(stage, Setup { ways: RING, ..PLAIN }),
     )
     .full_only(),
@@ -74,7 +74,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     random(
         "converges_random_partitioned",
-        "both end differently where rows move between partitions, and single ones are emptied",
+        "both end differently where rows move between partitions, and single partitions are truncated",
         |stage| {
             run(
                 stage,
@@ -150,7 +150,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     random(
         "converges_random_copied",
-        "both end differently where a node copies a table anew while all go on writing",
+        "both end differently where a node resynchronizes a table while all nodes keep writing",
         |stage| {
             run(
                 stage,
@@ -194,7 +194,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     random(
         "converges_random_refused",
-        "both end differently where a node sets changes aside and retries them later",
+        "both end differently where a node quarantines changes and retries them later",
         |stage| {
             run(
                 stage,
@@ -223,7 +223,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     random(
         "converges_random_refused_all_ways",
-        "the same, where each change comes on two ways",
+        "the same, where each change arrives by two paths",
         |stage| {
             run(
                 stage,
@@ -261,7 +261,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     random(
         "converges_random_mixed",
-        "each of these ends alike, and some of them together do not",
+        "each of these converges, and some combinations of them do not",
         mixed,
     ),
 ];

@@ -32,8 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "converges_c13_prepared",
-        "a prepared transaction is judged by when it was prepared, on some nodes, and by its commit on \
-         others",
+        "conflicts with a prepared transaction are resolved by its prepare time on some nodes, and by its \
+         commit time on others",
         prepared,
         &[],
     ),
@@ -51,22 +51,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "converges_refused",
-        "what a check, a trigger or a second unique column refuses on one node is missing there, and \
-         nobody is told",
+        "a row that a check, a trigger or a second unique column rejects on one node is silently missing \
+         there",
         refused,
         &[],
     ),
     scenario(
         "converges_rewrite",
-        "a column gets another type on every node, and changes that were on their way then are lost on \
-         some",
+        "a column gets another type on every node, and changes that were in transit are lost on some",
         rewrite,
         &[],
     ),
     scenario(
         "converges_after_forgetting",
-        "deletes were forgotten too early once, and every stream that starts again has its changes of \
-         counters refused",
+        "tombstones were once pruned too early, and every restarted stream has its counter changes rejected",
         after_forgetting,
         &[],
     ),
@@ -118,7 +116,7 @@ fn after_forgetting(stage: &Stage) -> Result<()> {
     two.exec(database, "INSERT INTO ha.forgotten_deletes VALUES (0, now())")?;
     two.restart()?;
     cluster.wait_replicating()?;
-    wait::until("n2 has written down what n1 told since", PATIENCE, || {
+    wait::until("n2 has recorded the later watermark of n1", PATIENCE, || {
         let found = sql::show(&two.rows(
             database,
             "SELECT settled > extract(epoch FROM up_to - '2000-01-01 00:00:00+00'::timestamptz) * 1000000
@@ -390,7 +388,7 @@ fn rewrite(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     // The watermarks of all nodes cover these changes.
     let settled = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND found LIKE 'every node%'";
-    wait::until("what was written is settled", PATIENCE, || {
+    wait::until("the watermark covers the writes", PATIENCE, || {
         Ok(Probe::when(two.number(db, settled)? == 1, "not yet"))
     })?;
     cut_all(&cluster)?;

@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "converges_absent_node",
-        "a node is away for so long that deletes are forgotten, and the others refuse one another's \
+        "a node is down for so long that tombstones are pruned, and the other nodes reject one another's \
          changes",
         absent_node,
     ),
@@ -36,8 +36,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_next_life",
-        "a node tells no more of a delete before it has said that it knows it, and the row that it \
-         inserts again is lost elsewhere",
+        "a node stops sending a tombstone before its watermark covers it, and the row that it reinserts \
+         is lost elsewhere",
         next_life,
     ),
     Scenario::new(
@@ -48,8 +48,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_emptied",
-        "a TRUNCATE empties tables that were never sent, or takes rows along that its writer had not \
-         seen, in silence",
+        "a TRUNCATE empties tables that were never sent, or silently removes rows that its writer had not \
+         seen",
         emptied,
     ),
     Scenario::new(
@@ -66,8 +66,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_old_life",
-        "a node that was restarted tells of a delete which another has long forgotten, and a counter \
-         begins anew there",
+        "a restarted node sends a tombstone that another node pruned long ago, and a counter starts over \
+         there",
         old_life,
     ),
 ];
@@ -128,10 +128,7 @@ fn emptied(stage: &Stage) -> Result<()> {
     one.exec(db, "TRUNCATE parent CASCADE")?;
     cluster.sync_all()?;
     let kept = two.number(db, "SELECT count(*) FROM own")?;
-    ensure!(
-        kept == 1,
-        "a TRUNCATE elsewhere has emptied a table of this node's own"
-    );
+    ensure!(kept == 1, "a remote TRUNCATE has truncated a local-only table");
     all_show(&cluster, "SELECT count(*) FROM parent", "0")?;
     all_show(&cluster, "SELECT count(*) FROM ha.conflicts", "0")?;
     // Not seen by the writer.
@@ -147,7 +144,7 @@ fn emptied(stage: &Stage) -> Result<()> {
     )?);
     ensure!(
         told == r#"delete_origin_differs | apply_remote | n2 | t | {"id": 2} {"id": 3}"#,
-        "n2 tells {told:?} of the rows that it lost"
+        "n2 reports {told:?} for the rows that it lost"
     );
     // Counters are removed although they are newer, except those of a later generation.
     cluster.everywhere(
@@ -171,7 +168,7 @@ fn emptied(stage: &Stage) -> Result<()> {
     )?);
     ensure!(
         told == r#"{"id": 1} | {"n": 7, "id": 1}"#,
-        "n2 tells {told:?} of the counters that it lost"
+        "n2 reports {told:?} for the counters that it lost"
     );
     Ok(())
 }
@@ -294,11 +291,11 @@ fn absent_node(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     forget_soon(one)?;
     let remembered = "SELECT count(*) FROM ha.dead_rows";
-    wait::until("n1 has forgotten that delete", PATIENCE, || {
+    wait::until("n1 has pruned that tombstone", PATIENCE, || {
         let left = one.number(database, remembered)?;
-        Ok(Probe::when(left == 0, format!("it remembers {left}")))
+        Ok(Probe::when(left == 0, format!("it still has {left}")))
     })?;
-    ensure!(two.number(database, remembered)? > 0, "n2 has forgotten it too");
+    ensure!(two.number(database, remembered)? > 0, "n2 has pruned it too");
     two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")?;
     cluster.sync(2, 1)?;
     let counted = one.number(database, "SELECT n FROM t WHERE id = 3")?;
@@ -307,7 +304,7 @@ fn absent_node(stage: &Stage) -> Result<()> {
     two.exec(database, "DELETE FROM t WHERE id = 1")?;
     cluster.sync(2, 1)?;
     for node in [one, two] {
-        wait::until(&format!("{} has forgotten a delete", node.name), PATIENCE, || {
+        wait::until(&format!("{} has pruned a tombstone", node.name), PATIENCE, || {
             let found = node.number(database, "SELECT count(*) FROM ha.forgotten_deletes")?;
             Ok(Probe::when(found > 0, "it has not"))
         })?;
@@ -477,7 +474,7 @@ fn old_life(stage: &Stage) -> Result<()> {
         let insert = format!("INSERT INTO t VALUES ({id}, 5)");
         node.exec(db, &format!("{insert}; DELETE FROM t WHERE id = {id}; {insert}"))?;
     }
-    wait::until("n2 has forgotten the delete", PATIENCE, || {
+    wait::until("n2 has pruned the tombstone", PATIENCE, || {
         cluster.sync_all()?;
         let remembered = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
         Ok(Probe::when(remembered == 0, "it has not"))

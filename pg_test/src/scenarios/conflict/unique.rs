@@ -35,8 +35,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_unique_kinds",
-        "exclusion constraints, partial and computed indexes, partitions and prepared transactions are \
-         forgotten",
+        "exclusion constraints, partial and expression indexes, partitions and prepared transactions are \
+         overlooked",
         kinds,
     ),
     Scenario::new(
@@ -46,7 +46,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "converges_unique_bound",
-        "more rows wait than ha.max_waiting_rows allows, or the one for which there is no room is lost",
+        "more rows are parked than ha.max_waiting_rows allows, or the row that exceeds the limit is lost",
         bound,
     ),
     Scenario::new(
@@ -172,9 +172,12 @@ fn two_constraints(stage: &Stage) -> Result<()> {
     };
     ensure!(
         reported("multiple_unique_conflicts")? > 0,
-        "nobody told of the two"
+        "the conflict with two rows was not reported"
     );
-    ensure!(reported("insert_exists")? > 0, "nobody told of the one");
+    ensure!(
+        reported("insert_exists")? > 0,
+        "the conflict with one row was not reported"
+    );
     let counted = two.number(
         db,
         "SELECT rows_waiting FROM ha.status_tables WHERE relation = 't'::regclass",

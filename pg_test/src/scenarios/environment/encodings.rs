@@ -35,7 +35,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "encoding_every",
-        "a server encoding loses characters on their way through pg_ha",
+        "characters of a server encoding are lost in replication",
         every,
     )
     .full_only(),

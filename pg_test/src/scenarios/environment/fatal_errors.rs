@@ -10,7 +10,7 @@ use crate::scenarios::support::add_everywhere;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "fatal_errors",
-    "the error that ends an applier or a copier is in the log alone",
+    "the error that ends an applier or a tablesync worker is only in the log",
     run,
 )];
 

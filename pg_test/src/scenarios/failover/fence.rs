@@ -16,13 +16,13 @@ use crate::runner::scenario::{Scenario, Stage};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "group_fence",
-        "a primary that reaches no quorum goes on acknowledging what nobody else has",
+        "a primary that reaches no quorum keeps acknowledging commits that no other member has",
         fence,
     ),
     Scenario::new(
         "group_fence_reads",
-        "where nobody may read old rows, a primary that reaches no quorum shows them, or hides what it \
-         tells of itself",
+        "where stale reads are forbidden, a primary that reaches no quorum allows them, or hides its own \
+         status",
         reads,
     )
     .weight(2)
@@ -75,12 +75,12 @@ fn fence(stage: &Stage) -> Result<()> {
     let mut late = primary.session(&cluster.database)?;
     for setting in ["transaction_read_only", "default_transaction_read_only"] {
         let shown = late.text(&format!("SHOW {setting}"))?;
-        ensure!(shown == "on", "a new session is told that {setting} is {shown}");
+        ensure!(shown == "on", "a new session shows {setting} as {shown}");
     }
     let state = late.text("SELECT state FROM ha.status WHERE is_local")?;
     ensure!(state == "fenced", "ha.status says {state}");
     // The fence closes when the lease expires; the controller reports it in its next iteration.
-    wait::until("ha.events tells of the fence", PATIENCE, || {
+    wait::until("ha.events reports the fence", PATIENCE, || {
         let last = late.text(
             "SELECT concat(kind, ': ', message) FROM ha.events
               WHERE kind IN ('fenced', 'unfenced') ORDER BY at DESC LIMIT 1",

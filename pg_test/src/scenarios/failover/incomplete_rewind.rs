@@ -26,15 +26,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_half_rewound_full",
-        "the disk of a server that is half rewound has no room for a copy beside the data, and it never \
-         starts again",
+        "the disk of a half-rewound server has no space for a second copy of the data, and the server \
+         never starts again",
         without_room,
     )
     .needs(&[Need::Root])
     .full_only(),
     Scenario::new(
         "group_copy_stopped",
-        "a server that is being copied anew, which takes hours, cannot be stopped",
+        "a server cannot be stopped during a re-clone, which takes hours",
         copy_stopped,
     )
     .full_only(),
@@ -79,7 +79,7 @@ fn old_timeline(stage: &Stage) -> Result<()> {
 fn half_rewound(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 10) {
         let trial = Trial::start(stage, group::plan(3))?;
-        trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+        trial.takeover("a crash with unreplicated WAL", diverge, |old| {
             let own = configuration(old)?;
             let copying = stopped_while_it_copies(&trial, old)?;
             ensure!(
@@ -94,7 +94,7 @@ fn half_rewound(stage: &Stage) -> Result<()> {
         let first = trial.cluster.node(1)?;
         ensure!(
             first.number(&trial.cluster.database, copied)? == 1,
-            "n1 was not copied anew"
+            "n1 was not re-cloned"
         );
         kept_wal_is_readable(first, &trial.cluster.database)?;
         source_dies(&trial)?;
@@ -115,7 +115,7 @@ fn without_room(stage: &Stage) -> Result<()> {
         "CREATE TABLE gone (filler text); ALTER TABLE gone ALTER filler SET STORAGE PLAIN;
          INSERT INTO gone SELECT repeat('x', 7000) FROM generate_series(1, 10000)",
     )?;
-    trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+    trial.takeover("a crash with unreplicated WAL", diverge, |old| {
         trial
             .primary()?
             .exec(&trial.cluster.database, "DROP TABLE gone; CHECKPOINT")?;
@@ -132,7 +132,7 @@ fn without_room(stage: &Stage) -> Result<()> {
         let said = old.log_since(log)?;
         ensure!(
             said.contains("not enough space for a new base backup"),
-            "there was room:\n{said}"
+            "there was enough space:\n{said}"
         );
         Ok(())
     })?;
@@ -162,10 +162,10 @@ fn copy_stopped(stage: &Stage) -> Result<()> {
         spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
     });
     let trial = Trial::start(stage, plan)?;
-    trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+    trial.takeover("a crash with unreplicated WAL", diverge, |old| {
         old.launch()?;
         let postmaster = old.pid()?;
-        let copying = wait::soon(&format!("{} is being copied anew", old.name), PATIENCE, || {
+        let copying = wait::soon(&format!("{} is being re-cloned", old.name), PATIENCE, || {
             Ok(match process::child_titled(postmaster, "pg_basebackup") {
                 Some(copying) => Probe::Ready(copying),
                 None => Probe::NotYet(old.log_tail(1)),

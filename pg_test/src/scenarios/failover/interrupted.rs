@@ -26,14 +26,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_interrupted_rejoin",
-        "a deposed primary is killed while it is rewound or copied anew, and cannot start any more",
+        "a deposed primary is killed during a rewind or re-clone, and cannot start any more",
         rejoin,
     )
     .full_only(),
     Scenario::new(
         "group_switchover",
-        "a planned change of primary loses rows, takes long or leaves the old primary to be repaired; \
-         or one of the two dies in the middle of it, and nobody is primary",
+        "a switchover loses rows, takes long or leaves the old primary in need of repair; or one of the \
+         two members dies during it, and the group has no primary",
         switchover,
     )
     .smoke(),
@@ -119,7 +119,7 @@ fn next_after<'a>(trial: &'a Trial<'_>, first: &Node, shows: fn(&Node) -> bool) 
     let others = trial.others(first);
     let positions: Vec<u64> = others.iter().map(|node| node.log_position()).collect();
     first.kill_server()?;
-    wait::soon("somebody is promoted", 2 * PATIENCE, || {
+    wait::soon("a standby is promoted", 2 * PATIENCE, || {
         // The file that asks for it may be gone before it is seen; the line in the log stays.
         for (node, position) in others.iter().zip(&positions) {
             if shows(node) || node.log_since(*position)?.contains("received promote request") {
@@ -152,14 +152,14 @@ fn rejoin(stage: &Stage) -> Result<()> {
         });
         let trial = Trial::start(stage, plan)?;
         let clones = |title: &str| title.contains("pg_basebackup");
-        trial.takeover("a death with WAL that nobody else has", diverge, |old| {
+        trial.takeover("a crash with unreplicated WAL", diverge, |old| {
             killed_at(old, "pg_basebackup", clones, "Planned")?;
             // From the next time on it can be rewound.
             old.configure(&[("wal_log_hints", "on")])?;
             old.restart()
         })?;
         let rewinds = |title: &str| title.contains("pg_rewind") && !title.contains("--dry-run");
-        trial.takeover("another such death", diverge, |old| {
+        trial.takeover("a second such crash", diverge, |old| {
             killed_at(old, "pg_rewind", rewinds, "Rewinding")
         })?;
         source_dies(&trial)?;
@@ -177,7 +177,7 @@ fn source_dies(trial: &Trial<'_>) -> Result<()> {
     let before = first.number(&trial.cluster.database, copies)?;
     diverge(first)?;
     let second = group::other_primary(&trial.cluster, first)?;
-    trial.outage("a third such death")?;
+    trial.outage("a third such crash")?;
     first.launch()?;
     wait::soon(
         &format!("{} is about to be rewound", first.name),
@@ -189,7 +189,7 @@ fn source_dies(trial: &Trial<'_>) -> Result<()> {
     first.wait_accepting()?;
     let third = group::other_primary(&trial.cluster, second)?;
     trial.writer.wait_for_more(50)?;
-    trial.outage("the death of whom a rewind reads from")?;
+    trial.outage("a crash of the rewind's source")?;
     ensure!(
         third.number != first.number,
         "{} is primary with WAL that was given up",
@@ -200,7 +200,7 @@ fn source_dies(trial: &Trial<'_>) -> Result<()> {
     trial.told(third, trial.reigns(third)?)?;
     ensure!(
         first.number(&trial.cluster.database, copies)? == before,
-        "{} was copied anew, though it could be rewound",
+        "{} was re-cloned, though it could be rewound",
         first.name
     );
     Ok(())

@@ -72,7 +72,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         );
         ensure!(
             !log.contains("$1 = '\\x"),
-            "the log of {} shows what members tell each other",
+            "the log of {} shows the traffic between members",
             node.name
         );
     }

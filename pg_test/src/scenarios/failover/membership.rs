@@ -24,8 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_forced",
-        "all but one member are lost and nobody can go on, or those that return take part as if nothing \
-         had happened",
+        "all but one member are lost and the group cannot continue, or returning members take part as if \
+         nothing had happened",
         forced,
     ),
     Scenario::new(
@@ -48,8 +48,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_state_lost_crash",
-        "a primary that has lost its membership and whose processes are started anew takes itself for a \
-         server of its own",
+        "a primary that has lost its membership acts as a standalone server after its processes restart",
         state_lost_crash,
     ),
     Scenario::new(
@@ -67,7 +66,7 @@ fn wait_event(node: &Node, database: &str, message: &str) -> Result<()> {
         "SELECT count(*) FROM ha.events WHERE message = {}",
         literal(message)
     );
-    wait::until(&format!("{} tells that {message}", node.name), PATIENCE, || {
+    wait::until(&format!("{} reports that {message}", node.name), PATIENCE, || {
         let found = node.number(database, &count)?;
         Ok(Probe::when(found > 0, "no such event"))
     })
@@ -82,7 +81,7 @@ fn refusal(node: &Node, database: &str, statement: &str) -> Result<String> {
     let refusal = sql::refusal(&error).context(error.to_string())?;
     ensure!(
         !refusal.detail.is_empty() && !refusal.hint.is_empty(),
-        "{statement} was refused without a way out: {refusal}"
+        "{statement} was rejected without advice: {refusal}"
     );
     Ok(refusal.to_string())
 }
@@ -232,7 +231,7 @@ fn forced(stage: &Stage) -> Result<()> {
     wait_left_behind(&cluster, one)?;
     wait_left_behind(&cluster, three)?;
     wait::holds(
-        "nobody follows unasked",
+        "no member follows without being asked",
         std::time::Duration::from_secs(2),
         || {
             let known = two.number(
@@ -310,7 +309,7 @@ fn remove_state(node: &Node) -> Result<()> {
 
 /// Waits until the group has readmitted a member.
 fn wait_renewed(cluster: &Cluster, node: &Node, incarnation: u32) -> Result<()> {
-    wait::until(&format!("{} is a member anew", node.name), PATIENCE, || {
+    wait::until(&format!("{} is readmitted", node.name), PATIENCE, || {
         let seen = sql::show(&node.rows(
             &cluster.database,
             "SELECT max((details ->> 'incarnation')::int) FROM ha.events WHERE kind = 'joined'",
@@ -405,7 +404,7 @@ fn state_damaged(stage: &Stage) -> Result<()> {
             old.start()?;
         }
         group::other_primary(&cluster, old)?;
-        wait::until(&format!("{} is a member anew", old.name), PATIENCE, || {
+        wait::until(&format!("{} is readmitted", old.name), PATIENCE, || {
             let now = incarnation(&cluster, old)?;
             Ok(Probe::when(now == before + 1, format!("incarnation {now}")))
         })?;

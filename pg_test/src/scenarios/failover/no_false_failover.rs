@@ -25,45 +25,44 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_calm_clock",
-        "somebody sets the clock of a member, and leases, time-outs or another primary come of it",
+        "setting the clock of a member affects leases or timeouts, or causes a failover",
         clock,
     )
     .needs(&[Need::Compiler])
     .full_only(),
     Scenario::new(
         "group_calm_idle_clock",
-        "the clock of a primary on which nobody commits is set back, its WAL writer waits for the old \
-         time, and the group takes the disk for dead",
+        "the clock of an idle primary steps backwards, its WAL writer waits for the old time, and the \
+         group takes the disk for dead",
         idle_clock,
     )
     .needs(&[Need::Compiler])
     .full_only(),
     Scenario::new(
         "group_calm_load",
-        "the primary's machine is busy with everything it has, and the group takes that for death",
+        "the primary's machine is fully loaded, and the group takes the primary for dead",
         load,
     )
     .weight(2)
     .full_only(),
     Scenario::new(
         "group_disk_full",
-        "the primary's disk is full: nobody takes over, or it stays out when there is room again",
+        "the primary's disk is full: no failover happens, or it does not rejoin when space is freed",
         disk_full,
     )
     .needs(&[Need::Root])
     .full_only(),
     Scenario::new(
         "group_disk_hangs",
-        "the primary's disk hangs, or all of its processes but the controller, which goes on renewing \
-         the lease: nobody can write, and nobody takes over",
+        "the primary's disk hangs, or all of its processes but the controller, which keeps renewing the \
+         lease: writes block, and no failover happens",
         disk_hangs,
     )
     .needs(&[Need::LoopDevice])
     .full_only(),
     Scenario::new(
         "group_isolated",
-        "a standby that is cut off from everybody says that it streams, and whoever looks there \
-         believes it",
+        "an isolated standby reports that it is streaming",
         isolated,
     )
     .needs(&[Need::Root])
@@ -350,7 +349,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
                 drop(ballast.take());
                 // PostgreSQL may have exited while it had no space to recover. Restarting it is the job of an outside
                 // supervisor.
-                wait::until("it works again now that it has room", PATIENCE, || {
+                wait::until("it works again now that it has space", PATIENCE, || {
                     if old.exit_status()?.is_some() {
                         old.launch()?;
                     }

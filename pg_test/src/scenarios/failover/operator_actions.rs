@@ -190,7 +190,7 @@ fn clone(stage: &Stage) -> Result<()> {
     let position = primary.log_position();
     clone.configure(&[("ha.node_name", two.name.as_str())])?;
     clone.start()?;
-    wait::until("the group tells of the clone", PATIENCE, || {
+    wait::until("the group reports the clone", PATIENCE, || {
         let logged = primary.log_since(position)?;
         let told = logged.contains(&format!("two servers claim to be member \"{}\"", two.name));
         Ok(Probe::when(told, "the log of the primary says nothing of it"))
@@ -209,7 +209,7 @@ fn clone(stage: &Stage) -> Result<()> {
     let logged = clone.log_since(position)?;
     ensure!(
         logged.contains("if this server is a copy of that member, remove the state directory"),
-        "the log of the clone does not tell what to do: {logged}"
+        "the log of the clone gives no advice: {logged}"
     );
     group::wait_whole(&cluster)
 }

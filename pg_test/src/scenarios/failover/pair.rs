@@ -12,8 +12,7 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "group_pair",
-    "two members do not fail over and nobody says so, or ha.doctor() finds nothing wrong with \
-         members that are",
+    "two members cannot fail over and nothing warns of it, or ha.doctor() misses misconfigured members",
     run,
 )
 .needs(&[Need::Root])];
@@ -164,7 +163,7 @@ fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
     let log = two.log_position();
     one.kill_server()?;
-    wait::until("the log of n2 says that nobody takes over", PATIENCE, || {
+    wait::until("the log of n2 says that no failover happens", PATIENCE, || {
         let said = two
             .log_since(log)?
             .contains(&format!("no automatic failover: {HELPLESS}"));
@@ -172,11 +171,15 @@ fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
     })?;
     let seen = sql::show(&two.rows(database, explain)?);
     ensure!(seen == explained, "n2 explains:\n{seen}");
-    wait::holds("nobody takes over", std::time::Duration::from_secs(3), || {
-        let shown = two.text(database, "SHOW transaction_read_only")?;
-        ensure!(shown == "on", "n2 is primary");
-        Ok(())
-    })?;
+    wait::holds(
+        "no standby is promoted",
+        std::time::Duration::from_secs(3),
+        || {
+            let shown = two.text(database, "SHOW transaction_read_only")?;
+            ensure!(shown == "on", "n2 is primary");
+            Ok(())
+        },
+    )?;
     let answer = two.text(database, "SELECT ha.promote(force => true)")?;
     ensure!(
         answer.contains("This server has every acknowledged commit"),

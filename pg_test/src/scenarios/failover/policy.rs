@@ -56,7 +56,7 @@ fn wait_names(trial: &Trial<'_>, primary: &Node, wanted: &str) -> Result<()> {
 /// Waits until a member shows these sync states of the standbys.
 fn wait_sync_states(trial: &Trial<'_>, node: &Node, wanted: &str) -> Result<()> {
     let states = "SELECT string_agg(node_name || ' ' || sync_state, ', ' ORDER BY node_name) FROM ha.status WHERE role = 'standby'";
-    wait::until(&format!("{} tells of {wanted:?}", node.name), PATIENCE, || {
+    wait::until(&format!("{} reports {wanted:?}", node.name), PATIENCE, || {
         let seen = sql::show(&node.rows(&trial.cluster.database, states)?);
         Ok(Probe::when(seen == wanted, seen))
     })
@@ -158,13 +158,13 @@ fn wait_noted(trial: &Trial<'_>, nodes: &[&Node], words: &str) -> Result<()> {
         "SELECT count(*) FROM ha.events WHERE kind = 'failover' AND message LIKE {}",
         literal(&format!("%{words}%"))
     );
-    wait::until(&format!("somebody notes: {words}"), PATIENCE, || {
+    wait::until(&format!("a member reports: {words}"), PATIENCE, || {
         for node in nodes {
             if node.number(&trial.cluster.database, &sql)? > 0 {
                 return Ok(Probe::Ready(()));
             }
         }
-        Ok(Probe::NotYet("nobody does".to_owned()))
+        Ok(Probe::NotYet("no member does".to_owned()))
     })
 }
 
@@ -173,7 +173,7 @@ const IS: &str = "it is the primary";
 
 /// Checks that no standby is promoted, for longer than a failover takes.
 fn nobody_takes_over(trial: &Trial<'_>, standbys: &[&Node]) -> Result<()> {
-    wait::holds("nobody takes over", Duration::from_secs(3), || {
+    wait::holds("no standby is promoted", Duration::from_secs(3), || {
         for node in standbys {
             let shown = node.text(&trial.cluster.database, "SHOW transaction_read_only")?;
             ensure!(shown == "on", "{} is primary", node.name);

@@ -19,8 +19,8 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "group_failover_processes",
-        "processes of the primary are killed or stopped, and acknowledged rows are gone, nobody takes \
-         over, or the old primary goes on when it wakes up",
+        "processes of the primary are killed or stopped, and acknowledged rows are lost, no failover \
+         happens, or the old primary continues when it wakes up",
         processes,
     ),
     Scenario::new(
@@ -38,8 +38,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_failover_async_cut",
-        "under async a primary that is cut off from the others goes on for the clients that still reach \
-         it, beside the next one",
+        "under async a primary that is cut off from the other members keeps serving the clients that \
+         reach it, alongside the new primary",
         cut_off,
     )
     .needs(&[Need::Root]),
@@ -105,7 +105,7 @@ fn freeze_under_readers(trial: &Trial<'_>, old: &Node) -> Result<()> {
     for (node, mut reader) in readers {
         ensure!(
             reader.exec("SELECT 1").is_err(),
-            "the query on n{node} was not in the way"
+            "the query on n{node} did not block replay"
         );
     }
     new.exec(database, "SELECT count(*) FROM held")
@@ -224,7 +224,7 @@ fn freeze_in_commit(primary: &Node, database: &str) -> Result<JoinHandle<Result<
         let backend = u32::try_from(session.number("SELECT pg_backend_pid()")?)?;
         let insert = format!("INSERT INTO acknowledged VALUES (-{id})");
         let commit = thread::spawn(move || session.exec(&insert));
-        wait::soon("a commit is under way, or through", PATIENCE, || {
+        wait::soon("a commit is in progress or finished", PATIENCE, || {
             let under_way = watching.number(begun)? == 1;
             Ok(Probe::when(under_way || commit.is_finished(), "neither"))
         })?;

@@ -53,7 +53,7 @@ fn regions(stage: &Stage) -> Result<()> {
         "SELECT count(*) FROM ha.events WHERE kind = 'switchover_scheduled' AND message LIKE '%, to node 1'";
     ensure!(
         next.number(database, told)? == 1,
-        "ha.events does not tell what is planned"
+        "ha.events does not report the scheduled switchover"
     );
     let planned = group::other_primary(&cluster, next)?;
     ensure!(planned.name == "n1", "{} is primary", planned.name);

@@ -25,23 +25,23 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(2),
     Scenario::new(
         "regions_copy_beyond",
-        "a table was copied from a primary that had more than its standbys, and the copy keeps what \
-         nobody else has",
+        "a table was copied from a primary that was ahead of its standbys, and the copy keeps rows that \
+         the group has lost",
         copy_beyond,
     )
     .weight(2),
     Scenario::new(
         "regions_new_string",
-        "the member that founded a provider's group is gone, and nobody can give the subscription a new \
-         password any more",
+        "the first member of a provider's group is gone, and the subscription's password can no longer be \
+         changed",
         new_string,
     )
     .weight(2)
     .full_only(),
     Scenario::new(
         "regions_fenced",
-        "the region that subscribes may not commit for a while, and what arrives meanwhile is set aside \
-         or lost",
+        "the subscribing region cannot commit for a while, and changes that arrive meanwhile are \
+         quarantined or lost",
         fenced,
     )
     .weight(2),
@@ -234,7 +234,7 @@ fn fenced(stage: &Stage) -> Result<()> {
     let aside = group
         .primary()?
         .number("demo", "SELECT count(*) FROM ha.exceptions")?;
-    ensure!(aside == 0, "{aside} changes were set aside");
+    ensure!(aside == 0, "{aside} changes were quarantined");
     Ok(())
 }
 

@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_requests_ended",
-        "sessions that are ended while they wait for the group keep everybody after them from asking",
+        "sessions that are terminated while they wait for the group block all later requests",
         ended,
     )
     .full_only(),

@@ -66,7 +66,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "group_restart_systemd",
-        "systemd is told that the server stops, and kills the new one an hour later",
+        "systemd is notified that the server stops, and kills the new one an hour later",
         by_service_manager,
     )
     .full_only(),
@@ -322,7 +322,7 @@ fn by_supervisor(stage: &Stage) -> Result<()> {
     wait::until("the supervisor has started another server", PATIENCE, || {
         let now = process_of(one)?;
         one.exec("postgres", "SELECT 1")?;
-        Ok(Probe::when(now != server, "the old one is still noted"))
+        Ok(Probe::when(now != server, "the old one is still recorded"))
     })?;
     group::wait_whole(&cluster)
 }
@@ -364,13 +364,13 @@ fn by_service_manager(stage: &Stage) -> Result<()> {
         }
         told.clone()
     };
-    wait::until("n1 has told that it is ready", PATIENCE, || {
+    wait::until("n1 has notified that it is ready", PATIENCE, || {
         let told = hear();
         Ok(Probe::when(told.contains("READY=1"), told))
     })?;
     there_and_back(&cluster)?;
     let told = hear();
-    ensure!(!told.contains("STOPPING=1"), "n1 has told: {told}");
+    ensure!(!told.contains("STOPPING=1"), "n1 has sent: {told}");
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "group_silent_standby",
-    "the cable between the two members with data is cut, both reach the witness, and nobody can write",
+    "the cable between the two data members is cut, both reach the witness, and all writes block",
     run,
 )
 .needs(&[Need::Root])];

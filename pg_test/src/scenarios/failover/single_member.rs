@@ -17,7 +17,7 @@ use crate::runner::scenario::{Scenario, Stage};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "group_one_regains",
-        "a node whose state directory was lost has to be made anew, with all its subscriptions",
+        "a node whose state directory was lost has to be re-created, with all its subscriptions",
         regains,
     ),
     Scenario::new(
@@ -78,7 +78,7 @@ fn recovers(stage: &Stage) -> Result<()> {
     )?;
     one.exec(database, "SELECT pg_reload_conf()")?;
     one.exec(database, "CREATE TABLE t (id int PRIMARY KEY)")?;
-    wait::until("its reign is known", PATIENCE, || {
+    wait::until("its epoch is known", PATIENCE, || {
         let seen = sql::show(&one.rows(database, "SELECT count(*) FROM ha.history")?);
         Ok(Probe::when(seen == "1", seen))
     })?;
@@ -117,7 +117,7 @@ fn recovers(stage: &Stage) -> Result<()> {
         let seen = sql::show(&one.rows(database, "SELECT pg_is_in_recovery(), count(*) FROM t")?);
         Ok(Probe::when(seen == "f | 6", seen))
     })?;
-    wait::until("its reign goes on", PATIENCE, || {
+    wait::until("its epoch continues", PATIENCE, || {
         let seen = sql::show(&one.rows(
             database,
             "SELECT h.timeline, s.role, s.state FROM ha.history h, ha.status s ORDER BY h.epoch DESC LIMIT 1",

@@ -56,8 +56,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "group_slots_beyond_fork",
-        "a copy moves to where the dead primary's slot was, behind the fork, and passes over what the \
-         next one wrote there",
+        "a slot copy advances to the dead primary's position, past the fork, and skips changes of the new \
+         primary",
         beyond_fork,
     ),
     Scenario::new(
@@ -260,7 +260,7 @@ fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
         &group.database,
         "SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')",
     )?;
-    wait::until("commits wait for nobody", PATIENCE, || {
+    wait::until("commits are asynchronous", PATIENCE, || {
         let names = one.text(&group.database, "SHOW synchronous_standby_names")?;
         Ok(Probe::when(names.is_empty(), names))
     })?;
@@ -274,7 +274,7 @@ fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
 fn is_held(group: &Cluster, reader: &Reader, time: Duration) -> Result<()> {
     let waits = format!("SELECT waits_for FROM ha.status_slots WHERE slot_name = '{SUBSCRIPTION}'");
     wait::until(
-        "ha.status_slots says whom the subscriber waits for",
+        "ha.status_slots shows which standby the subscriber waits for",
         PATIENCE,
         || {
             let waits = group.node(1)?.text(&group.database, &waits)?;

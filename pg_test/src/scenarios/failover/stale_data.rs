@@ -46,15 +46,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "group_copied_elsewhere",
-        "a member with tablespaces cannot be copied anew and restarts for ever, or its WAL leaves the \
-         disk that it has of its own",
+        "a member with tablespaces cannot be re-cloned and restarts for ever, or its WAL moves off its \
+         dedicated disk",
         elsewhere,
     )
     .full_only(),
     Scenario::new(
         "group_recovery_target",
-        "a cluster was once recovered to a point in time, and its standbys stop there again and lose \
-         all that came since",
+        "a cluster was once recovered to a point in time, and its standbys stop there again and lose all \
+         later changes",
         recovery_target,
     ),
     Scenario::new(
@@ -173,7 +173,7 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
     keep("-1")?;
     away.start()?;
     // While it still asks for what is gone it may seem to stream.
-    wait::until("it was copied anew", PATIENCE, || {
+    wait::until("it was re-cloned", PATIENCE, || {
         let copied = away.number(
             database,
             "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE 're-creating this server%'",
@@ -221,7 +221,10 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     one.start()?;
     group::wait_whole(&cluster)?;
     let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
-    ensure!(one.number(database, copied)? == 1, "n1 was not copied anew, once");
+    ensure!(
+        one.number(database, copied)? == 1,
+        "n1 was not re-cloned exactly once"
+    );
     kept_wal_is_readable(one, database)?;
     ensure!(data.is_symlink(), "the WAL is in the data directory now");
     for node in &cluster.nodes {
@@ -247,10 +250,14 @@ fn wait_told(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Re
         "SELECT coalesce(max(found), 'nothing') FROM ha.doctor() WHERE NOT ok AND check_name = {}",
         literal(&format!("member \"{member}\""))
     );
-    wait::until(&format!("ha.doctor tells of {member}: {words}"), PATIENCE, || {
-        let found = primary.text(&cluster.database, &sql)?;
-        Ok(Probe::when(found.contains(words), found))
-    })
+    wait::until(
+        &format!("ha.doctor reports for {member}: {words}"),
+        PATIENCE,
+        || {
+            let found = primary.text(&cluster.database, &sql)?;
+            Ok(Probe::when(found.contains(words), found))
+        },
+    )
 }
 
 fn wrong_server(stage: &Stage) -> Result<()> {

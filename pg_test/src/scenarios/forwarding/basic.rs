@@ -26,7 +26,7 @@ pub(crate) const fn scenario(
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "forwarding_cascade_crash",
-        "a process or a server on the way A -> B -> C dies, and C lacks rows of A or has them twice",
+        "a process or a server on the path A -> B -> C dies, and C lacks rows of A or has them twice",
         cascade_crash,
     ),
     scenario(
@@ -42,8 +42,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .smoke(),
     scenario(
         "forwarding_unknown",
-        "a node gets changes of one that it has never heard of, or that was made anew, and loses them \
-         or takes old for new",
+        "a node gets changes from an unknown or re-created origin, and loses them or takes old ones for new",
         unknown,
     ),
 ];

@@ -30,15 +30,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "forwarding_turn_comes_late",
-        "one of two ways gets its turn just as it stops waiting for it, keeps it for ever, and the \
-         other one stands still",
+        "one of two paths gets its turn just as it stops waiting for it and keeps it for ever, and the \
+         other path stalls",
         turn_comes_late,
     )
     .full_only(),
     scenario(
         "forwarding_set_aside",
-        "what follows a row that the forwarder sets aside is not forwarded, or a count that it retries \
-         is added twice",
+        "changes after a row that the forwarder quarantines are not forwarded, or an increment that it \
+         retries is added twice",
         set_aside,
     ),
     scenario(
@@ -254,7 +254,7 @@ fn set_aside(stage: &Stage) -> Result<()> {
     write(&cluster, 2, "ALTER TABLE counters DROP CONSTRAINT small")?;
     write(&cluster, 2, "SELECT ha.exception_retry()")?;
     cluster.sync(2, 3)?;
-    ensure!(told()?.contains("might count twice"), "n3 tells {:?}", told()?);
+    ensure!(told()?.contains("might count twice"), "n3 reports {:?}", told()?);
     write(
         &cluster,
         3,

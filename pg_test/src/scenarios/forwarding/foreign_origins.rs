@@ -144,7 +144,7 @@ fn sync_event(stage: &Stage) -> Result<()> {
     )?;
     ensure!(
         !checked.is_empty(),
-        "ha.doctor does not count the ways of n1, n2 and n3"
+        "ha.doctor does not count the paths of n1, n2 and n3"
     );
 
     // An origin that no node receives from: the two nodes that ask each other must not do so for ever.

@@ -19,7 +19,7 @@ use crate::workload::tpcb::{self, Schema, TABLES};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "forwarding_diamond_crash",
-        "changes that come to a node on two ways are applied twice, or not at all, when one way dies",
+        "changes that reach a node by two paths are applied twice, or not at all, when one path fails",
         diamond_crash,
     ),
     scenario(
@@ -30,17 +30,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "forwarding_narrow",
-        "of two ways one brings less, and what it leaves out is taken for applied",
+        "one of two paths delivers fewer changes, and those that it omits are taken as applied",
         narrow,
     ),
     scenario(
         "forwarding_late_truncate",
-        "a TRUNCATE that only the slower of two ways brings takes along what the faster one brought since",
+        "a TRUNCATE that only the slower of two paths delivers removes later rows from the faster one",
         late_truncate,
     ),
     scenario(
         "forwarding_forgets",
-        "what is remembered of changes that came on two ways grows faster than it is forgotten",
+        "the digests of changes that arrive by two paths grow faster than they are pruned",
         forgets,
     )
     .full_only(),
@@ -81,7 +81,7 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     let (first, second, third) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let pause = Duration::from_millis(700);
     let faults: [(&str, &dyn Fn() -> Result<()>); 5] = [
-        ("an absent direct way", &|| {
+        ("an absent direct path", &|| {
             disable(&cluster, first, third)?;
             wait::let_run(pause)?;
             enable(&cluster, first, third)
@@ -93,7 +93,7 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
             second.start()
         }),
         ("kill -9 of C", &|| again(stage, third)),
-        ("an absent indirect way", &|| {
+        ("an absent indirect path", &|| {
             disable(&cluster, second, third)?;
             wait::let_run(pause)?;
             enable(&cluster, second, third)
@@ -123,7 +123,7 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     no_conflicts(&cluster)?;
     lets_go(&cluster, second)?;
     // Their digests are pruned once the last path has delivered them.
-    wait::until("nothing but the newest is remembered", PATIENCE, || {
+    wait::until("only the newest digests remain", PATIENCE, || {
         write(
             &cluster,
             1,
@@ -255,7 +255,7 @@ fn narrow(stage: &Stage) -> Result<()> {
             let name = Cluster::subscription_name(from, third);
             cluster
                 .wait_status(third, &name, "replicating")
-                .with_context(|| format!("round {round}, the {what} way"))?;
+                .with_context(|| format!("round {round}, the {what} path"))?;
         }
         sync_along(&cluster, &[1, 2, 3])?;
         sync_along(&cluster, &[1, 3])?;
@@ -293,7 +293,7 @@ fn forgets(stage: &Stage) -> Result<()> {
         "INSERT INTO ha.applied_changes
          SELECT 77, '0/0'::pg_lsn + g, 1000000 * (extract(epoch FROM now()) - 946684800), 'x' FROM generate_series(1, 150000) g",
     )?;
-    wait::until("nothing is remembered", PATIENCE, || {
+    wait::until("no digests remain", PATIENCE, || {
         let left = sql::show(&second.rows(&cluster.database, "SELECT count(*) FROM ha.applied_changes")?);
         Ok(Probe::when(left == "0", left))
     })

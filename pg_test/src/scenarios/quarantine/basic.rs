@@ -34,8 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "quarantine_mended",
-        "a column was added on the provider first, and rows stay set aside for weeks since nobody knew \
-         of ha.exception_retry",
+        "a column was added on the provider first, and rows stay quarantined for weeks because \
+         ha.exception_retry is never called",
         mended,
     )
     .full_only(),
@@ -136,7 +136,7 @@ fn transaction(stage: &Stage) -> Result<()> {
     let lines = worker_lines(two, since)?;
     ensure!(
         lines.len() == 1 && lines[0].contains("ha.exceptions"),
-        "one line should tell of it:\n{}",
+        "one line should report it:\n{}",
         lines.join("\n")
     );
     // While the cause remains, a retry fails and updates only the entry's error information.

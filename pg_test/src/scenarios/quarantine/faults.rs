@@ -16,17 +16,17 @@ use crate::scenarios::support::{add_everywhere, disable, enable, worker_lines};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "quarantine_large",
-        "a transaction that came in pieces, or was prepared, cannot be set aside",
+        "a streamed or prepared transaction cannot be quarantined",
         large,
     ),
     Scenario::new(
         "quarantine_bound",
-        "the quarantine fills the disk, or drops what it has no room for",
+        "the quarantine fills the disk, or drops changes that exceed its limit",
         bound,
     ),
     Scenario::new(
         "quarantine_crash",
-        "a crash loses what was set aside, or applies it twice",
+        "a crash loses a quarantined change, or applies it twice",
         crash,
     ),
     Scenario::new(
@@ -363,9 +363,9 @@ fn deleted(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;
     // As long as the update waits, the delete has to be known.
-    wait::holds("the delete is remembered", Duration::from_secs(12), || {
+    wait::holds("the tombstone is kept", Duration::from_secs(12), || {
         let known = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
-        ensure!(known == 1, "{known} deletes are remembered");
+        ensure!(known == 1, "{known} tombstones are kept");
         Ok(())
     })?;
     accept_large(two, &cluster)?;
@@ -375,10 +375,10 @@ fn deleted(stage: &Stage) -> Result<()> {
     expect(two, &cluster, "SELECT id FROM t", "2")?;
     // Now the tombstone may be pruned. (Idle nodes seldom send watermarks.)
     let forgotten = |travel: &dyn Fn() -> Result<()>| {
-        wait::until("the delete is forgotten", PATIENCE, || {
+        wait::until("the tombstone is pruned", PATIENCE, || {
             travel()?;
             let known = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
-            Ok(Probe::when(known == 0, format!("{known} deletes are remembered")))
+            Ok(Probe::when(known == 0, format!("{known} tombstones are kept")))
         })
     };
     forgotten(&|| cluster.sync_all())?;

@@ -16,7 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "quarantine_frames",
-        "a transaction that comes in pieces is set aside in part, or stops the stream for ever",
+        "a streamed transaction is quarantined only in part, or stops the stream for ever",
         frames,
     ),
 ];

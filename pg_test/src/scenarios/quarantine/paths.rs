@@ -15,37 +15,37 @@ use crate::scenarios::support::{add_everywhere, disable, enable, refused};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "quarantine_ways",
-        "a change that came on two ways, and was set aside, is there twice when it is retried",
+        "a quarantined change that arrived by two paths is applied twice when it is retried",
         ways,
     ),
     Scenario::new(
         "quarantine_ways_counted",
-        "what waits behind a counter's change, or for a missing column, is set aside by each way and \
-         counts twice",
+        "a change that waits behind a counter's change, or for a missing column, is quarantined by each \
+         path and counts twice",
         counted,
     ),
     Scenario::new(
         "quarantine_ways_overtaken",
-        "a counter's delete waits with one way, and the next row with its key comes by the other one \
-         and dies by it",
+        "a counter's delete is quarantined on one path, and its retry removes the next row with that key, \
+         which arrived by the other path",
         overtaken,
     ),
     Scenario::new(
         "quarantine_ways_forwarded",
-        "what a forwarder has set aside comes long after it came directly, and rows without a key are \
-         there twice",
+        "a change that a forwarder quarantined arrives long after its direct copy, and rows without a key \
+         are duplicated",
         forwarded,
     ),
     Scenario::new(
         "quarantine_ways_dead",
-        "a forwarder brings a transaction's delete alone, and the change before it, set aside, brings \
+        "a forwarder delivers only a transaction's delete, and the quarantined change before it brings \
          the row back",
         dead,
     ),
     Scenario::new(
         "quarantine_ways_dropped",
-        "one of two ways is dropped, and the other one brings again what that had, or leaves out what \
-         it had set aside",
+        "one of two paths is dropped, and the other one repeats its changes, or omits those that it had \
+         quarantined",
         dropped,
     ),
     Scenario::new(
@@ -63,8 +63,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "quarantine_ways_emptied_in_part",
-        "one way has emptied one of two tables, the other one sets the TRUNCATE aside, and its retry \
-         empties both",
+        "one path has truncated one of two tables, the other path quarantines the TRUNCATE, and its retry \
+         truncates both",
         emptied_in_part,
     ),
     Scenario::new(

@@ -21,8 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "quarantine_copied_from",
-        "a table is copied from a node that has set changes of it aside, and they are missing for good \
-         where it went",
+        "a table is copied from a node that has quarantined changes of it, and the copy lacks them \
+         permanently",
         copied_from,
     ),
 ];

@@ -312,7 +312,7 @@ fn names(stage: &Stage) -> Result<()> {
     // The tombstone is kept for the other node, and the supervisor counts tombstones.
     one.kill_server()?;
     two.exec(database, "DELETE FROM t")?;
-    wait::holds("nobody calls it", Duration::from_secs(12), || {
+    wait::holds("it is never called", Duration::from_secs(12), || {
         let called = two.text(database, "SELECT is_called FROM called")?;
         ensure!(called == "f", "a worker has called it");
         Ok(())
@@ -447,12 +447,12 @@ fn deferred(stage: &Stage) -> Result<()> {
     )?;
     ensure!(
         found == "INSERT 1,INSERT 2,INSERT 3,UPDATE 1,UPDATE 2 | app 3 2",
-        "the deferred triggers noted {found}"
+        "the deferred triggers recorded {found}"
     );
     one.exec(database, "DELETE FROM swap WHERE id >= 2")?;
     cluster.sync(1, 2)?;
     let found = rows("SELECT string_agg(what, ',') FROM seen WHERE what LIKE 'DEL%'")?;
-    ensure!(found == "DELETE 2", "the deferred triggers noted {found}");
+    ensure!(found == "DELETE 2", "the deferred triggers recorded {found}");
 
     // A violation is one, at the end of the transaction; nothing of it is there.
     one.exec(database, "INSERT INTO swap VALUES (7, 3, 7), (8, 8, 8)")?;

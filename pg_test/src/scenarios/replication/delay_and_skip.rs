@@ -22,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "apply_held_taken_back",
-        "a transaction is left out although nobody wants that any more",
+        "a transaction is skipped although the request was cancelled",
         taken_back,
     ),
     Scenario::new(
@@ -33,7 +33,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "apply_held_blocked",
-        "a subscription stands still and nobody can see at what",
+        "a subscription stalls without showing the cause",
         blocked,
     )
     .full_only(),
@@ -117,7 +117,10 @@ fn skip(stage: &Stage) -> Result<()> {
         sql::show(&ids)
     );
     let wish = "SELECT count(*) FROM ha.subscriptions WHERE skip_lsn IS NOT NULL";
-    ensure!(two.number(database, wish)? == 0, "the wish is still there");
+    ensure!(
+        two.number(database, wish)? == 0,
+        "the skip request is still there"
+    );
     let events = two.rows(
         database,
         "SELECT message FROM ha.events WHERE kind = 'transaction_skipped'",
@@ -149,7 +152,10 @@ fn skip(stage: &Stage) -> Result<()> {
     two.exec(database, &statement)?;
     two.kill_server()?;
     two.start()?;
-    ensure!(two.number(database, wish)? == 1, "the wish did not survive");
+    ensure!(
+        two.number(database, wish)? == 1,
+        "the skip request did not survive"
+    );
     enable(&cluster, one, two)?;
     cluster.sync(1, 2)?;
     ensure!(two.number(database, "SELECT count(*) FROM t WHERE id = 6")? == 0);
@@ -165,7 +171,7 @@ fn skip(stage: &Stage) -> Result<()> {
     ensure!(two.number(database, "SELECT count(*) FROM t WHERE id = 7")? == 1);
     ensure!(
         two.number(database, wish)? == 0,
-        "the wish for nothing is still there"
+        "the skip request that matches nothing is still there"
     );
 
     // A large transaction, which arrives in many chunks, is skipped entirely.
@@ -333,7 +339,7 @@ fn blocked(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
     let shows = |what: &str, column: &str, word: &str| -> Result<()> {
-        wait::until(&format!("{column} tells of {what}"), PATIENCE, || {
+        wait::until(&format!("{column} reports {what}"), PATIENCE, || {
             let seen = cluster.status_of(two, NAME, column)?.unwrap_or_default();
             Ok(Probe::when(seen.contains(word), seen))
         })

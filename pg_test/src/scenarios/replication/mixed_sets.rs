@@ -30,8 +30,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "mixed_sets_rebuilt_node",
-        "a node made anew under an old id has the old server's WAL positions held against it: its rows \
-         are skipped",
+        "a node re-created under an old id inherits the old server's WAL positions, and its rows are skipped",
         rebuilt_node,
     ),
 ];

@@ -12,8 +12,8 @@ use crate::workload::random_schema::{self, Numbers, SETS, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "mixed_versions",
-    "servers of two major versions replicate both ways, with structure and rows copied from one to \
-         the other: something differs",
+    "servers of two major versions replicate in both directions, with schema and rows copied from one to \
+     the other: something differs",
     run,
 )
 .needs(&[Need::OtherVersion])

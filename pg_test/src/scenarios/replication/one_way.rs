@@ -11,7 +11,7 @@ use crate::workload::one_way_schema::{IDENTITY, ODD_NAMES, TYPES};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "one_way_types",
-        "a value of some type changes on its way, or depends on a session's settings",
+        "a value of some type changes in transit, or depends on a session's settings",
         types,
     )
     .smoke(),

@@ -101,7 +101,7 @@ fn time_limit(cluster: &Cluster) -> Result<()> {
         Ok(())
     };
     wait::holds(
-        "nobody ends the waiting provider",
+        "the waiting provider is not terminated",
         Duration::from_secs(3),
         &mut goes_on,
     )?;

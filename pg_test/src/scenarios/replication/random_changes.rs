@@ -165,7 +165,7 @@ fn one_way(stage: &Stage) -> Result<()> {
     conclude(writers)?;
     compared(stage, &cluster, 1, 2, &tables).context("at the end")?;
     let skipped = two.number(database, "SELECT sum(rows_skipped) FROM ha.status_subscriptions")?;
-    ensure!(skipped == 0, "{skipped} changes were passed over");
+    ensure!(skipped == 0, "{skipped} changes were skipped");
     Ok(())
 }
 
@@ -221,7 +221,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
         .sum::<Result<i64>>()?;
     ensure!(
         conflicts == 0,
-        "{conflicts} conflicts, and nobody wrote to another's rows"
+        "{conflicts} conflicts, although no node wrote to another's rows"
     );
     Ok(())
 }

@@ -17,7 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "sequences_mended",
-        "a sequence that a subscriber lacks is passed over without a word, or stops the stream for good",
+        "a sequence that a subscriber lacks is silently skipped, or stops the stream permanently",
         mended,
     ),
     Scenario::new(
@@ -122,7 +122,7 @@ fn take_over(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     ensure!(
         last_value(second, db, "tickets")? == 900_000,
-        "a sequence was set back"
+        "a sequence moved backwards"
     );
     // After a restart on both nodes, the sequence is announced again.
     first.exec(
@@ -148,7 +148,7 @@ fn take_over(stage: &Stage) -> Result<()> {
     let after = (first.number(db, told)?, second.number(db, told)?);
     ensure!(
         before == after,
-        "two idle nodes told each other {before:?}, then {after:?}"
+        "two idle nodes sent each other {before:?}, then {after:?}"
     );
     Ok(())
 }

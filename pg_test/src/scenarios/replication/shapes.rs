@@ -12,7 +12,7 @@ use crate::scenarios::support::{change, refused};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "shapes_partitions",
-        "a partitioned table meets one that is partitioned in another way, and rows are lost or doubled",
+        "a table is partitioned differently on two nodes, and rows are lost or duplicated",
         partitions,
     ),
     Scenario::new(
@@ -277,7 +277,7 @@ fn partitions_change(stage: &Stage) -> Result<()> {
     let said = one.log_since(log)?;
     ensure!(
         said.contains("the rows that table public.p_ap holds are not sent to subscribers"),
-        "nobody was told of them:\n{said}"
+        "they were not reported:\n{said}"
     );
     one.exec(
         database,

@@ -26,14 +26,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "stream_and_ddl_subscriber",
-        "the applier writes on by what it knew of a table: an index lacks entries, a trigger or a check \
-         is passed over",
+        "the applier uses a stale definition of a table: an index lacks entries, or a trigger or a check \
+         is skipped",
         subscriber,
     ),
     Scenario::new(
         "stream_and_ddl_catalogs",
-        "somebody locks pg_ha's catalogs for a while: the supervisor stops, subscriptions are lost, or \
-         rows do not arrive",
+        "pg_ha's catalogs are locked for a while: the supervisor stops, subscriptions are lost, or rows \
+         do not arrive",
         catalogs,
     )
     .full_only(),
@@ -45,8 +45,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "stream_and_ddl_restored",
-        "a provider restored to an earlier state goes on under old positions, and its new changes are \
-         passed over",
+        "a provider restored to an earlier state reuses old positions, and its new changes are skipped",
         restored,
     ),
 ];

@@ -54,8 +54,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "streamed_limits",
-        "a large transaction fills the subscriber's disk although that has a limit, or never arrives \
-         once there is room",
+        "a large transaction fills the subscriber's disk despite the limit, or never arrives once there \
+         is space",
         limits,
     ),
 ];

@@ -21,8 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "two_phase_conflicts",
-        "a conflict with a prepared transaction is settled by when it was prepared, so that nodes end \
-         up different",
+        "a conflict with a prepared transaction is resolved by its prepare time, so that nodes diverge",
         conflicts,
     ),
     Scenario::new(
@@ -34,8 +33,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(2),
     Scenario::new(
         "two_phase_existing",
-        "two-phase is switched on, or a subscription dropped, while transactions are prepared, and \
-         those are lost or nobody is told",
+        "two-phase is switched on, or a subscription dropped, while transactions are prepared, and those \
+         are lost or not reported",
         existing,
     ),
     Scenario::new(
@@ -388,7 +387,7 @@ fn existing(stage: &Stage) -> Result<()> {
     let said = two.log_since(since)?;
     ensure!(
         said.contains("'lost'") && said.contains("COMMIT PREPARED"),
-        "nobody was told of what is left:\n{said}"
+        "the remaining transactions were not reported:\n{said}"
     );
     session.exec("ROLLBACK PREPARED 'lost'")?;
     let gid = two.text(&cluster.database, "SELECT gid FROM pg_prepared_xacts")?;

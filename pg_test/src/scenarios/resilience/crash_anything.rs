@@ -191,7 +191,7 @@ fn copying(stage: &Stage) -> Result<()> {
               WHERE relation IS NOT NULL AND status = 'replicating' AND table_id % 9 = {}",
             stage.random(0..9)
         );
-        wait::until("n2 takes the wish for copies", PATIENCE, || {
+        wait::until("n2 accepts the copy request", PATIENCE, || {
             two.exec(&cluster.database, &ask)?;
             Ok(Probe::Ready(()))
         })

@@ -43,11 +43,11 @@ fn run(stage: &Stage) -> Result<()> {
         let network = cluster.network()?;
         network.cut(1, 2, Direction::BothWays)?;
         down_and_back(&cluster, &writers, &[(1, 2), (2, 1)])
-            .map_err(|e| e.context(format!("round {round}, both ways")))?;
+            .map_err(|e| e.context(format!("round {round}, both directions")))?;
         // Packets from n1 to n2 are lost: both its stream and its replies to n2's requests.
         network.cut(1, 2, Direction::OneWay)?;
         down_and_back(&cluster, &writers, &[(1, 2)])
-            .map_err(|e| e.context(format!("round {round}, one way")))?;
+            .map_err(|e| e.context(format!("round {round}, one direction")))?;
         network.isolate(3)?;
         down_and_back(&cluster, &writers, &[(1, 3), (2, 3), (3, 1), (3, 2)])
             .map_err(|e| e.context(format!("round {round}, n3 isolated")))?;

@@ -182,7 +182,7 @@ fn slot(stage: &Stage) -> Result<()> {
     let count = one.number(&cluster.database, &slots)?;
     ensure!(
         count == 0,
-        "the slot {slot} was made again behind everybody's back: what happened meanwhile is lost"
+        "the slot {slot} was silently re-created: the changes in between are lost"
     );
     let status = cluster.status_of(two, &name, "status")?;
     ensure!(

@@ -31,8 +31,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "slots_origin_dropped",
-        "somebody drops a subscription's replication origin, and it goes on by the progress of the next \
-         one with that number",
+        "a subscription's replication origin is dropped, and it continues from the progress of the next \
+         origin with that id",
         origin_dropped,
     ),
     Scenario::new(
@@ -300,7 +300,7 @@ fn way_out_of_gap(cluster: &Cluster) -> Result<()> {
     let ids = two.rows(&cluster.database, "SELECT id FROM t ORDER BY id")?;
     ensure!(
         sql::show(&ids) == "1\n2\n3\n4",
-        "after the way out t holds {}",
+        "after recovery t holds {}",
         sql::show(&ids)
     );
     Ok(())
@@ -354,7 +354,7 @@ fn retained(stage: &Stage) -> Result<()> {
         "slots of others are none of its business; left: {left}"
     );
     let event = "SELECT message, details ->> 'slot' FROM ha.events WHERE kind = 'slot_ended'";
-    wait::until("ha.events tells of it", PATIENCE, || {
+    wait::until("ha.events reports it", PATIENCE, || {
         let event = one.rows(&cluster.database, event)?;
         Ok(Probe::when(
             event.len() == 1 && sql::show(&event).contains(&slot),
@@ -365,7 +365,7 @@ fn retained(stage: &Stage) -> Result<()> {
     let warnings: Vec<&str> = log.lines().filter(|line| line.contains("WARNING:")).collect();
     ensure!(
         warnings.len() == 1 && warnings[0].contains(&slot) && warnings[0].contains("bytes"),
-        "the log should tell once, with numbers:\n{}",
+        "the log should report it once, with numbers:\n{}",
         warnings.join("\n")
     );
     one.exec(&cluster.database, "CHECKPOINT")?;

@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "disk_full",
-        "a subscriber whose disk is full drops changes, or never goes on once there is room",
+        "a subscriber whose disk is full drops changes, or never resumes once there is space",
         disk_full,
     )
     .needs(&[Need::Root]),
@@ -35,8 +35,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::Root]),
     Scenario::new(
         "disk_full_spool",
-        "there is no room for a large transaction in progress, and it is lost, or its subscription with \
-         it",
+        "there is no space for a large transaction in progress, and it is lost, or its subscription with it",
         spool,
     )
     .needs(&[Need::Root]),
@@ -196,7 +195,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     })?;
     drop(ballast);
     // PostgreSQL may have exited while it had no space to recover. Restarting it is the job of an outside supervisor.
-    wait::until("n2 works again now that it has room", PATIENCE, || {
+    wait::until("n2 works again now that it has space", PATIENCE, || {
         if two.exit_status()?.is_some() {
             two.launch()?;
         }

@@ -183,7 +183,7 @@ fn rolling(stage: &Stage) -> Result<()> {
     for region in [group, early] {
         region.primary()?.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;
     }
-    all_write("the update of the catalogs beside a peer with 0.1.0")?;
+    all_write("the update of the catalogs while a peer runs 0.1.0")?;
     n5.rows(DB, "SELECT * FROM ha.doctor()")?;
     upgrade(n5)?;
     n5.exec(DB, "ALTER EXTENSION pg_ha UPDATE")?;

@@ -33,7 +33,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     }),
     Scenario::new(
         "copies_meanwhile_partition",
-        "the same where a partition was emptied before the copy",
+        "the same where a partition was truncated before the copy",
         |stage| {
             let before = [
                 (3, "INSERT INTO t VALUES (2)"),
@@ -61,7 +61,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "copies_meanwhile_reborn",
-        "a counter is made anew during a copy, and what was counted in its new life is lost",
+        "a counter is reinserted during a copy, and the increments of its new generation are lost",
         |stage| {
             let anew = (1, "DELETE FROM t; INSERT INTO t VALUES (1, 10)");
             run(

@@ -31,8 +31,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .smoke(),
     scenario(
         "copies_crash",
-        "a copier, the process that feeds it or a whole server dies during a copy, and rows are lost or \
-         doubled",
+        "a tablesync worker, the process that feeds it or a whole server dies during a copy, and rows are \
+         lost or duplicated",
         crash,
     ),
     scenario(
@@ -42,8 +42,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_structure",
-        "a copied structure is half there, takes hidden parts along, or tells the password of the \
-         connection string",
+        "a copied schema is incomplete, includes hidden parts, or reveals the password of the connection \
+         string",
         structure,
     ),
     scenario(
@@ -152,7 +152,7 @@ fn under_load(stage: &Stage) -> Result<()> {
         for table in TABLES {
             resync(&cluster, table)?;
         }
-        wait_for_sync(&cluster).with_context(|| format!("round {round}: all tables anew"))?;
+        wait_for_sync(&cluster).with_context(|| format!("round {round}: resynchronizing all tables"))?;
     }
     finish(&cluster, writing)?;
     let sent_back = counter(&cluster, first, &back, ROWS_APPLIED)?;
@@ -219,7 +219,9 @@ fn crash(stage: &Stage) -> Result<()> {
     let writing = writer(stage, &cluster, schema)?;
     subscribe_with_copy(&cluster)?;
     let faults: [(&str, &dyn Fn() -> Result<()>); 6] = [
-        ("kill -9 of a copier", &|| second.kill_backend("pg_ha copier")),
+        ("kill -9 of a tablesync worker", &|| {
+            second.kill_backend("pg_ha copier")
+        }),
         ("kill -9 of the applier", &|| second.kill_backend("pg_ha applier")),
         ("end of the process that sends the copy", &|| {
             first.exec(
@@ -227,7 +229,7 @@ fn crash(stage: &Stage) -> Result<()> {
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pg_ha % copy %'",
             )
         }),
-        ("end of the copier", &|| {
+        ("termination of the tablesync worker", &|| {
             second.exec(
                 "postgres",
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'pg_ha copier'",
@@ -335,7 +337,7 @@ fn cannot(stage: &Stage) -> Result<()> {
         "CREATE TABLE missing (id int PRIMARY KEY); ALTER TABLE narrow ADD w text;
          ALTER TABLE other_type ALTER v TYPE text; DELETE FROM full_already",
     )?;
-    wait_for_sync(&cluster).context("once everything was mended")?;
+    wait_for_sync(&cluster).context("once everything was fixed")?;
     cluster.sync(1, 2)?;
     compare::identical(
         &cluster,
@@ -619,7 +621,7 @@ END $$;
          WHERE conrelid = 'app.people'::regclass AND contype = 'c'";
     ensure!(
         first.text(&cluster.database, rule)? == second.text(&cluster.database, rule)?,
-        "constraints were changed on the way"
+        "the copy changed the constraints"
     );
     wait_for_sync(&cluster)?;
     first.exec(
@@ -631,7 +633,7 @@ END $$;
     let body = "SELECT prosrc FROM pg_proc WHERE proname = 'touch'";
     ensure!(
         first.text(&cluster.database, body)? == second.text(&cluster.database, body)?,
-        "the function's body was changed on the way"
+        "the copy changed the function's body"
     );
     no_secret_in_logs(&cluster)
 }

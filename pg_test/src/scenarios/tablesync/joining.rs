@@ -25,8 +25,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "copies_joining_unheard",
-        "a node that only subscribes mixes up the lives of a counter whose delete the others have long \
-         had",
+        "a node that only subscribes mixes up the generations of a counter whose delete the others \
+         applied long ago",
         unheard,
     ),
     Scenario::new(
@@ -42,8 +42,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "copies_joining_dropped",
-        "the subscription that made a copy is dropped, and what came with it counts again when it comes \
-         from its writer",
+        "the subscription that made a copy is dropped, and the copied changes count again when they \
+         arrive from their writer",
         dropped,
     ),
 ];

@@ -17,14 +17,12 @@ use crate::scenarios::support::change_options;
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "copies_meet_a_writer",
-        "a copy empties a table that looked empty, and with it goes what somebody wrote in a \
-         transaction that was open",
+        "a copy truncates a table that looked empty, and removes the rows of an open transaction",
         meet_a_writer,
     ),
     Scenario::new(
         "copies_meet_own_changes",
-        "a table is copied anew from a node that lags behind, and what was written here is on that node \
-         alone in the end",
+        "a table is resynchronized from a lagging node, and local writes end up only on that node",
         meet_own_changes,
     ),
     Scenario::new(
@@ -34,8 +32,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "copies_beside_rows",
-        "rows stay beside those of a copy, and two of them have one value of a deferrable constraint, \
-         or nobody can read them",
+        "local rows stay next to copied ones, and two of them violate a deferrable constraint, or they \
+         cannot be read",
         beside_rows,
     ),
     Scenario::new(
@@ -78,12 +76,15 @@ fn meet_a_writer(stage: &Stage) -> Result<()> {
     let mut writer = second.session(&cluster.database)?;
     writer.exec("BEGIN; INSERT INTO t VALUES (0, 'mine')")?;
     subscribe_with_copy(&cluster)?;
-    wait::until("the copier waits for the writer", PATIENCE, || {
+    wait::until("the tablesync worker waits for the writer", PATIENCE, || {
         let rows = second.rows(
             &cluster.database,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
         )?;
-        Ok(Probe::when(!rows.is_empty(), "no copier waits for a lock"))
+        Ok(Probe::when(
+            !rows.is_empty(),
+            "no tablesync worker waits for a lock",
+        ))
     })?;
     let shown = second.rows(
         &cluster.database,
@@ -100,7 +101,7 @@ fn meet_a_writer(stage: &Stage) -> Result<()> {
     );
     ensure!(
         sql::show(&shown) == "waiting for a relation lock (AccessExclusiveLock) on t | t",
-        "while the copier waited this was shown: {}",
+        "while the tablesync worker waited this was shown: {}",
         sql::show(&shown)
     );
     second.exec(&cluster.database, "DELETE FROM t")?;
@@ -139,12 +140,15 @@ fn rewritten(stage: &Stage) -> Result<()> {
 
 /// The snapshot is there by then.
 fn copier_waits(cluster: &Cluster) -> Result<()> {
-    wait::until("the copier waits for the reader", PATIENCE, || {
+    wait::until("the tablesync worker waits for the reader", PATIENCE, || {
         let rows = cluster.node(2)?.rows(
             &cluster.database,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
         )?;
-        Ok(Probe::when(!rows.is_empty(), "no copier waits for a lock"))
+        Ok(Probe::when(
+            !rows.is_empty(),
+            "no tablesync worker waits for a lock",
+        ))
     })
 }
 
@@ -229,17 +233,14 @@ fn beside_rows(stage: &Stage) -> Result<()> {
     let error = second.text(db, "SELECT last_error FROM ha.copied_tables")?;
     ensure!(
         error.contains("(7,row)") && error.contains("places"),
-        "the error does not tell of the two rows: {error}"
+        "the error does not mention the two rows: {error}"
     );
     second.exec(db, "DELETE FROM t WHERE id = -1")?;
     wait_for_table(&cluster, second, "t", "replicating")?;
     let rows = second.number(db, "SELECT count(*) FROM t")?;
     ensure!(rows == 103, "{rows} rows are there, of 103");
     let after = second.text(db, index)?;
-    ensure!(
-        before == after,
-        "the index was built anew, which keeps readers out"
-    );
+    ensure!(before == after, "the index was rebuilt, which blocks readers");
     let twice = second.rows(db, "INSERT INTO t VALUES (-4, 8, 'row')").err();
     let refusal = twice.as_ref().and_then(sql::refusal);
     ensure!(
@@ -303,7 +304,7 @@ fn meet_own_changes(stage: &Stage) -> Result<()> {
     let warnings = "SELECT count(*) FROM ha.events WHERE kind = 'table_resync' AND severity = 'warning'";
     ensure!(
         second.number(&cluster.database, warnings)? == 0,
-        "the copier did not wait until its provider had everything"
+        "the tablesync worker did not wait until its provider had everything"
     );
     Ok(())
 }
@@ -339,13 +340,17 @@ fn both_ways(stage: &Stage) -> Result<()> {
         node.exec(&cluster.database, &call)?;
     }
     for node in [first, second] {
-        wait::until("the other node's copier makes its slot", PATIENCE, || {
-            let rows = node.rows(
-                &cluster.database,
-                "SELECT FROM pg_replication_slots WHERE temporary",
-            )?;
-            Ok(Probe::when(!rows.is_empty(), "there is none"))
-        })?;
+        wait::until(
+            "the other node's tablesync worker creates its slot",
+            PATIENCE,
+            || {
+                let rows = node.rows(
+                    &cluster.database,
+                    "SELECT FROM pg_replication_slots WHERE temporary",
+                )?;
+                Ok(Probe::when(!rows.is_empty(), "there is none"))
+            },
+        )?;
     }
     for mut holder in holders {
         holder.exec("COMMIT")?;

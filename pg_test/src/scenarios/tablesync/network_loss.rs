@@ -13,8 +13,8 @@ use crate::scenarios::support::wait_no_lag;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "copies_cut_off",
-    "the network is cut both ways during a copy: it hangs, doubles rows, never ends, or leaves a \
-         slot on the provider",
+    "the network is cut in both directions during a copy: it hangs, duplicates rows, never ends, or \
+     leaves a slot on the provider",
     run,
 )
 .needs(&[Need::Root])];

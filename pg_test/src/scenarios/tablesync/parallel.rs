@@ -36,8 +36,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "copies_killed",
-        "a copier dies while it builds indexes or brings many tables, and leaves indexes that lack \
-         rows, or half of them",
+        "a tablesync worker dies while it builds indexes or copies many tables, and leaves incomplete \
+         indexes, or half of the tables",
         killed,
     ),
     scenario(
@@ -126,7 +126,7 @@ fn indexes(stage: &Stage) -> Result<()> {
             Ok(Probe::when(failed("twice") && done == 3, sql::show(&rows)))
         },
     )?;
-    all_usable(second, db).context("beside a copy that failed")?;
+    all_usable(second, db).context("alongside a copy that failed")?;
     ensure!(
         second.number(db, "SELECT count(*) FROM twice")? == 0,
         "half of a copy is left"
@@ -294,7 +294,7 @@ fn killed(stage: &Stage) -> Result<()> {
     holder.exec("BEGIN; LOCK TABLE small_20 IN SHARE MODE")?;
     subscribe_with_copy(&cluster)?;
     wait::until(
-        "a copier builds an index, another one brings tables",
+        "one tablesync worker builds an index, another one copies tables",
         PATIENCE,
         || {
             let rows = second.rows(db, "SELECT count(*) FILTER (WHERE phase = 'indexing'), count(*) FILTER (WHERE phase = 'catchup' AND copy_rows = 50)
@@ -358,7 +358,7 @@ fn given_up(stage: &Stage) -> Result<()> {
     first.exec(db, "INSERT INTO gone VALUES (2); DROP TABLE gone")?;
     let advice = "ha.sub_cancel_copy('sub_n2_n1', 'public.gone')";
     let errors = "SELECT string_agg(last_error, ' ') FROM ha.copied_tables";
-    wait::until("the error tells the way out", PATIENCE, || {
+    wait::until("the error gives advice", PATIENCE, || {
         let seen = sql::show(&second.rows(db, errors)?);
         Ok(Probe::when(seen.contains(advice), seen))
     })?;
@@ -395,7 +395,7 @@ fn given_up(stage: &Stage) -> Result<()> {
     let waiting = second.number(db, "SELECT count(*) FROM ha.exceptions")?;
     ensure!(
         waiting == 0,
-        "{waiting} changes of tables that nobody wants were set aside"
+        "{waiting} changes of unwanted tables were quarantined"
     );
     Ok(())
 }

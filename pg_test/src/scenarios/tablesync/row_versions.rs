@@ -18,7 +18,7 @@ const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Re
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "copies_versions",
-        "a change that was on its way while its row was copied wins or loses by when the copy was made",
+        "a change that was in transit while its row was copied wins or loses by the time of the copy",
         versions,
     ),
     scenario(
@@ -177,7 +177,7 @@ fn third_node(stage: &Stage) -> Result<()> {
         db,
         &format!("SELECT ha.sub_resync_table({}, 'rows')", literal(&name)),
     )?;
-    wait::until("the copier is at work", PATIENCE, || {
+    wait::until("the tablesync worker is running", PATIENCE, || {
         let rows = second.rows(
             db,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier'",
@@ -209,7 +209,10 @@ fn third_node(stage: &Stage) -> Result<()> {
     let said = second.log_since(0)?.matches("may be missing in 1 tables").count();
     cluster.subscribe(3, 2)?;
     let now = second.log_since(0)?.matches("may be missing in 1 tables").count();
-    ensure!(now > said, "nobody said that the slot is younger than the copy");
+    ensure!(
+        now > said,
+        "no message says that the slot is younger than the copy"
+    );
     Ok(())
 }
 

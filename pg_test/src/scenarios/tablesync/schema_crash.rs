@@ -78,7 +78,7 @@ fn run(stage: &Stage) -> Result<()> {
         ended?;
         ensure!(
             !titles.iter().any(|title| title.contains(SECRET)),
-            "everybody can read: {titles:?}"
+            "all users can read: {titles:?}"
         );
         ensure!(
             matches!(made, Ok(Err(_))),

@@ -57,8 +57,8 @@ impl Fault {
             Self::Everything => "kill -9 of everything",
             Self::EverythingAlone => "kill -9 of everything, sync_policy async",
             Self::Freeze => "freeze of everything",
-            Self::Partition => "cable pulled",
-            Self::Switchover => "planned change",
+            Self::Partition => "network partition",
+            Self::Switchover => "switchover",
         }
     }
 
@@ -176,12 +176,15 @@ pub(super) fn run(
     })
 }
 
-const PREFACE: &str = "`cargo bench-peers --parts failover`: a primary and two standbys, all on one machine, everything at its default \
-settings (Patroni with etcd and pg_rewind; its etcd, and pg_auto_failover's monitor, never fail). A client writes a row every 5 ms through \
-a connection string with all three hosts and `target_session_attrs=read-write`; it opens a new connection when it had no answer for half \
-a second, and pauses between attempts for 30 ms or 2% of the time that it has waited. The write gap is the longest time between two acknowledged rows. When the client writes again, the old primary is started, \
-woken or connected again; from there it is measured until it streams from the new one (from the start of the planned change, there). \
-Rows lost were acknowledged and are not on the primary afterwards, in all rounds together. Medians, and the longest.";
+const PREFACE: &str = "`cargo bench-peers --parts failover`: a primary and two standbys on one machine, with default \
+    settings. Patroni uses etcd and pg_rewind; etcd and pg_auto_failover's monitor never fail. A \
+    client writes a row every 5 ms through a connection string with all three hosts and \
+    `target_session_attrs=read-write`. It opens a new connection after half a second without a \
+    response, and pauses between attempts for 30 ms or 2% of the time that it has waited. The write \
+    gap is the longest time between two acknowledged rows. Once the client writes again, the old \
+    primary is restarted, thawed or reconnected, and the time until it streams from the new primary \
+    is measured (for a switchover, from its start). Rows lost are acknowledged rows that the \
+    primary lacks afterwards, summed over all rounds. Times are medians and maxima.";
 
 /// All faults, or those that `PG_HA_FAULTS` names, for repeated runs of one fault.
 fn faults() -> Result<Vec<Fault>> {
@@ -292,7 +295,7 @@ fn measure(site: &Site, care: Care, fault: Fault, rounds: usize) -> Result<Vec<O
         let mut step = Step::begin(&format!("starting a group of {}", care.name()));
         let directory = site.directory.join(format!("{}-{}", care.name(), fault.word()));
         let scene = start(site, care, &directory)?;
-        step.progress("waiting until it is whole");
+        step.progress("waiting until all standbys stream");
         let ready = scene.wait_until_ready(LIMIT);
         let mut primary = ready.map_err(|error| with_logs(error, &directory, care))?;
         step.erase();
@@ -395,7 +398,7 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
     }
     // Wait until a new primary, or the restarted old one, has written twenty consecutive rows.
     let mut from = writer.acknowledged();
-    let taken_over = wait(&mut step, "somebody takes over", || {
+    let taken_over = wait(&mut step, "a primary accepts writes", || {
         if writer.silent_for() > Duration::from_millis(100) {
             from = writer.acknowledged();
             return Ok(false);

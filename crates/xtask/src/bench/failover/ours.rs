@@ -93,7 +93,7 @@ impl Standing for Ours {
         )?;
         primary.wait_for(
             &self.group.database,
-            "commits to wait for nobody",
+            "commits to become asynchronous",
             "SELECT current_setting('synchronous_standby_names') = ''",
             std::time::Duration::from_secs(30),
         )

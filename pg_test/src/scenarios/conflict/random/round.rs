@@ -236,7 +236,7 @@ impl Round {
             let set_aside = node.number(&sites.cluster.database, "SELECT count(*) FROM ha.exceptions")?;
             ensure!(
                 self.setup.refusals || set_aside == 0,
-                "{set_aside} changes were set aside on {}",
+                "{set_aside} changes were quarantined on {}",
                 node.name
             );
         }
@@ -394,7 +394,7 @@ impl Round {
                     .map(|node| node.number(&sites.cluster.database, pending))
                     .sum()
             };
-            return wait::until("all that was set aside is applied", PATIENCE, || {
+            return wait::until("all quarantined changes are applied", PATIENCE, || {
                 for node in sites.primaries()? {
                     if self.setup.ways == ALL_WAYS {
                         sites.arrive()?;
