@@ -225,7 +225,7 @@ impl Opened {
         change: &table::RowChange<'_, '_>,
         judge: &mut dyn Judge,
     ) -> Result<Outcome, ApplyError> {
-        let _during = error_context::During(|| format!("{} table {}", change.verb(), target.name));
+        let _during = error_context::During(|| format!("{} table \"{}\"", change.verb(), target.name));
         match self {
             Opened::Plain(table) => table.apply(target, change, judge),
             Opened::Partitioned(table) => table.apply(target, change, judge),

@@ -119,12 +119,12 @@ pub(crate) fn check() {
         if let Some(name) = unsafe { missed(&last) } {
             Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!("a row of table \"{name}\" was deleted by another node while one with its key was inserted"),
+                format!("could not insert into table \"{name}\" due to concurrent delete on another node"),
             )
             .detail(
-                "In tables with merge columns a row has to say which deletes its writer knew, and this one came in between.",
+                "The table has merge columns, and a remote delete of the same key was applied during the insert.",
             )
-            .hint("Try the transaction again.")
+            .hint("Retry the transaction.")
             .raise();
         }
     }

@@ -41,14 +41,14 @@ unsafe extern "C-unwind" fn merge_columns_wrapper(call: pg_sys::FunctionCallInfo
     unsafe {
         let context = (*call).context;
         if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
-            misused("was not called as a trigger");
+            misused("was not called by trigger manager");
         }
         let data = &*context.cast::<pg_sys::TriggerData>();
         let event = data.tg_event;
         let before_row = pg_sys::TRIGGER_EVENT_BEFORE | pg_sys::TRIGGER_EVENT_ROW;
         let timing = pg_sys::TRIGGER_EVENT_TIMINGMASK | pg_sys::TRIGGER_EVENT_ROW;
         if event & timing != before_row {
-            misused("was not fired before a row's change");
+            misused("must be fired BEFORE each row");
         }
         let row = match event & pg_sys::TRIGGER_EVENT_OPMASK {
             pg_sys::TRIGGER_EVENT_INSERT => {
@@ -56,7 +56,7 @@ unsafe extern "C-unwind" fn merge_columns_wrapper(call: pg_sys::FunctionCallInfo
                 data.tg_trigtuple
             }
             pg_sys::TRIGGER_EVENT_UPDATE => update(data),
-            _ => misused("was fired by neither INSERT nor UPDATE"),
+            _ => misused("must be fired for INSERT or UPDATE"),
         };
         pg_sys::Datum::from(row)
     }
@@ -65,10 +65,10 @@ unsafe extern "C-unwind" fn merge_columns_wrapper(call: pg_sys::FunctionCallInfo
 fn misused(how: &str) -> ! {
     Report::new(
         PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
-        format!("ha.merge_columns() {how}"),
+        format!("function \"ha.merge_columns\" {how}"),
     )
-    .detail("It is the trigger of tables with merge columns: BEFORE INSERT OR UPDATE, FOR EACH ROW.")
-    .hint("ha.column_set_merge makes it where it is needed.")
+    .detail("It is the BEFORE INSERT OR UPDATE row trigger of tables with merge columns.")
+    .hint("Use ha.column_set_merge(), which creates the trigger.")
     .raise()
 }
 
@@ -131,10 +131,13 @@ unsafe fn refuse_waiting(relation: pg_sys::Relation, row: *mut pg_sys::TupleTabl
         let name = unsafe { datum::identifier((*(*relation).rd_rel).relname.data.as_ptr()) };
         Report::new(
             PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
-            format!("a row of table \"{name}\" with this key is waiting"),
+            format!("duplicate key value conflicts with a parked row of table \"{name}\""),
         )
-        .detail("A newer row has the value of another unique or exclusion constraint that it wants, see ha.waiting_rows.")
-        .hint("Change or delete the row that has that value: then this one returns, with what was counted in it.")
+        .detail(
+            "The row is parked in ha.waiting_rows because it conflicts with a newer row on another unique or \
+             exclusion constraint.",
+        )
+        .hint("Update or delete the newer row. The parked row is then restored with its counter values.")
         .raise();
     }
 }
@@ -323,7 +326,7 @@ unsafe fn tell(
     if let Err(error) = note.write(&mut content) {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("pg_ha cannot replicate a change: {error}"),
+            format!("could not encode pre-image for replication: {error}"),
         )
         .raise();
     }

@@ -78,10 +78,10 @@ unsafe fn refuse_code(plan: &pg_sys::PlannedStmt) {
     if has_code {
         Report::new(
             PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
-            "pg_ha does not copy through a view or a user's function",
+            "cannot copy through a view or a user-defined function",
         )
-        .detail("Something else has taken the name of the table since the copy began.")
-        .hint("Give the table its name back, or give the copy up with ha.sub_cancel_copy.")
+        .detail("The table's name has referred to another relation since the copy started.")
+        .hint("Restore the table's name, or cancel the copy with ha.sub_cancel_copy().")
         .raise();
     }
 }

@@ -236,10 +236,12 @@ fn end_if_abandoned() {
     if since.is_some_and(|since| since.elapsed() >= WITHOUT_CONTROLLER) {
         Report::new(
             PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
-            "the stream ends: no standby has what would be sent next",
+            "terminating logical replication because no standby has the next changes",
         )
-        .detail("The server is about to end, or its pg_ha controller does not run.")
-        .hint("The subscriber gets it when it connects again.")
+        .detail(
+            "The server is shutting down, or its pg_ha controller is not running. The subscriber will \
+             receive the changes after it reconnects.",
+        )
         .raise();
     }
 }
@@ -265,7 +267,7 @@ fn show_life() {
     if lost != 0 {
         Report::new(
             PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
-            "the subscriber has gone while it was held back",
+            "connection to subscriber lost while waiting for standbys",
         )
         .raise();
     }

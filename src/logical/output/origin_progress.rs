@@ -10,7 +10,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::plugin;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Answer, Report, sentence};
 use crate::pg::{server, wal};
 
 // Declared here to be handed on as they are: pgrx makes other functions of them.
@@ -72,7 +72,7 @@ pub(crate) fn all(start: u64) -> Answer<Vec<(u16, u64)>> {
         // There may be no record after `start`.
         let is_whole = (*reader).EndRecPtr >= end || first == 0 && start >= end;
         let why = match message.is_null() {
-            true => "it ends too early".to_owned(),
+            true => "unexpected end of WAL".to_owned(),
             false => std::ffi::CStr::from_ptr(message).to_string_lossy().into_owned(),
         };
         pg_sys::XLogReaderFree(reader);
@@ -86,8 +86,8 @@ pub(crate) fn all(start: u64) -> Answer<Vec<(u16, u64)>> {
 fn unreadable(start: u64, why: &str) -> Report {
     Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("the WAL from {} on cannot be read", pg_ha_model::Lsn(start)),
+        format!("could not read WAL starting at {}", pg_ha_model::Lsn(start)),
     )
-    .detail(why.to_owned())
-    .hint("Ask again with a position of a moment ago.")
+    .detail(sentence(why))
+    .hint("Retry with a more recent LSN.")
 }

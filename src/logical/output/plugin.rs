@@ -87,7 +87,7 @@ unsafe extern "C-unwind" fn startup(
         let pairs = option_pairs((*ctx).output_plugin_options);
         let session = match Session::start(&pairs, client_encoding_differs()) {
             Ok(session) => session,
-            Err(refusal) => refusal.raise(),
+            Err(error) => error.raise(),
         };
         // The callbacks are always registered; the subscriber decides whether they are used.
         (*ctx).streaming &= session.streaming();
@@ -540,7 +540,7 @@ fn written<T>(result: Result<T, EncodeError>) -> T {
         Ok(value) => value,
         Err(error) => Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("pg_ha cannot send a change: {error}"),
+            format!("could not encode change for replication: {error}"),
         )
         .raise(),
     }

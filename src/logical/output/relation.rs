@@ -1,8 +1,11 @@
 //! `Published`: a decoding session's description of one table.
 
+use pgrx::PgSqlErrorCode;
+
 use super::session::Change;
 use crate::logical::catalog::row_filter::RowFilter;
 use crate::pg::datum::Plain;
+use crate::pg::error::Report;
 
 /// A table as it is sent: valid until the relation cache says that it changed.
 pub(crate) struct Published {
@@ -48,12 +51,16 @@ impl Published {
         };
         if wanted && !self.warned {
             self.warned = true;
-            pgrx::warning!(
-                "pg_ha cannot replicate updates and deletes of table {}.{}: it has no primary key and no replica \
-                 identity any more",
-                self.namespace,
-                self.name
-            );
+            Report::new(
+                PgSqlErrorCode::ERRCODE_WARNING,
+                format!(
+                    "cannot replicate updates and deletes of table \"{}.{}\"",
+                    self.namespace, self.name
+                ),
+            )
+            .detail("The table no longer has a primary key or a replica identity.")
+            .hint("Add a primary key, or set REPLICA IDENTITY using ALTER TABLE.")
+            .warn();
         }
     }
 

@@ -15,13 +15,14 @@ use pg_ha_replication::protocol::codec::{
     self, EncodeError, Encoder, List, Mark, OldKind, RelationColumn, ReplicaIdentity, Seen,
 };
 use pg_ha_replication::protocol::negotiate::{self, PluginOptions, ProviderVersions};
-use pgrx::{PgLogLevel, PgSqlErrorCode};
+use pgrx::PgSqlErrorCode;
 
 pub(crate) use super::relation::ColumnForm;
 
 use super::origin_filter::Forward;
 use super::relation::Published;
 use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
+use crate::pg::error::Report;
 use crate::pg::{server, slot};
 use crate::shmem::{self, watermarks};
 use streaming::Streams;
@@ -31,23 +32,6 @@ const FRAME_LIMIT: usize = 64 * 1024;
 
 /// Prefix of the logical messages that belong to pg_ha; others are applications' own and are not sent.
 pub(crate) const MESSAGE_PREFIX: &str = "pg_ha.";
-
-/// Why streaming cannot start.
-pub(crate) struct Refusal {
-    code: PgSqlErrorCode,
-    message: String,
-    hint: String,
-}
-
-impl Refusal {
-    /// Raises it as an ERROR of the walsender, which the subscriber sees.
-    pub(crate) fn raise(self) -> ! {
-        pgrx::pg_sys::panic::ErrorReport::new(self.code, self.message, "pg_ha")
-            .set_hint(self.hint)
-            .report(PgLogLevel::ERROR);
-        unreachable!("an ERROR does not return")
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
@@ -99,57 +83,56 @@ pub(crate) struct Session {
 
 impl Session {
     /// Reads the options of START_REPLICATION and agrees on a version.
-    pub(crate) fn start(pairs: &[(String, String)], converts_text: bool) -> Result<Session, Refusal> {
-        let refuse = |message: String, hint: &str| Refusal {
-            code: PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
-            message,
-            hint: hint.to_owned(),
-        };
+    pub(crate) fn start(pairs: &[(String, String)], converts_text: bool) -> Result<Session, Report> {
+        let invalid = |message: String| Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, message);
         let Some(local) = shmem::local_node() else {
-            return Err(Refusal {
-                code: PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                message: "this server is not a pg_ha node, or its supervisor has not started yet".to_owned(),
-                hint: "Call ha.node_create on it first, or ha.rejoin if it was one and has lost its state directory; \
-                       ha.doctor() there tells what stands in the way."
-                    .to_owned(),
-            });
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this server is not a pg_ha node, or its supervisor has not started yet",
+            )
+            .hint(
+                "On the provider, call ha.node_create(), or ha.rejoin() if the node has lost its state \
+                 directory. Run ha.doctor() there for details.",
+            ));
         };
         let node_id = local.origin().map_err(|_| {
-            refuse(
-                format!("node id {} is out of range", local.origin_id),
-                "Run ha.doctor().",
-            )
+            invalid(format!("node id {} is out of range", local.origin_id)).hint("Run ha.doctor().")
         })?;
-        let options = PluginOptions::from_pairs(
-            pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())),
-        )
-        .map_err(|error| {
-            refuse(
-                format!("pg_ha cannot start streaming: {error}"),
-                "The output plugin pg_ha speaks to pg_ha subscriptions only; use ha.sub_create to make one.",
-            )
-        })?;
+        let options =
+            PluginOptions::from_pairs(pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())))
+                .map_err(|error| {
+                    invalid(format!("could not start streaming: {error}")).hint(
+                        "The pg_ha output plugin serves only pg_ha subscriptions. \
+                         Create one with ha.sub_create().",
+                    )
+                })?;
         if options.provider_uid != local.origin_uid.as_str() {
-            return Err(refuse(
-                format!(
-                    "node \"{}\" takes this node for another one (uid {}, this is {})",
-                    options.node_name,
-                    options.provider_uid,
-                    local.origin_uid.as_str()
-                ),
-                "This node was created anew since. There, drop the subscription (ha.sub_drop) and what is known of this node \
-                 (ha.node_drop), make the subscription again, and copy its tables with ha.sub_resync_table.",
+            return Err(invalid(format!(
+                "node \"{}\" expects a different provider",
+                options.node_name
+            ))
+            .detail(format!(
+                "The subscriber expects uid {}, but the provider was re-created and has uid {}.",
+                options.provider_uid,
+                local.origin_uid.as_str()
+            ))
+            .hint(
+                "On the subscriber, call ha.sub_drop() and ha.node_drop() for the provider. Then re-create \
+                 the subscription and resynchronize its tables with ha.sub_resync_table().",
             ));
         }
         let flushed = Lsn(crate::pg::flushed_wal());
         if options.applied_lsn > flushed {
-            return Err(refuse(
-                format!(
-                    "node \"{}\" has applied this node's changes up to {}, but the WAL here ends at {flushed}",
-                    options.node_name, options.applied_lsn
-                ),
-                "This server was restored to an earlier state. Drop the subscription there and make it again.",
-            ));
+            return Err(invalid(format!(
+                "node \"{}\" is ahead of the provider's WAL",
+                options.node_name
+            ))
+            .detail(format!(
+                "The subscriber has applied changes up to {}, but the provider's WAL ends at {flushed}. \
+                 The provider was restored to an earlier state.",
+                options.applied_lsn
+            ))
+            .hint("Re-create the subscription."));
         }
         let nodes = shmem::nodes();
         let wanted = Wanted::from_names(&options.forward_origins, |name| {
@@ -162,46 +145,44 @@ impl Session {
             NodeId::new(origin.unwrap_or(known).node_id).ok()
         })
         .map_err(|name| {
-            refuse(
-                format!(
-                    "node \"{}\" wants the changes of node \"{name}\" forwarded, which node \"{}\" does not know",
+            invalid(format!("cannot forward changes of unknown node \"{name}\""))
+                .detail(format!(
+                    "Node \"{}\" requests them, but node \"{}\" does not know that node.",
                     options.node_name,
                     local.node_name.as_str()
-                ),
-                "Change forward_origins there with ha.sub_alter_options; ha.nodes shows the nodes that are known here.",
-            )
+                ))
+                .hint(
+                    "Change \"forward_origins\" with ha.sub_alter_options() on the subscriber. The known \
+                     nodes are listed in ha.nodes on the provider.",
+                )
         })?;
         let forward = Forward::new(wanted, options.node_id);
         // From an older position the server would go on silently where the slot is.
         let confirmed = Lsn(slot::own_confirmed().unwrap_or_default());
         if options.applied_lsn < confirmed {
-            return Err(Refusal {
-                code: PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                message: format!(
-                    "gap in the stream: node \"{}\" has applied this node's changes up to {}, but had confirmed them up \
-                     to {confirmed}",
-                    options.node_name, options.applied_lsn
-                ),
-                hint: format!(
-                    "That node was restored to an earlier state, or slot \"{}\" was advanced by hand; what lies between \
-                     cannot be sent again. Drop the subscription there and make it again, then copy its tables anew \
-                     with ha.sub_resync_table.",
-                    slot::own_name()
-                ),
-            });
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("gap in the stream to node \"{}\"", options.node_name),
+            )
+            .detail(format!(
+                "The subscriber has applied changes up to {}, but had confirmed them up to {confirmed}. \
+                 It was restored to an earlier state, or slot \"{}\" was advanced manually. The missing \
+                 changes cannot be sent again.",
+                options.applied_lsn,
+                slot::own_name()
+            ))
+            .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table()."));
         }
         let agreed = negotiate::negotiate(
             &options,
             &ProviderVersions::of_this_build(server::version_number()),
         )
         .map_err(|error| {
-            refuse(
-                format!(
-                    "pg_ha cannot start streaming to node {}: {error}",
-                    options.node_name
-                ),
-                "Install neighbouring versions of pg_ha on both servers.",
-            )
+            invalid(format!(
+                "could not start streaming to node \"{}\": {error}",
+                options.node_name
+            ))
+            .hint("Install the same or adjacent versions of pg_ha on both servers.")
         })?;
         Ok(Session {
             options,

@@ -94,10 +94,7 @@ fn copy(stage: &Stage, instead: &str) -> Result<()> {
         !log.contains("got rights"),
         "the owner's function ran as a superuser"
     );
-    ensure!(
-        log.contains("does not copy through"),
-        "{instead} was not exercised"
-    );
+    ensure!(log.contains("cannot copy through"), "{instead} was not exercised");
     Ok(())
 }
 

@@ -339,7 +339,7 @@ fn restored(stage: &Stage) -> Result<()> {
             let seen =
                 sql::show(&two.rows(database, "SELECT status, last_error FROM ha.status_subscriptions")?);
             Ok(Probe::when(
-                seen.starts_with("failed") && seen.contains("WAL here ends at"),
+                seen.starts_with("failed") && seen.contains("provider's WAL ends at"),
                 seen,
             ))
         },

@@ -251,9 +251,9 @@ fn back_in_time(stage: &Stage) -> Result<()> {
     cluster.wait_status(two, &name, "failed")?;
     let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
     for word in [
-        "but the WAL here ends at",
+        "but the provider's WAL ends at",
         "restored to an earlier state",
-        "make it again",
+        "Re-create the subscription",
     ] {
         ensure!(
             error.contains(word),

@@ -366,10 +366,10 @@ unsafe fn check_room() {
     if count.is_some_and(|count| count >= most) {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            "no more rows can wait for a unique value that a newer row has",
+            "too many rows are parked by unique conflicts",
         )
-        .detail(format!("As many as ha.max_waiting_rows allows ({most}) are in ha.waiting_rows."))
-        .hint("Delete or change the rows that have their values, or raise ha.max_waiting_rows; then ha.exception_retry.")
+        .detail(format!("The limit \"ha.max_waiting_rows\" ({most}) has been reached."))
+        .hint("Resolve the conflicts listed in ha.waiting_rows or raise the limit, then run ha.exception_retry().")
         .raise();
     }
 }

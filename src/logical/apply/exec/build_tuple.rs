@@ -179,10 +179,7 @@ pub(crate) unsafe fn datum_of(
             Value::Binary(bytes) => {
                 let _during = During(|| {
                     let length = bytes.len();
-                    format!(
-                        "{}, a value of {length} bytes in binary form",
-                        place(target, column)
-                    )
+                    format!("{}, binary value of length {length}", place(target, column))
                 });
                 if let Some(receive) = column.receive {
                     let datum = received(receive, column.io_param, column.typmod, bytes);
@@ -264,7 +261,7 @@ unsafe fn received(
 
 /// For messages.
 fn place(target: &Target, column: &LocalColumn) -> String {
-    format!("column \"{}\" of table {}", column.name, target.name)
+    format!("column \"{}\" of table \"{}\"", column.name, target.name)
 }
 
 /// # Safety

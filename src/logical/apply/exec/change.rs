@@ -332,10 +332,12 @@ impl OpenTable {
         if unsafe { self.find(target, search.0, search.1, true)? }.stands() {
             Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!("a row of table {} came while its delete was applied", target.name),
+                format!(
+                    "could not apply DELETE on table \"{}\" due to concurrent insert",
+                    target.name
+                ),
             )
-            .detail("Another node's change brought it.")
-            .hint("The transaction is tried again.")
+            .detail("A change from another node inserted the row. The transaction will be retried.")
             .raise();
         }
         Ok(())
@@ -471,12 +473,11 @@ impl OpenTable {
             _ => Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                 format!(
-                    "a row of table {} was deleted while its insert was applied",
+                    "could not apply INSERT on table \"{}\" due to concurrent delete",
                     target.name
                 ),
             )
-            .detail("The delete is the newer change.")
-            .hint("The transaction is tried again.")
+            .detail("The delete is the newer change. The transaction will be retried.")
             .raise(),
         }
     }

@@ -27,7 +27,7 @@ fn log(relay: &Relay<'_>) {
     if let Err(error) = relay.write(origin.0, &mut content) {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("pg_ha cannot forward a change: {error}"),
+            format!("could not encode change for forwarding: {error}"),
         )
         .raise();
     }

@@ -64,7 +64,7 @@ unsafe fn open(oid: u32) -> pg_sys::Relation {
     // SAFETY: the caller's promise.
     let relation = unsafe { pg_sys::RelationIdGetRelation(oid.into()) };
     if relation.is_null() {
-        unreadable(&format!("there is no table with oid {oid}"));
+        unreadable(&format!("relation with OID {oid} does not exist"));
     }
     relation
 }
@@ -90,11 +90,8 @@ unsafe fn row(bytes: &[u8], memory: pg_sys::MemoryContext) -> pg_sys::HeapTuple 
 
 /// Raises an error: ending the stream is better than omitting a change.
 fn unreadable(why: &str) -> ! {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
-        "pg_ha cannot forward a change",
-    )
-    .detail(format!("What the WAL says of it cannot be read: {why}."))
-    .hint("If a newer version of pg_ha ran on this server before, install it again.")
-    .raise()
+    Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, "could not forward change")
+        .detail(format!("Its relay message in the WAL is invalid: {why}."))
+        .hint("If a newer version of pg_ha has run on this server, reinstall that version.")
+        .raise()
 }

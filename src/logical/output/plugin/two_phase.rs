@@ -37,12 +37,13 @@ pub(super) unsafe fn agree(ctx: *mut pg_sys::LogicalDecodingContext, wanted: boo
         if (*pg_sys::MyReplicationSlot).data.two_phase {
             Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "the slot has sent prepared transactions when they were prepared, and the subscriber does not want that \
-                 any more",
+                "cannot disable two-phase decoding for this replication slot",
             )
-            .detail("A slot cannot go back: what is prepared now would be sent again when it commits.")
-            .hint("Set the option two_phase of the subscription to true, or drop the subscription, make it again, \
-                   and copy its tables with ha.sub_resync_table.")
+            .detail("Transactions that are already prepared would be sent again when they commit.")
+            .hint(
+                "Set the subscription option \"two_phase\" to true, or re-create the subscription and \
+                 resynchronize its tables with ha.sub_resync_table().",
+            )
             .raise();
         }
     }
