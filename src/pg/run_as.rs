@@ -43,28 +43,17 @@ thread_local! {
 /// Why a table cannot be changed as its owner.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("table {0} does not exist on this node")]
+    #[error("table \"{0}\" does not exist on this node")]
     MissingTable(String),
-    #[error(
-        "row security of table {table} applies to \"{user}\", as whom its changes are applied, and policies cannot be \
-         applied to replicated changes: let its owner bypass them (ALTER TABLE ... NO FORCE ROW LEVEL SECURITY), or set \
-         the subscription's option run_as to subscription_owner"
-    )]
+    #[error("cannot replicate table \"{table}\" with row-level security enabled")]
     RowSecurity { table: String, user: String },
-    #[error(
-        "\"{user}\", as whom changes of table {table} are applied, has no right to {what} there: GRANT it, or set the \
-         subscription's option run_as to subscription_owner"
-    )]
+    #[error("permission denied for table \"{table}\"")]
     NotAllowed {
         table: String,
         user: String,
         what: &'static str,
     },
-    #[error(
-        "table {table} has deferred triggers or constraints and belongs to \"{user}\", and the same transaction changes \
-         such a table of \"{other}\": this server cannot check both as their owners; set the subscription's option \
-         run_as to subscription_owner"
-    )]
+    #[error("cannot fire deferred triggers of table \"{table}\" as its owner")]
     DeferredOwners {
         table: String,
         user: String,
@@ -80,6 +69,37 @@ impl Error {
             Error::RowSecurity { .. } | Error::NotAllowed { .. } => "42501",
             Error::DeferredOwners { .. } => "0A000",
         }
+    }
+
+    /// The facts behind the primary message, for DETAIL.
+    pub(crate) fn detail(&self) -> Option<String> {
+        Some(match self {
+            Error::MissingTable(_) => return None,
+            Error::RowSecurity { user, .. } => format!(
+                "Replication runs as role \"{user}\", which is subject to the table's policies. Policies \
+                 cannot be applied to replicated changes."
+            ),
+            Error::NotAllowed { user, what, .. } => {
+                format!("Replication runs as role \"{user}\", which needs {what} on the table.")
+            }
+            Error::DeferredOwners { user, other, .. } => format!(
+                "The transaction changes tables with deferred triggers or constraints that belong to both \
+                 \"{user}\" and \"{other}\". This PostgreSQL version can fire them as only one role."
+            ),
+        })
+    }
+
+    /// Advice for the subscriber's operator, for HINT.
+    pub(crate) fn hint(&self) -> Option<String> {
+        const OPTION: &str = "the subscription option \"run_as\" to \"subscription_owner\"";
+        Some(match self {
+            Error::MissingTable(_) => return None,
+            Error::RowSecurity { .. } => {
+                format!("Use ALTER TABLE ... NO FORCE ROW LEVEL SECURITY, or set {OPTION}.")
+            }
+            Error::NotAllowed { .. } => format!("GRANT the missing privilege, or set {OPTION}."),
+            Error::DeferredOwners { .. } => format!("Set {OPTION}."),
+        })
     }
 }
 

@@ -25,7 +25,12 @@ pub(crate) fn asked_row(
         })?;
     let row = fetch_row::find(&asked, columns, key, values).map_err(|error| match error {
         AskedError::Table(error) => Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
-            .detail("Subscribers get the rows that they ask for as the table's owner sees them."),
+            .detail(
+                error
+                    .detail()
+                    .unwrap_or_else(|| "The table was dropped concurrently.".to_owned()),
+            )
+            .hint("Subscribers fetch rows as the table's owner, which must be able to read all of them."),
         AskedError::Catalog(error) => error.into(),
     })?;
     Ok((row, asked.root))

@@ -358,7 +358,7 @@ fn rights(stage: &Stage) -> Result<()> {
     one.exec(database, "UPDATE r SET v = 300 WHERE id = 1")?;
     stops_until(
         &cluster,
-        &["row security", "public.r", "\"owner\"", "run_as"],
+        &["row-level security", "public.r", "\"owner\"", "run_as"],
         "ALTER TABLE r NO FORCE ROW LEVEL SECURITY",
     )?;
     two.exec(database, "ALTER TABLE r FORCE ROW LEVEL SECURITY")?;
@@ -366,7 +366,7 @@ fn rights(stage: &Stage) -> Result<()> {
     // A right that only roles have, and no table.
     stops_until(
         &cluster,
-        &["row security", "public.r"],
+        &["row-level security", "public.r"],
         "ALTER ROLE owner BYPASSRLS",
     )?;
     two.exec(database, "REVOKE INSERT ON r FROM owner")?;
