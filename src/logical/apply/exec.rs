@@ -7,6 +7,7 @@
 pub(crate) mod build_tuple;
 mod change;
 mod deferred_triggers;
+mod error;
 pub(crate) mod error_context;
 pub(crate) mod estate_cache;
 pub(crate) mod lookup;
@@ -22,6 +23,7 @@ pub(crate) mod unique_conflict;
 mod write;
 
 pub(crate) use super::conflict::tombstones::step_of_truncate;
+pub(crate) use error::ApplyError;
 pub(crate) use truncate::{is_referenced_by_others, lock_to_truncate, remember_truncated, truncate};
 
 use pg_ha_replication::conflict::types::{Conflict, ConflictType, Version};
@@ -32,63 +34,6 @@ use pgrx::pg_sys;
 use super::conflict::{json, parked_rows};
 use crate::pg::origin::Origin;
 use crate::pg::{run_as, unguarded, walwriter};
-
-/// An error that prevents a change from being applied.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ApplyError {
-    #[error("table {0} does not exist on this node")]
-    MissingTable(String),
-    #[error("{0} is not a table that changes can be applied to (it is a {1})")]
-    NotATable(String, &'static str),
-    #[error(
-        "table {0} is unlogged or temporary on this node: a crash would empty it, and what it held would not come again; \
-         ALTER TABLE ... SET LOGGED"
-    )]
-    NotLogged(String),
-    #[error("table {table} has no column \"{column}\" on this node")]
-    MissingColumn { table: String, column: String },
-    #[error("column \"{column}\" of table {table} is {local} here and {remote} on the provider")]
-    TypeMismatch {
-        table: String,
-        column: String,
-        local: String,
-        remote: String,
-    },
-    #[error("column \"{column}\" of table {table}: a value of {length} bytes does not fit its type")]
-    BadValue {
-        table: String,
-        column: String,
-        length: usize,
-    },
-    #[error(
-        "table {0} has no unique index on this node over what the provider sends as its key, so rows cannot be found"
-    )]
-    NoKey(String),
-    #[error(
-        "a row of table {table} is to be inserted and came without its value of column \"{column}\", which is stored out \
-         of line and did not change"
-    )]
-    Incomplete { table: String, column: String },
-    #[error(
-        "column \"{column}\" of table {table}: the sum of what several nodes have added leaves the range of its type"
-    )]
-    SumOutOfRange { table: String, column: String },
-    #[error(
-        "conflict {conflict} on table {table}: its resolver, a function, answered {answer} instead of apply_remote or \
-         keep_local"
-    )]
-    Resolver {
-        table: String,
-        conflict: &'static str,
-        answer: String,
-    },
-    #[error(transparent)]
-    RunAs(#[from] run_as::Error),
-    #[error("the provider sent a change of table number {0} without describing that table first")]
-    UnknownTable(u32),
-    #[error("reading the catalogs failed: {0}")]
-    Catalog(String),
-}
 
 /// The local state of the key that a change refers to.
 #[derive(Clone, Copy, Debug)]

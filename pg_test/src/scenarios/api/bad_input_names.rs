@@ -179,7 +179,7 @@ fn unlogged(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     one.exec(db, "INSERT INTO t VALUES (1)")?;
     wait::until("the change is quarantined", PATIENCE, || {
-        let said = sql::show(&two.rows(db, "SELECT message FROM ha.exceptions")?);
+        let said = sql::show(&two.rows(db, "SELECT message, detail FROM ha.exceptions")?);
         Ok(Probe::when(
             said.contains("unlogged") && said.contains("SET LOGGED"),
             said,

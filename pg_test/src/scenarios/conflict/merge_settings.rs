@@ -131,7 +131,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
     // The change is quarantined, not lost, if the resolver does not decide or returns an invalid result.
     for (id, resolver, words) in [
         (2, "error", "whose resolver for it is error"),
-        (3, "s.wrong", "answered whatever"),
+        (3, "s.wrong", "invalid result \"whatever\""),
     ] {
         cluster.everywhere(&format!(
             "SELECT ha.table_set_conflict('t', 'insert_exists', '{resolver}'),

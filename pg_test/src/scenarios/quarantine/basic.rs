@@ -363,7 +363,7 @@ fn schema(stage: &Stage) -> Result<()> {
         two,
         &cluster,
         "SELECT sqlstate, message FROM ha.exceptions ORDER BY exception_id LIMIT 1",
-        "42703 | table public.late has no column \"v\" on this node",
+        "42703 | table \"public.late\" has no column \"v\" on this node",
     )?;
     two.exec(db, "ALTER TABLE late ADD COLUMN v int; CREATE SEQUENCE missing")?;
     expect(two, &cluster, RETRY_ALL, "t | 3")?;

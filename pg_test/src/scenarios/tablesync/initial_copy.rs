@@ -295,7 +295,7 @@ fn cannot(stage: &Stage) -> Result<()> {
     let expected = [
         ("full_already", "failed", "holds rows"),
         ("good", "replicating", ""),
-        ("missing", "failed", "public.missing does not exist"),
+        ("missing", "failed", "\"public.missing\" does not exist"),
         ("narrow", "failed", "no column \"w\""),
         ("nothing", "replicating", ""),
         ("other_type", "failed", "column v: \"long enough\""),

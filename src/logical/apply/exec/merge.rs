@@ -234,8 +234,14 @@ impl OpenTable {
                 if self.null_columns.contains(&merged.column.number) {
                     let shown = *(*self.new_row).tts_values.add(merged.index);
                     let Some((difference, _)) = sum(merged, old, None, Some(shown)) else {
-                        let error = merged.out_of_range(target).to_string();
-                        Report::new(PgSqlErrorCode::ERRCODE_NUMERIC_VALUE_OUT_OF_RANGE, error).raise()
+                        let error = merged.out_of_range(target);
+                        Report::new(
+                            PgSqlErrorCode::ERRCODE_NUMERIC_VALUE_OUT_OF_RANGE,
+                            error.to_string(),
+                        )
+                        .detail(error.detail().unwrap_or_default())
+                        .hint(error.hint().unwrap_or_default())
+                        .raise()
                     };
                     old = Some(difference);
                 }

@@ -605,6 +605,6 @@ fn kind_name(kind: u8) -> &'static str {
         pg_sys::RELKIND_PARTITIONED_TABLE => "partitioned table",
         pg_sys::RELKIND_INDEX | pg_sys::RELKIND_PARTITIONED_INDEX => "index",
         pg_sys::RELKIND_COMPOSITE_TYPE => "composite type",
-        _ => "relation of another kind",
+        _ => "relation",
     }
 }
