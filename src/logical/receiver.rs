@@ -7,6 +7,7 @@
 //! interruptibly. It ends when it is told to, when the provider ends the stream, or when its applier is gone; the
 //! supervisor starts a new one. Nothing of it survives a crash and nothing needs to: progress is kept with the data.
 
+mod error;
 mod provider;
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
@@ -19,16 +20,19 @@ use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pg_ha_replication::protocol::negotiate::PluginOptions;
 use pgrx::prelude::*;
 
+use super::apply::error::{not_a_node, origin_not_created, subscription_dropped};
 use super::catalog::origins;
 use super::catalog::worker_config::{self, PlannedSubscription};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::literal;
+use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{Sender, Sent};
 use crate::pg::walreceiver::{Connection, Received, StatusSender, StreamError};
 use crate::pg::{self, bgworker, fatal_error};
 use crate::shmem::{self, Status, layout};
+use error::Ended;
 
 /// Time between two reports while messages keep coming: an answer to each would cost both sides more than it tells.
 const BUSY_REPORT: Duration = Duration::from_millis(50);
@@ -50,81 +54,6 @@ pub(crate) const KIND_POSITION: u8 = b'p';
 /// A position, and the provider waits to hear that it is durable here (when it shuts down, for one).
 pub(crate) const KIND_ASKED: u8 = b'a';
 
-/// Why a stream ended.
-#[derive(Debug, thiserror::Error)]
-enum Ended {
-    #[error("could not connect to the provider: {0}")]
-    Unreachable(String),
-    #[error("the provider refused to stream: {0}")]
-    Refused(String),
-    #[error(
-        "replication slot \"{0}\" is gone from the provider, and with it what was to be sent: drop this subscription and \
-         make it again with ha.sub_create, then copy its tables anew with ha.sub_resync_table"
-    )]
-    SlotMissing(String),
-    #[error(
-        "the provider has ended replication slot \"{0}\", which held back more WAL than ha.max_slot_retained or \
-         max_slot_wal_keep_size allows there: drop this subscription and make it again with ha.sub_create, then copy \
-         its tables anew with ha.sub_resync_table"
-    )]
-    LostSlot(String),
-    #[error("the connection to the provider was lost: {0}")]
-    Lost(String),
-    #[error("the provider ended the stream")]
-    Closed,
-    #[error("the provider's group has another primary now")]
-    Moved,
-    #[error("the provider's group has no primary that can be asked: {0}")]
-    NoPrimary(String),
-    #[error(
-        "gap in the stream: the changes applied here end at {applied} (timeline {timeline}), but the WAL of the new primary \
-         \"{node}\" parted from that at {fork}: what was written there since cannot be told from what was lost. Drop this \
-         subscription and make it again with ha.sub_create, then copy its tables anew with ha.sub_resync_table"
-    )]
-    Parted {
-        node: String,
-        applied: Lsn,
-        timeline: u32,
-        fork: Lsn,
-    },
-    #[error("the provider has been silent for {0} s (wal_receiver_timeout)")]
-    Silent(u64),
-    #[error(
-        "the provider is stopping and waits to hear that everything is applied here, which will not be soon: its \
-         changes wait here for apply_delay or for a lock"
-    )]
-    ProviderStopping,
-    #[error("the applier ended")]
-    ApplierGone,
-    #[error("all max_worker_processes are in use, so no applier can be started")]
-    NoWorker,
-    #[error("reading the subscription failed: {0}")]
-    Catalog(String),
-}
-
-impl Ended {
-    /// What the subscription shows.
-    fn status(&self, place: &layout::Subscription) -> Option<Status> {
-        match self {
-            Ended::Unreachable(_)
-            | Ended::Lost(_)
-            | Ended::Closed
-            | Ended::Silent(_)
-            | Ended::ProviderStopping
-            | Ended::NoPrimary(_)
-            | Ended::Moved
-            | Ended::NoWorker => Some(Status::Down),
-            Ended::Refused(_)
-            | Ended::SlotMissing(_)
-            | Ended::LostSlot(_)
-            | Ended::Parted { .. }
-            | Ended::Catalog(_) => Some(Status::Failed),
-            // The applier has said why, if it could.
-            Ended::ApplierGone => (place.failed_in_applier.load(Acquire) == 0).then_some(Status::Down),
-        }
-    }
-}
-
 pub(crate) fn run(index: usize) {
     let Some(area) = shmem::area() else {
         bgworker::exit(0)
@@ -145,7 +74,11 @@ pub(crate) fn run(index: usize) {
     }
     fatal_error::on_exit(move |fatal| {
         if place.is_wanted() {
-            place.set_error(&format!("the receiver ended: {}", fatal.error.describe()));
+            place.set_error(
+                &Report::from(fatal.error)
+                    .prefixed("the receiver ended")
+                    .to_string(),
+            );
             place.set_status(Status::Down);
         }
     });
@@ -153,11 +86,16 @@ pub(crate) fn run(index: usize) {
     let (name, ended) = serve(index, place);
     let said = matches!(ended, Ended::ApplierGone).then(|| appliers_error(place));
     if let Some(status) = ended.status(place) {
-        let text = said.flatten().unwrap_or_else(|| ended.to_string());
+        let (said, report) = (said.flatten(), ended.into_report());
+        let text = said.clone().unwrap_or_else(|| report.to_string());
         // Whoever sees the status finds its reason.
         let other = place.set_error(&text);
         if place.set_status(status) || other {
-            log!("pg_ha subscription \"{name}\" is {}: {text}", status.as_str());
+            let context = format!("pg_ha subscription \"{name}\" is {}", status.as_str());
+            match said {
+                Some(line) => log!("{context}: {line}"),
+                None => report.log_as(&context),
+            }
             record(&name, Severity::Warning, status.as_str(), &text);
         }
         place.set_action("waiting to try again");
@@ -202,19 +140,19 @@ fn serve(index: usize, place: &'static layout::Subscription) -> (String, Ended) 
     let ended = match bgworker::catch(|| stream(index, place, &subscription, origin)) {
         Ok(Ok(never)) => match never {},
         Ok(Err(ended)) => ended,
-        Err(caught) => Ended::Lost(caught.describe()),
+        Err(caught) => Ended::Lost(caught.into()),
     };
     (subscription.name, ended)
 }
 
 /// Reads the subscription and sees that its origin exists.
-fn prepare(id: i32) -> Result<(PlannedSubscription, Origin), String> {
+fn prepare(id: i32) -> Result<(PlannedSubscription, Origin), Report> {
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
-        .ok_or_else(|| "it is not in the catalog any more".to_owned())?;
-    let node = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
+        .ok_or_else(subscription_dropped)?;
+    let node = NodeId::new(subscription.provider_node as u32)?;
     let origin = bgworker::read(|| origins::ensure(node, &subscription.provider_uid))?
-        .ok_or_else(|| "its replication origin could not be made".to_owned())?;
+        .ok_or_else(origin_not_created)?;
     Ok((subscription, origin))
 }
 
@@ -227,7 +165,7 @@ fn stream(
     subscription: &PlannedSubscription,
     origin: Origin,
 ) -> Result<Never, Ended> {
-    let local = shmem::local_node().ok_or_else(|| Ended::Catalog("this server is no node".to_owned()))?;
+    let local = shmem::local_node().ok_or_else(|| Ended::Catalog(not_a_node()))?;
     let start = subscription.start_after(origin.durable_progress());
     let mut connection = provider::connect(place, subscription, start)?;
     let options = PluginOptions {
@@ -235,9 +173,7 @@ fn stream(
         proto_max: PROTOCOL_MAX,
         server_version_num: pg::server::version_number(),
         extension_version: env!("CARGO_PKG_VERSION").to_owned(),
-        node_id: local
-            .origin()
-            .map_err(|error| Ended::Catalog(error.to_string()))?,
+        node_id: local.origin().map_err(|error| Ended::Catalog(error.into()))?,
         node_name: local.node_name.as_str().to_owned(),
         provider_uid: subscription.provider_uid.clone(),
         applied_lsn: Lsn(start),
@@ -284,14 +220,18 @@ fn why_refused(
         "SELECT wal_status FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
         literal(slot)
     );
-    let found = bgworker::read(|| connection.query(&query, 1)).ok();
+    let found = bgworker::in_transaction(|| connection.query(&query, 1))
+        .ok()
+        .and_then(Result::ok);
     match found
         .as_ref()
         .map(|rows| rows.first().and_then(|row| row.first()))
     {
         Some(None) => Ended::SlotMissing(slot.clone()),
         Some(Some(Some(status))) if status == "lost" => Ended::LostSlot(slot.clone()),
-        _ => Ended::Refused(format!("{} (slot \"{slot}\")", hide(&subscription.dsn, error))),
+        _ => Ended::Refused(
+            hide(&subscription.dsn, error).more_detail(&format!("The replication slot is \"{slot}\".")),
+        ),
     }
 }
 
@@ -644,14 +584,27 @@ fn header(kind: u8, position: u64, wal_end: u64, sent_at: i64) -> [u8; HEADER] {
     header
 }
 
-/// An error's text, without the secrets that libpq might have repeated from the connection string.
-fn hide(dsn: &str, error: &StreamError) -> String {
-    let text = error.to_string();
+impl From<&StreamError> for Report {
+    fn from(error: &StreamError) -> Report {
+        let code = match error {
+            StreamError::Connect(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+            StreamError::Provider { sqlstate, .. } => PgSqlErrorCode::from(*sqlstate),
+            StreamError::Protocol(_) => PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        };
+        Report::new(code, error.to_string())
+    }
+}
+
+/// The error, with any secrets masked that libpq may have quoted from the connection string.
+fn hide(dsn: &str, error: &StreamError) -> Report {
+    let report = Report::from(error);
     let Ok(parsed) = Conninfo::parse(dsn) else {
-        return text;
+        return report;
     };
     parsed
         .iter()
         .filter(|(keyword, value)| is_secret(keyword) && !value.is_empty())
-        .fold(text, |text, (_, secret)| text.replace(secret, "********"))
+        .fold(report, |report, (_, secret)| {
+            report.map_text(|text| text.replace(secret, "********"))
+        })
 }

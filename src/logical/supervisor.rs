@@ -36,6 +36,7 @@ use super::clock;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
+use crate::pg::error::{LastLogged, Report};
 use crate::pg::{bgworker, latch, spi};
 use crate::shmem::{self, Status, layout, subscription, tombstone_hints, watermarks};
 
@@ -116,7 +117,7 @@ pub(crate) fn run() {
     let mut last_cleaning = None;
     let mut purge_next = Instant::now() + PURGE;
     let mut last_returner = None;
-    let mut complained = String::new();
+    let mut complained = LastLogged::default();
     loop {
         bgworker::heed_signals(1);
         let current = area.catalog_generation.load(Acquire);
@@ -133,7 +134,7 @@ pub(crate) fn run() {
                     }
                     publish(&identity, &found.nodes);
                     if let Err(error) = subscribers.tell_members(&identity.group_name) {
-                        log!("pg_ha could not send the group members to subscribers: {error}");
+                        error.log_as("pg_ha could not send the group's members to subscribers");
                     }
                     row_memory.plan(&found.nodes, &found.subscriptions);
                     if area.catalog_generation.load(Acquire) != current {
@@ -152,10 +153,7 @@ pub(crate) fn run() {
                 }
                 Err(error) => {
                     // The catalogs may be locked. Running workers continue; try again soon.
-                    if complained != error {
-                        log!("pg_ha could not read its catalogs: {error}");
-                        complained = error;
-                    }
+                    complained.log("pg_ha could not read its catalogs", error);
                 }
             }
         }
@@ -163,10 +161,7 @@ pub(crate) fn run() {
         if generation.is_some()
             && let Err(error) = row_memory.learn_forgotten()
         {
-            if complained != error {
-                log!("pg_ha could not read ha.forgotten_deletes: {error}");
-                complained = error;
-            }
+            complained.log("pg_ha could not read ha.forgotten_deletes", error);
             latch::wait(Duration::from_secs(1));
             continue;
         }
@@ -201,7 +196,7 @@ pub(crate) fn run() {
         if purge_next <= Instant::now() {
             let purged =
                 bgworker::read(|| row_versions::purge(watermarks::settled())).unwrap_or_else(|error| {
-                    log!("pg_ha could not prune ha.row_versions: {error}");
+                    error.log_as("pg_ha could not prune ha.row_versions");
                     0
                 });
             // As long as there is more, between other work.
@@ -230,7 +225,7 @@ fn forget(_: usize) {
 
 /// Waits until there is an identity that has not been found invalid since the catalogs last changed.
 fn wait_for_identity(area: &layout::Area) -> Identity {
-    let mut complained = String::new();
+    let mut complained = LastLogged::default();
     loop {
         bgworker::heed_signals(1);
         let stale = area.local.read(|local| local.node_id == u32::MAX)
@@ -238,32 +233,23 @@ fn wait_for_identity(area: &layout::Area) -> Identity {
         match identity::on_disk() {
             Ok(Some(found)) if !stale => return found,
             Ok(_) => {}
-            Err(error) => {
-                let error = error.to_string();
-                if error != complained {
-                    log!("pg_ha could not read the identity file: {error}");
-                    complained = error;
-                }
-            }
+            Err(error) => complained.log("pg_ha could not read the node identity", error.into()),
         }
         latch::wait(LOOK);
     }
 }
 
 /// Announces the sequences that have advanced. A locked sequence is checked again the next time.
-fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut String) {
+fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut LastLogged) {
     for relation in published {
         let told = bgworker::with_setting(c"lock_timeout", c"100ms", || {
             bgworker::read(|| sequences::tell(*relation, false))
         });
-        if let Err(error) = told
-            && *complained != error
-        {
-            log!(
-                "pg_ha could not announce the value of sequence with OID {}: {error}",
-                relation.to_u32()
+        if let Err(error) = told {
+            complained.log(
+                &format!("pg_ha could not read sequence with OID {}", relation.to_u32()),
+                error,
             );
-            *complained = error;
         }
     }
 }
@@ -281,7 +267,7 @@ struct Seen {
 }
 
 /// Reads the catalogs; None if the identity is none of the known nodes.
-fn look(identity: &Identity) -> Result<Option<Seen>, String> {
+fn look(identity: &Identity) -> Result<Option<Seen>, Report> {
     let read = || -> Result<Option<Seen>, spi::Error> {
         let installed = Spi::connect(|client| {
             let rows = client.select("SELECT to_regclass('ha.node_catalog') IS NOT NULL", Some(1), &[])?;

@@ -2,13 +2,13 @@
 
 use std::cell::RefCell;
 use std::ffi::CStr;
-use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use pgrx::bgworkers::{BackgroundWorkerBuilder, BgWorkerStartTime, DynamicBackgroundWorker};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
+use super::error::{Report, sqlstate_text};
 use super::{compat, xact};
 
 /// An ERROR that was caught, after the transaction it happened in was given up.
@@ -17,6 +17,20 @@ pub(crate) struct Caught {
     pub(crate) sqlstate: PgSqlErrorCode,
     pub(crate) message: String,
     pub(crate) detail: Option<String>,
+    pub(crate) hint: Option<String>,
+}
+
+impl From<Caught> for Report {
+    fn from(caught: Caught) -> Report {
+        let mut report = Report::new(caught.sqlstate, caught.message);
+        if let Some(detail) = caught.detail {
+            report = report.detail(detail);
+        }
+        if let Some(hint) = caught.hint {
+            report = report.hint(hint);
+        }
+        report
+    }
 }
 
 impl Caught {
@@ -30,12 +44,7 @@ impl Caught {
     }
 
     pub(crate) fn sqlstate_text(&self) -> String {
-        // SAFETY: returns a static buffer with the five characters.
-        unsafe {
-            CStr::from_ptr(pg_sys::unpack_sql_state(self.sqlstate as i32))
-                .to_string_lossy()
-                .into_owned()
-        }
+        sqlstate_text(self.sqlstate)
     }
 }
 
@@ -239,6 +248,7 @@ fn caught(error: pg_sys::panic::CaughtError) -> Caught {
         sqlstate: report.sql_error_code(),
         message: super::message_encoding::original(report.message()),
         detail: report.detail().map(super::message_encoding::original),
+        hint: report.hint().map(super::message_encoding::original),
     }
 }
 
@@ -262,12 +272,8 @@ pub(crate) fn in_transaction<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
 }
 
 /// Reads the catalogs in a transaction of its own.
-pub(crate) fn read<R, E: Display>(work: impl FnOnce() -> Result<R, E>) -> Result<R, String> {
-    match in_transaction(work) {
-        Ok(Ok(result)) => Ok(result),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(caught) => Err(Caught::describe(&caught)),
-    }
+pub(crate) fn read<R, E: Into<Report>>(work: impl FnOnce() -> Result<R, E>) -> Result<R, Report> {
+    in_transaction(work)?.map_err(Into::into)
 }
 
 /// Whether a transaction is open in this process.

@@ -1,6 +1,7 @@
 //! ERROR, WARNING and LOG from safe code: one value that carries SQLSTATE, message, detail and hint.
 
-use std::ffi::{CString, c_char, c_int};
+use std::ffi::{CStr, CString, c_char, c_int};
+use std::fmt;
 use std::panic::AssertUnwindSafe;
 
 use pgrx::PgTryBuilder;
@@ -43,6 +44,45 @@ impl Report {
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Report {
         self.hint = Some(hint.into());
         self
+    }
+
+    /// Puts what was attempted in front of the message: "`context`: message".
+    pub(crate) fn prefixed(mut self, context: &str) -> Report {
+        self.message = format!("{context}: {}", self.message);
+        self
+    }
+
+    /// Appends sentences to the detail.
+    pub(crate) fn more_detail(mut self, more: &str) -> Report {
+        append(&mut self.detail, more);
+        self
+    }
+
+    /// Appends sentences to the hint.
+    pub(crate) fn more_hint(mut self, more: &str) -> Report {
+        append(&mut self.hint, more);
+        self
+    }
+
+    /// Rewrites message, detail and hint, in this order.
+    pub(crate) fn map_text(self, mut map: impl FnMut(&str) -> String) -> Report {
+        Report {
+            code: self.code,
+            message: map(&self.message),
+            detail: self.detail.as_deref().map(&mut map),
+            hint: self.hint.as_deref().map(&mut map),
+        }
+    }
+
+    /// Logs a worker's error as "`context`: message [SQLSTATE code]". The default log format would hide the code.
+    pub(crate) fn log_as(&self, context: &str) {
+        let mut report = self.clone();
+        report.message = format!(
+            "{context}: {} [SQLSTATE {}]",
+            self.message,
+            sqlstate_text(self.code)
+        );
+        report.log();
     }
 
     pub(crate) fn code(&self) -> PgSqlErrorCode {
@@ -102,6 +142,67 @@ impl Report {
             report = report.set_hint(hint);
         }
         report.report(level);
+    }
+}
+
+/// The whole report on one line, for `last_error` and `ha.events`.
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let one_line = |text: &str| text.trim_end().replace('\n', " ");
+        write!(
+            f,
+            "{} [SQLSTATE {}]",
+            one_line(&self.message),
+            sqlstate_text(self.code)
+        )?;
+        if let Some(detail) = &self.detail {
+            write!(f, " DETAIL: {}", one_line(detail))?;
+        }
+        if let Some(hint) = &self.hint {
+            write!(f, " HINT: {}", one_line(hint))?;
+        }
+        Ok(())
+    }
+}
+
+impl From<pgrx::spi::SpiError> for Report {
+    fn from(error: pgrx::spi::SpiError) -> Report {
+        super::spi::Error::from(error).into()
+    }
+}
+
+fn append(text: &mut Option<String>, more: &str) {
+    *text = Some(match text.take() {
+        Some(text) => format!("{text} {more}"),
+        None => more.to_owned(),
+    });
+}
+
+/// The error that a recurring task logged last, so that it is logged once rather than at every attempt.
+#[derive(Default)]
+pub(crate) struct LastLogged(Option<Report>);
+
+impl LastLogged {
+    /// [`Report::log_as`], unless this error was the last one logged.
+    pub(crate) fn log(&mut self, context: &str, error: Report) {
+        if self.0.as_ref() != Some(&error) {
+            error.log_as(context);
+            self.0 = Some(error);
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0 = None;
+    }
+}
+
+/// The five characters of an error code.
+pub(crate) fn sqlstate_text(code: PgSqlErrorCode) -> String {
+    // SAFETY: returns a static buffer with the five characters.
+    unsafe {
+        CStr::from_ptr(pgrx::pg_sys::unpack_sql_state(code as i32))
+            .to_string_lossy()
+            .into_owned()
     }
 }
 

@@ -72,6 +72,7 @@ unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
                 sqlstate: PgSqlErrorCode::from((*data).sqlerrcode),
                 message: text((*data).message).unwrap_or_default(),
                 detail: text((*data).detail),
+                hint: text((*data).hint),
             },
             in_transaction: bgworker::is_in_transaction(),
         }));

@@ -3,17 +3,16 @@
 mod dedup;
 mod quarantine;
 mod row;
+mod state;
 mod truncate;
 mod two_phase;
 
-use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::apply::skip::Verdict;
-use pg_ha_replication::conflict::types::{SeenVersions, Version};
-use pg_ha_replication::origin::dedup::{Arrival, Left};
+use pg_ha_replication::conflict::types::SeenVersions;
 use pg_ha_replication::protocol::codec::{Begin, Commit, Decoder, Logical, Message};
 use pg_ha_replication::protocol::validate::StreamCheck;
 
@@ -41,9 +40,11 @@ use crate::logical::catalog::{applied_changes, seen_origins};
 use crate::logical::clock;
 use crate::node::peer::handshake;
 use crate::pg::bgworker;
+use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
 use dedup::row_change;
+use state::{AttemptState, Open, StreamState, TransactionState};
 use two_phase::opened;
 
 /// Who wants to know how far the stream is.
@@ -58,82 +59,17 @@ pub(crate) trait Progress {
     fn synchronous(&mut self, synchronous: bool);
 }
 
-/// A remote transaction that is being applied.
-struct Open {
-    xid: u32,
-    commit_lsn: Lsn,
-    end_lsn: u64,
-    origin_lsn: u64,
-    /// The same as other ways know it: that of a transaction which was set aside on its way may have been raised.
-    position: u64,
-    version: Version,
-    /// Nothing of it is applied: it was already, before a restart, or somebody wants it passed over.
-    skip: bool,
-    /// It does not commit yet: nothing may depend on when it will.
-    tentative: bool,
-    lane: Lane,
-    /// The provider's number for the lane, 0 for its own transactions.
-    lane_number: u16,
-    /// The nodes that it passed before the provider.
-    via: Vec<NodeId>,
-    /// Where other subscriptions can bring it too.
-    arrival: Option<Arrival>,
-    /// What is left of the present message, for each of its tables that was looked at.
-    met: Vec<(u32, Left)>,
-    /// It had been set aside on its way, and may be a part of what other ways have brought.
-    detained: bool,
-    /// Somebody wants it passed over.
-    passed: Option<Passed>,
-    /// With it ends the search for the one that was to be passed over.
-    forget_skip: bool,
-    changes: u64,
-    /// Whether all that its writer had seen is applied here, once that was asked.
-    complete: OnceCell<bool>,
-}
-
-/// The state of the stream.
+/// The dispatcher of one stream.
 pub(crate) struct Apply {
-    place: &'static layout::Subscription,
-    subscription_id: i32,
-    replication_sets: Vec<String>,
-    /// The open transaction asked for copies.
-    asked_to_copy: bool,
-    provider: NodeId,
-    /// What commits are stamped with, and up to where transactions are applied.
-    lanes: Lanes,
-    rivals: Rivals,
-    origins: Origins,
-    check: StreamCheck,
-    /// How many messages of the current frame, or transaction from the spool, have come in this attempt, and how many
-    /// have passed the check in this or an earlier one.
-    number: u64,
-    checked: u64,
+    stream: StreamState,
+    transaction: TransactionState,
+    attempt: AttemptState,
+    // These keep caches across transactions, and reset their own transaction state.
     tables: Tables,
     completer: Completer,
-    skip: Skip,
     ward: Ward,
-    /// Changes are applied one by one, and those that fail are set aside.
-    by_rows: bool,
-    /// The end of the transaction that is being applied, or whose commit has failed.
-    under_way: Option<u64>,
-    /// What was set aside is being retried.
-    retry: Option<Lane>,
-    /// And that was a part of a transaction, whose rest was committed under this origin.
-    resumes: Option<Origin>,
-    open: Option<Open>,
     conflicts: Conflicts,
     counts: Counts,
-    /// What the transactions changed that are prepared here, by their names; known to the process that prepared them.
-    prepared_counts: HashMap<String, Counts>,
-    /// How the inserts of the current frame go about it.
-    look: Look,
-    /// How far the provider had applied the others, as the stream told.
-    seen: SeenVersions,
-    seen_changed: bool,
-    /// What was told before the change that comes next.
-    prior: Option<Kept>,
-    /// Up to when the provider had everything of everybody, as its stream told.
-    provider_settled: PgTimestamp,
 }
 
 impl Apply {
@@ -146,49 +82,47 @@ impl Apply {
         progress: u64,
         seen: SeenVersions,
     ) -> Apply {
-        Apply {
+        let own = Lane {
+            origin: stamp,
+            progress,
+        };
+        let stream = StreamState {
             place,
             subscription_id: subscription.id,
             replication_sets: subscription.replication_sets.clone(),
-            asked_to_copy: false,
             provider,
-            lanes: Lanes::new(
-                here,
-                provider,
-                &subscription.provider_uid,
-                Lane {
-                    origin: stamp,
-                    progress,
-                },
-            ),
+            lanes: Lanes::new(here, provider, &subscription.provider_uid, own),
             rivals: Rivals::new(subscription.id, &subscription.provider_uid),
             origins: Origins::new(here),
             check: StreamCheck::new(),
-            number: 0,
-            checked: 0,
+            skip: Skip::new(subscription.id, &subscription.name, subscription.skip_lsn),
+            retry: None,
+            resumes: None,
+            prepared_counts: HashMap::new(),
+            seen,
+            seen_changed: false,
+            // A watermark reported to an earlier applier precedes everything that this one will receive.
+            provider_settled: watermarks::told_settled(provider),
+        };
+        Apply {
+            stream,
+            transaction: TransactionState::default(),
+            attempt: AttemptState {
+                number: 0,
+                checked: 0,
+                look: Look::First,
+                by_rows: false,
+            },
             tables: Tables::new(subscription.id),
             completer: Completer::new(&subscription.dsn, provider),
-            skip: Skip::new(subscription.id, &subscription.name, subscription.skip_lsn),
             ward: Ward::new(
                 place,
                 subscription.id,
                 &subscription.name,
                 subscription.forward_origins.is_empty().then_some(provider),
             ),
-            by_rows: false,
-            under_way: None,
-            retry: None,
-            resumes: None,
-            open: None,
             conflicts: Conflicts::new(place, &subscription.name),
             counts: Counts::default(),
-            prepared_counts: HashMap::new(),
-            look: Look::First,
-            seen,
-            seen_changed: false,
-            prior: None,
-            // Told before what comes now, whichever applier it was told to.
-            provider_settled: watermarks::told_settled(provider),
         }
     }
 
@@ -197,38 +131,37 @@ impl Apply {
     }
 
     pub(super) fn in_transaction(&self) -> bool {
-        self.open.is_some()
+        self.transaction.open.is_some()
     }
 
     /// What the provider had applied of others, and up to when it had everything, if that changed since the last call.
     pub(super) fn take_changed_seen(&mut self) -> Option<(&SeenVersions, PgTimestamp)> {
-        core::mem::take(&mut self.seen_changed).then_some((&self.seen, self.provider_settled))
+        core::mem::take(&mut self.stream.seen_changed)
+            .then_some((&self.stream.seen, self.stream.provider_settled))
     }
 
-    /// For messages: which remote transaction is being applied.
-    pub(super) fn where_it_stands(&self) -> String {
-        match &self.open {
-            Some(open) => format!(
-                " (transaction {} of node {}, ending at {}; {})",
+    /// Adds the open remote transaction, and how to skip it, to an error.
+    pub(super) fn add_transaction(&self, report: Report) -> Report {
+        let Some(open) = &self.transaction.open else {
+            return report;
+        };
+        report
+            .more_detail(&format!(
+                "Remote transaction {} of node {} ends at {}.",
                 open.xid,
                 open.version.origin,
-                pg_ha_model::Lsn(open.end_lsn),
-                self.skip.advice(open.end_lsn)
-            ),
-            None => String::new(),
-        }
+                Lsn(open.end_lsn)
+            ))
+            .more_hint(&self.stream.skip.advice(open.end_lsn))
     }
 
-    /// After an abort: the message that began the transaction will come again.
+    /// Resets the transaction state after an abort. The transaction's BEGIN will be dispatched again.
     pub(super) fn forget_open_transaction(&mut self) {
-        self.prior = None;
-        self.asked_to_copy = false;
+        self.transaction = TransactionState::default();
         self.ward.forget();
-        self.under_way = None;
         self.counts.forget();
         self.completer.forget();
         self.conflicts.forget();
-        self.open = None;
         self.tables.forget_open();
     }
 
@@ -251,27 +184,28 @@ impl Apply {
     /// Messages of a frame, or of a transaction from the spool, follow. `again`: the same as before; `look`: how inserts
     /// go about it.
     pub(super) fn start_frame(&mut self, again: bool, look: Look) {
-        self.number = 0;
-        self.look = look;
+        self.attempt.number = 0;
+        self.attempt.look = look;
         if !again {
-            self.checked = 0;
+            self.attempt.checked = 0;
         }
     }
 
     /// Applies one message.
     pub(crate) fn next(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
-        self.number += 1;
+        self.attempt.number += 1;
         // What came before an error has been checked in an earlier attempt.
-        if self.number > self.checked {
-            self.check.observe(message)?;
-            self.checked = self.number;
+        if self.attempt.number > self.attempt.checked {
+            self.stream.check.observe(message)?;
+            self.attempt.checked = self.attempt.number;
         }
         self.message(message, progress)
     }
 
     /// Whether the open transaction was applied before.
     pub(super) fn was_applied(&self) -> bool {
-        self.open
+        self.transaction
+            .open
             .as_ref()
             .is_some_and(|open| open.skip && open.passed.is_none())
     }
@@ -282,11 +216,11 @@ impl Apply {
         progress: &mut dyn Progress,
     ) -> Result<(), Failure> {
         let mut doubts = false;
-        if let Some(open) = &mut self.open {
+        if let Some(open) = &mut self.transaction.open {
             open.met.clear();
             doubts = open.lane_number != 0 && open.arrival.is_some();
         }
-        if (self.by_rows || doubts || !self.ward.is_empty()) && ward::is_change(message) {
+        if (self.attempt.by_rows || doubts || !self.ward.is_empty()) && ward::is_change(message) {
             return self.carefully(message, progress);
         }
         self.act(message, progress)
@@ -295,14 +229,14 @@ impl Apply {
     fn act(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
         match message {
             Message::Hello(hello) => {
-                if hello.node_id != self.provider {
+                if hello.node_id != self.stream.provider {
                     return Err(Failure::WrongProvider {
                         found: hello.node_id,
-                        wanted: self.provider,
+                        wanted: self.stream.provider,
                     });
                 }
                 let version = hello.extension_version;
-                shmem::update_node(u32::from(self.provider.get()), |view| {
+                shmem::update_node(u32::from(self.stream.provider.get()), |view| {
                     view.server_version_num = hello.server_version_num;
                     view.extension_version.set(version);
                 });
@@ -311,7 +245,7 @@ impl Apply {
             Message::Commit(commit) => self.commit(commit, progress)?,
             Message::Relation(relation) => self.tables.describe(relation),
             Message::Insert(_) | Message::Update(_) | Message::Delete(_) => {
-                if let Some((relation, change)) = row_change(message, self.look) {
+                if let Some((relation, change)) = row_change(message, self.attempt.look) {
                     self.row(relation, change)?;
                 }
             }
@@ -323,7 +257,7 @@ impl Apply {
                     self.told_at_once(logical, progress);
                 }
             }
-            Message::Prior(prior) => self.prior = Some(Kept::keep(prior)?),
+            Message::Prior(prior) => self.transaction.prior = Some(Kept::keep(prior)?),
             // They do not pass the check.
             Message::StreamStart(_)
             | Message::StreamCommit(_)
@@ -338,20 +272,17 @@ impl Apply {
 
     /// A message that belongs to no transaction.
     fn told_at_once(&mut self, logical: &Logical<'_>, progress: &mut dyn Progress) {
-        if self.open.is_none() {
+        if self.transaction.open.is_none() {
             progress.received(logical.lsn.0);
         }
         match logical.prefix {
             SYNCHRONOUS_MESSAGE => progress.synchronous(logical.content == b"on"),
-            messages::MESSAGE if self.open.is_none() => self.settles(logical.content),
+            messages::MESSAGE if self.transaction.open.is_none() => self.settles(logical.content),
             messages::MESSAGE => {}
-            handshake::MEMBERS_MESSAGE if self.open.is_none() => {
+            handshake::MEMBERS_MESSAGE if self.transaction.open.is_none() => {
                 // Whoever connects next asks for them anyway.
-                let taken = bgworker::read(|| {
-                    handshake::take_members(logical.content).map_err(|report| report.message().to_owned())
-                });
-                if let Err(error) = taken {
-                    pgrx::log!("pg_ha cannot take over who the members of its provider's group are: {error}");
+                if let Err(error) = bgworker::read(|| handshake::take_members(logical.content)) {
+                    error.log_as("pg_ha could not record the members of the provider's group");
                 }
             }
             prefix @ (messages::AHEAD_MESSAGE | messages::GAP_MESSAGE) => {
@@ -361,8 +292,8 @@ impl Apply {
                 // One that cannot be read is of a version that says it otherwise: nothing is certain then.
                 let time = PgTimestamp(time.unwrap_or(i64::MAX));
                 match prefix {
-                    messages::GAP_MESSAGE => watermarks::tell_gap(self.provider, time),
-                    _ => watermarks::tell_ahead(self.provider, time),
+                    messages::GAP_MESSAGE => watermarks::tell_gap(self.stream.provider, time),
+                    _ => watermarks::tell_ahead(self.stream.provider, time),
                 }
             }
             _ => progress.asked(),
@@ -374,44 +305,49 @@ impl Apply {
         let Ok(message) = serde_json::from_slice::<Settled>(content) else {
             return;
         };
-        watermarks::tell_floor(self.provider, PgTimestamp(message.floor));
-        watermarks::tell_settled(self.provider, PgTimestamp(message.settled));
+        watermarks::tell_floor(self.stream.provider, PgTimestamp(message.floor));
+        watermarks::tell_settled(self.stream.provider, PgTimestamp(message.settled));
         // A provider that has just started says less than what was true before, and still is.
-        let newer = PgTimestamp(message.settled) > self.provider_settled;
-        self.provider_settled = self.provider_settled.max(PgTimestamp(message.settled));
+        let newer = PgTimestamp(message.settled) > self.stream.provider_settled;
+        self.stream.provider_settled = self.stream.provider_settled.max(PgTimestamp(message.settled));
         for (node, time) in message.applied {
             let Ok(node) = NodeId::new(u32::from(node)) else {
                 continue;
             };
             if let Some(time) = time {
                 // What the provider's transactions tell of it may have been lost with an earlier stream.
-                self.seen.advance(node, PgTimestamp(time));
-                self.seen_changed = true;
-                seen_history::told(self.provider, node, PgTimestamp(message.at), PgTimestamp(time));
+                self.stream.seen.advance(node, PgTimestamp(time));
+                self.stream.seen_changed = true;
+                seen_history::told(
+                    self.stream.provider,
+                    node,
+                    PgTimestamp(message.at),
+                    PgTimestamp(time),
+                );
             }
             // Of the others only what this provider forwards counts, and nobody else brings.
-            if self.rivals.only_forwarded(node) {
+            if self.stream.rivals.only_forwarded(node) {
                 watermarks::reach(node, PgTimestamp(time.unwrap_or(1)));
             }
         }
         // From here on the provider may say no more that it knows of deletes up to then: the next applier must not apply what
         // follows without this, or take it for changes of who did not know them; or refuse it, where they were forgotten.
         if newer && (tombstone_hints::any_death() || watermarks::forgotten() > PgTimestamp::BEGIN) {
-            let (id, settled) = (self.subscription_id, self.provider_settled);
+            let (id, settled) = (self.stream.subscription_id, self.stream.provider_settled);
             // Where it fails it is tried again as soon as there is nothing to do.
-            self.seen_changed |=
-                bgworker::read(|| seen_origins::save(id, self.seen.iter(), settled)).is_err();
+            self.stream.seen_changed |=
+                bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), settled)).is_err();
         }
     }
 
     /// A message of the transaction that is being applied.
     fn told(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
-        if self.open.as_ref().is_none_or(|open| open.skip) {
+        if self.transaction.open.as_ref().is_none_or(|open| open.skip) {
             return Ok(());
         }
         if logical.prefix == RETRIED_MESSAGE
-            && self.retry.is_none()
-            && let Some(open) = &mut self.open
+            && self.stream.retry.is_none()
+            && let Some(open) = &mut self.transaction.open
         {
             open.detained = true;
             let position = logical.content.try_into();
@@ -426,9 +362,11 @@ impl Apply {
             subscription_tables::COPIED_MESSAGE,
             subscription_tables::COPY_MESSAGE,
         ];
-        if self.open.as_ref().is_some_and(|open| open.tentative) && acted_upon.contains(&logical.prefix) {
+        if self.transaction.open.as_ref().is_some_and(|open| open.tentative)
+            && acted_upon.contains(&logical.prefix)
+        {
             return Err(Failure::NotBeforeCommit(format!(
-                "what its message {} asks for cannot wait here",
+                "message \"{}\" cannot be applied before commit",
                 logical.prefix
             )));
         }
@@ -438,7 +376,7 @@ impl Apply {
             if message
                 .set_names
                 .iter()
-                .any(|set| self.replication_sets.contains(set))
+                .any(|set| self.stream.replication_sets.contains(set))
             {
                 bgworker::with_latest_snapshot(|| sequences::set(&message.value))?;
             }
@@ -451,7 +389,7 @@ impl Apply {
             return Ok(());
         }
         let message: CopyMessage = serde_json::from_slice(logical.content).map_err(Failure::Message)?;
-        if !self.replication_sets.contains(&message.set_name) {
+        if !self.stream.replication_sets.contains(&message.set_name) {
             return Ok(());
         }
         let table = NewTable {
@@ -460,8 +398,8 @@ impl Apply {
             expected_rows: message.expected_rows,
             expected_bytes: message.expected_bytes,
         };
-        let id = self.subscription_id;
-        let end = self.open.as_ref().map(|open| open.end_lsn);
+        let id = self.stream.subscription_id;
+        let end = self.transaction.open.as_ref().map(|open| open.end_lsn);
         // It may have been copied by hand since, while this message was on its way.
         let asked = bgworker::with_latest_snapshot(|| {
             subscription_tables::ask(id, &table, ExistingRows::Refuse, end)
@@ -471,7 +409,7 @@ impl Apply {
         }
         // What follows of the table in this very transaction is the copy's as well.
         self.tables.close_gate(table.schema, table.name);
-        self.asked_to_copy = true;
+        self.transaction.asked_to_copy = true;
         Ok(())
     }
 
@@ -481,32 +419,32 @@ impl Apply {
         if message
             .set_names
             .iter()
-            .any(|name| self.replication_sets.contains(name))
+            .any(|name| self.stream.replication_sets.contains(name))
         {
-            log_conflict::copied_on_provider(self.place, &message.schema, &message.name);
+            log_conflict::copied_on_provider(self.stream.place, &message.schema, &message.name);
         }
         Ok(())
     }
 
     /// What a transaction says of its way and of what its writer had seen. Between two transactions.
     fn learn(&mut self, begin: &Begin<'_>) -> Result<Lane, Failure> {
-        self.rivals.attend().map_err(Failure::Ways)?;
-        if let Some(lane) = self.retry {
+        self.stream.rivals.attend().map_err(Failure::Bookkeeping)?;
+        if let Some(lane) = self.stream.retry {
             for seen in begin.seen.iter() {
-                self.seen.advance(seen.origin, seen.timestamp);
+                self.stream.seen.advance(seen.origin, seen.timestamp);
             }
             return Ok(lane);
         }
-        self.attend_quarantine().map_err(Failure::Quarantine)?;
-        let lane = *self.lanes.of(begin).map_err(|stray| match stray {
+        self.attend_quarantine().map_err(Failure::Bookkeeping)?;
+        let lane = *self.stream.lanes.of(begin).map_err(|stray| match stray {
             Stray::Origin(origin) => Failure::ForeignOrigin(origin),
-            Stray::Catalog(error) => Failure::Ways(error),
+            Stray::Catalog(error) => Failure::Bookkeeping(error),
         })?;
         for seen in begin.seen.iter() {
-            self.seen.advance(seen.origin, seen.timestamp);
-            self.seen_changed = true;
+            self.stream.seen.advance(seen.origin, seen.timestamp);
+            self.stream.seen_changed = true;
             if begin.lane == 0 {
-                seen_history::told(self.provider, seen.origin, begin.commit_ts, seen.timestamp);
+                seen_history::told(self.stream.provider, seen.origin, begin.commit_ts, seen.timestamp);
             }
         }
         Ok(lane)
@@ -518,7 +456,7 @@ impl Apply {
         let verdict = if applied {
             Verdict::Apply
         } else {
-            self.skip.judge(begin).map_err(Failure::Skip)?
+            self.stream.skip.judge(begin).map_err(Failure::Bookkeeping)?
         };
         let passed = (verdict == Verdict::PassOver).then(|| Passed::new(begin));
         let skip = applied || passed.is_some();
@@ -528,14 +466,14 @@ impl Apply {
             lane.origin.use_in_session();
             exec::begin();
             lane.origin.mark_changes();
-            if self.retry.is_some() {
+            if self.stream.retry.is_some() {
                 exec::relay::retried(begin.origin_lsn.0);
             }
             self.conflicts.begin();
             self.completer.begin(begin.xid);
-            self.under_way = Some(begin.end_lsn.0);
+            self.transaction.under_way = Some(begin.end_lsn.0);
         }
-        self.open = Some(Open {
+        self.transaction.open = Some(Open {
             skip,
             passed,
             forget_skip: verdict == Verdict::ApplyAndForget,
@@ -545,21 +483,21 @@ impl Apply {
     }
 
     fn commit(&mut self, commit: &Commit, progress: &mut dyn Progress) -> Result<(), Failure> {
-        layout::Subscription::raise(&self.place.provider_lsn, commit.wal_end.0);
+        layout::Subscription::raise(&self.stream.place.provider_lsn, commit.wal_end.0);
         self.tables.close();
         // While this can fail the transaction is there to be told of.
-        match &self.open {
+        match &self.transaction.open {
             Some(open) if open.passed.is_some() => {
                 open.lane.origin.use_in_session();
-                self.skip.begin_in_its_place()?;
+                self.stream.skip.begin_in_its_place()?;
             }
-            Some(open) if open.forget_skip => self.skip.forget()?,
+            Some(open) if open.forget_skip => self.stream.skip.forget()?,
             _ => {}
         }
         self.note_applied()?;
         self.completer.tell_learned()?;
         self.ward.write()?;
-        let Some(open) = self.open.take() else {
+        let Some(open) = self.transaction.open.take() else {
             return Ok(());
         };
         if open.skip && open.passed.is_none() {
@@ -569,46 +507,53 @@ impl Apply {
         self.completer.rest();
         let own = open.lane_number == 0;
         let stamp = open.lane.origin;
-        let position = match self.retry {
+        let position = match self.stream.retry {
             // Positions of a way grow, also for those to whom it is forwarded.
             Some(_) => open.origin_lsn.max(stamp.progress() + 1),
             None => open.origin_lsn,
         };
         let mut local_end = exec::commit(stamp, position, open.version.timestamp.0);
-        self.under_way = None;
-        if local_end.is_none() && (!own || open.arrival.is_some() || open.changes > 0 && self.retry.is_none())
+        self.transaction.under_way = None;
+        if local_end.is_none()
+            && (!own || open.arrival.is_some() || open.changes > 0 && self.stream.retry.is_none())
         {
             // What others have applied of it is before this record in the WAL: once the record is safe, so is that. And what was
             // judged and changed nothing must not come again: the provider has told more by then than its writer knew.
             local_end = Some(stamp.record(open.origin_lsn));
         }
         self.ward.publish();
-        if self.retry.is_some() {
-            self.counts.publish(self.place);
+        if self.stream.retry.is_some() {
+            self.counts.publish(self.stream.place);
             self.conflicts.publish();
             return Ok(());
         }
-        self.lanes
+        self.stream
+            .lanes
             .passed(&open.version.origin, open.lane_number, open.origin_lsn);
         if own {
             watermarks::reach(open.version.origin, open.version.timestamp);
         } else {
             // The provider had it when it wrote what follows.
-            self.seen.advance(open.version.origin, open.version.timestamp);
-            self.seen_changed = true;
+            self.stream
+                .seen
+                .advance(open.version.origin, open.version.timestamp);
+            self.stream.seen_changed = true;
         }
-        if core::mem::take(&mut self.asked_to_copy) {
+        if core::mem::take(&mut self.transaction.asked_to_copy) {
             shmem::catalog_changed();
         }
         match &open.passed {
-            Some(passed) => self.skip.done(passed),
-            None if open.forget_skip => self.skip.outrun(),
+            Some(passed) => self.stream.skip.done(passed),
+            None if open.forget_skip => self.stream.skip.outrun(),
             None => {}
         }
-        self.counts.publish(self.place);
+        self.counts.publish(self.stream.place);
         self.conflicts.publish();
-        self.place.transactions.fetch_add(1, Relaxed);
-        self.place.applied_commit.store(open.version.timestamp.0, Relaxed);
+        self.stream.place.transactions.fetch_add(1, Relaxed);
+        self.stream
+            .place
+            .applied_commit
+            .store(open.version.timestamp.0, Relaxed);
         match local_end {
             Some(local_end) if own => progress.committed(open.end_lsn, local_end),
             // The stream starts where the provider's own progress is, which this has not moved: it is written down later.
@@ -619,10 +564,10 @@ impl Apply {
 
     /// Where the open transaction may come again by another way: notes what was applied of it.
     fn note_applied(&self) -> Result<(), Failure> {
-        if let Some(open) = &self.open
+        if let Some(open) = &self.transaction.open
             && let Some(arrival) = &open.arrival
             && !arrival.applied().is_empty()
-            && self.rivals.bring_too(open.version.origin)
+            && self.stream.rivals.bring_too(open.version.origin)
         {
             bgworker::with_latest_snapshot(|| applied_changes::note(open.id(), arrival.applied()))?;
         }
@@ -630,30 +575,35 @@ impl Apply {
     }
 
     /// See [`Rivals::attend`].
-    pub(super) fn attend_ways(&mut self) -> Result<(), String> {
-        self.rivals.attend()
+    pub(super) fn attend_ways(&mut self) -> Result<(), Report> {
+        self.stream.rivals.attend()
     }
 
     /// See [`Rivals::claim`].
-    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, String> {
-        self.rivals.claim(frame)
+    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, Report> {
+        self.stream.rivals.claim(frame)
     }
 
     /// Gives the claim back unless a transaction is open: also after a frame that left none behind, such as a PREPARE, or
     /// others of that origin would wait for whatever comes next.
     pub(super) fn release_claim(&mut self) {
-        if self.open.is_none() {
-            self.rivals.release();
+        if self.transaction.open.is_none() {
+            self.stream.rivals.release();
         }
     }
 
     /// See [`Rivals::forget`].
-    pub(super) fn forget_noted(&mut self, oldest: PgTimestamp) -> Result<bool, String> {
-        self.rivals.forget(oldest)
+    pub(super) fn forget_noted(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
+        self.stream.rivals.forget(oldest)
     }
 
     fn count_passed(&mut self) {
-        if let Some(passed) = self.open.as_mut().and_then(|open| open.passed.as_mut()) {
+        if let Some(passed) = self
+            .transaction
+            .open
+            .as_mut()
+            .and_then(|open| open.passed.as_mut())
+        {
             passed.changes += 1;
         }
     }

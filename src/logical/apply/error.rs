@@ -1,36 +1,37 @@
-//! What can end an applier.
+//! Errors of the applier: their retry class, and their SQLSTATE, DETAIL and HINT.
 
-use pg_ha_model::NodeId;
+use pg_ha_model::{NodeId, NodeIdError};
 use pg_ha_replication::apply::quarantine::{self, Cause, Full};
 use pg_ha_replication::conflict::Refusal;
 use pg_ha_replication::conflict::types::ConflictType;
 use pg_ha_replication::protocol::codec::{CodecError, EncodeError};
 use pg_ha_replication::protocol::validate::StreamError;
+use pgrx::PgSqlErrorCode as Code;
 
 use super::exec::ApplyError;
 use super::exec::target::Target;
-use super::exec::truncate::delete_rows;
+use super::exec::truncate::delete_rows::EmptyError;
 use super::relation_map::TruncateError;
 use super::toast_fetch::CompleteError;
+use crate::logical::catalog::exceptions::Fault;
 use crate::logical::catalog::sequences::SetError;
 use crate::node::peer::connection::PeerError;
 use crate::pg::bgworker::Caught;
+use crate::pg::error::{Report, code_of_sqlstate, sentence};
 use crate::pg::spi;
 
-/// What ends the applier, PostgreSQL's own errors apart.
+/// An error that the applier returns, as opposed to one that PostgreSQL raises. Show it with [`Failure::report`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error("the stream cannot be read: {0}")]
+    #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("the stream is out of order: {0}")]
+    #[error(transparent)]
     Order(#[from] StreamError),
     #[error(transparent)]
     Row(#[from] ApplyError),
-    #[error("a message of the provider cannot be read: {0}")]
+    #[error("could not parse message from the provider: {0}")]
     Message(serde_json::Error),
-    #[error(
-        "the provider tells a position in {0} bytes, not 8: install the same version of pg_ha on both nodes"
-    )]
+    #[error("received LSN of {0} bytes from the provider, expected 8")]
     Position(usize),
     #[error(transparent)]
     Catalog(#[from] spi::Error),
@@ -39,51 +40,41 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Sequence(#[from] SetError),
     #[error(transparent)]
-    Empty(#[from] delete_rows::EmptyError),
+    Empty(#[from] EmptyError),
     #[error(transparent)]
     Truncate(#[from] TruncateError),
     #[error(transparent)]
     Spool(#[from] crate::node::state_dir::Error),
-    #[error("{0}")]
-    Positions(String),
-    #[error("what is to be passed over could not be read: {0}")]
-    Skip(String),
-    /// Only of prepared transactions, which are then kept until they commit.
+    /// The reason why a prepared transaction must be deferred until it commits.
     #[error("{0}")]
     NotBeforeCommit(String),
-    #[error("the provider is node {found}, not {wanted}, which this subscription was made for")]
+    #[error("provider is node {found}, but the subscription was created for node {wanted}")]
     WrongProvider { found: NodeId, wanted: NodeId },
-    #[error("the stream brought a transaction of node {0}, which cannot come this way")]
+    #[error("received transaction of node {0}, which this provider cannot forward")]
     ForeignOrigin(NodeId),
-    #[error("the ways of changes could not be read: {0}")]
-    Ways(String),
-    #[error("what is in quarantine could not be read: {0}")]
-    Quarantine(String),
-    #[error("a change could not be set aside: {0}")]
+    #[error("could not quarantine change: {0}")]
     SetAside(#[from] EncodeError),
-    #[error(
-        "there is no room to set a change aside: {0}; retry or discard what is pending in ha.exceptions, or raise the limit"
-    )]
+    #[error("quarantine is full")]
     Full(#[from] Full),
-    /// An error of PostgreSQL that must not be set aside.
+    /// The applier's own bookkeeping failed. Whatever the SQLSTATE, the transaction is not retried or quarantined.
+    #[error("{0}")]
+    Bookkeeping(Report),
+    /// An error raised by PostgreSQL that was caught and is passed on.
     #[error("{}", .0.describe())]
     Raised(Caught),
-    /// A change that has to be set aside.
+    /// The change must be quarantined.
     #[error("{0}")]
-    Refused(String),
+    Rejected(Report),
 }
 
-/// What went wrong with a transaction, and what may be expected of another attempt.
+/// An error with its retry class.
 #[derive(Debug, Clone)]
 pub(crate) struct Trouble {
-    /// None: it says nothing of the transaction, but of the stream or of this server.
+    /// None if the error concerns the stream or this server rather than the transaction.
     pub(super) cause: Option<Cause>,
+    /// The SQLSTATE for retry decisions and `ha.exceptions`; XX000 for an error without a class.
     pub(crate) sqlstate: String,
-    pub(crate) message: String,
-    /// More of it, and where it was.
-    pub(crate) detail: Option<String>,
-    /// All of it in one line.
-    pub(super) line: String,
+    pub(super) report: Report,
 }
 
 impl From<Caught> for Trouble {
@@ -91,55 +82,88 @@ impl From<Caught> for Trouble {
         let sqlstate = caught.sqlstate_text();
         Trouble {
             cause: Some(quarantine::cause(&sqlstate)),
-            line: caught.describe(),
             sqlstate,
-            message: caught.message,
-            detail: caught.detail,
+            report: caught.into(),
         }
     }
 }
 
 impl Trouble {
-    /// What this failure says.
+    /// Classifies a returned error.
     pub(crate) fn of(failure: &Failure) -> Trouble {
         if let Failure::Raised(caught) = failure {
             return Trouble::from(caught.clone());
         }
-        let message = failure.to_string();
         let sqlstate = failure.sqlstate();
         Trouble {
             cause: sqlstate.map(quarantine::cause),
             sqlstate: sqlstate.unwrap_or("XX000").to_owned(),
-            line: message.clone(),
-            message,
-            detail: None,
+            report: failure.report(),
+        }
+    }
+
+    /// The error as `ha.exceptions` stores it. That has no columns for context and hint, so they follow the detail.
+    pub(crate) fn fault(&self, context: Option<String>) -> Fault {
+        let detail = self.report.detail_text().map(str::to_owned);
+        let context = context.map(|context| context_sentence(&context));
+        let hint = self.report.hint_text().map(|hint| format!("HINT: {hint}"));
+        let parts: Vec<String> = [detail, context, hint].into_iter().flatten().collect();
+        Fault {
+            sqlstate: self.sqlstate.clone(),
+            message: self.report.message().to_owned(),
+            detail: (!parts.is_empty()).then(|| parts.join(" ")),
         }
     }
 }
 
+/// The executor's error context as a sentence for DETAIL.
+pub(crate) fn context_sentence(context: &str) -> String {
+    format!("Context: {context}.")
+}
+
 impl Failure {
-    /// As PostgreSQL would have said it, if it is about the change; none: about the stream, or this server's own files and
-    /// tables.
+    /// The SQLSTATE that classifies the error. None if it concerns the stream or pg_ha's own files and tables.
     fn sqlstate(&self) -> Option<&str> {
         match self {
             Failure::Row(error)
-            | Failure::Complete(CompleteError::Row(error))
-            | Failure::Empty(delete_rows::EmptyError::Table(error))
+            | Failure::Empty(EmptyError::Table(error))
             | Failure::Truncate(TruncateError::Table(error)) => of_change(error),
-            // What the provider refuses now it may refuse for good: as if it had been refused here.
-            Failure::Complete(CompleteError::Peer { error, .. }) => Some(match &**error {
-                PeerError::Server { error, .. } => &error.sqlstate,
-                _ => "08006",
-            }),
-            Failure::Complete(CompleteError::Unfinished { .. }) => Some("08006"),
+            Failure::Complete(error) => of_fetch(error),
             Failure::Sequence(SetError::Missing(_)) => Some("42P01"),
-            Failure::Sequence(SetError::Direction { .. }) => Some("55000"),
+            Failure::Sequence(SetError::Direction { .. }) | Failure::Rejected(_) => Some("55000"),
             Failure::Message(_) => Some("22P02"),
-            // No error of PostgreSQL: neither is it one of this change and this server alone.
-            Failure::Refused(_) => Some("55000"),
             _ => None,
         }
     }
+
+    /// The error as users see it.
+    fn report(&self) -> Report {
+        let with_code = |code| Report::new(code, self.to_string());
+        match self {
+            Failure::Bookkeeping(report) | Failure::Rejected(report) => report.clone(),
+            Failure::Raised(caught) => caught.clone().into(),
+            Failure::Row(error)
+            | Failure::Empty(EmptyError::Table(error))
+            | Failure::Truncate(TruncateError::Table(error)) => error.into(),
+            Failure::Complete(error) => error.into(),
+            Failure::Codec(error) => undecodable(error),
+            Failure::Order(error) => out_of_order(&error.to_string()),
+            Failure::Position(_) => with_code(Code::ERRCODE_PROTOCOL_VIOLATION)
+                .hint("Install the same version of pg_ha on both nodes."),
+            Failure::WrongProvider { .. } | Failure::ForeignOrigin(_) => {
+                with_code(Code::ERRCODE_PROTOCOL_VIOLATION)
+            }
+            Failure::Spool(_) => with_code(Code::ERRCODE_IO_ERROR),
+            Failure::Full(full) => with_code(Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED)
+                .detail(sentence(&full.to_string()))
+                .hint("Retry or discard the pending changes in ha.exceptions, or raise the limit."),
+            _ => with_code(code(self.sqlstate())),
+        }
+    }
+}
+
+fn code(sqlstate: Option<&str>) -> Code {
+    sqlstate.map_or(Code::ERRCODE_INTERNAL_ERROR, code_of_sqlstate)
 }
 
 fn of_change(error: &ApplyError) -> Option<&'static str> {
@@ -157,50 +181,158 @@ fn of_change(error: &ApplyError) -> Option<&'static str> {
     })
 }
 
+fn of_fetch(error: &CompleteError) -> Option<&str> {
+    match error {
+        CompleteError::Row(error) => of_change(error),
+        // An error on the provider may be permanent too, so it is classified like a local one.
+        CompleteError::Peer { error, .. } => Some(match &**error {
+            PeerError::Server { error, .. } => &error.sqlstate,
+            _ => "08006",
+        }),
+        CompleteError::Unfinished { .. } => Some("08006"),
+        _ => None,
+    }
+}
+
+impl From<&ApplyError> for Report {
+    fn from(error: &ApplyError) -> Report {
+        let mut report = Report::new(code(of_change(error)), error.to_string());
+        if let Some(detail) = error.detail() {
+            report = report.detail(detail);
+        }
+        if let Some(hint) = error.hint() {
+            report = report.hint(hint);
+        }
+        report
+    }
+}
+
+impl From<ApplyError> for Report {
+    fn from(error: ApplyError) -> Report {
+        Report::from(&error)
+    }
+}
+
+impl From<&CompleteError> for Report {
+    fn from(error: &CompleteError) -> Report {
+        let report = Report::new(code(of_fetch(error)), error.to_string());
+        match error {
+            CompleteError::Row(error) => error.into(),
+            CompleteError::Peer { .. } => report
+                .detail("The provider did not send the value because it is an unchanged TOAST value.")
+                .hint("With REPLICA IDENTITY FULL on the provider, such values are always sent."),
+            CompleteError::Unfinished { xid, waited, .. } => report.detail(format!(
+                "Transaction {xid}, which changed the row, is not visible there after {} s. Its commit may be \
+                 waiting for a synchronous standby. The transaction will be retried.",
+                waited.as_secs()
+            )),
+            _ => report,
+        }
+    }
+}
+
+impl From<NodeIdError> for Report {
+    fn from(error: NodeIdError) -> Report {
+        Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string())
+    }
+}
+
+/// A frame of the change stream could not be decoded.
+pub(crate) fn undecodable(error: &CodecError) -> Report {
+    Report::new(
+        Code::ERRCODE_PROTOCOL_VIOLATION,
+        format!("could not decode the change stream: {error}"),
+    )
+}
+
+/// A message arrived where the protocol does not allow it.
+pub(crate) fn out_of_order(reason: &str) -> Report {
+    Report::new(
+        Code::ERRCODE_PROTOCOL_VIOLATION,
+        format!("change stream is out of order: {reason}"),
+    )
+}
+
+/// A worker runs, but the server has no node identity.
+pub(crate) fn not_a_node() -> Report {
+    Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "this server is not a pg_ha node",
+    )
+}
+
+/// The subscription was dropped while its worker started.
+pub(crate) fn subscription_dropped() -> Report {
+    Report::new(Code::ERRCODE_UNDEFINED_OBJECT, "subscription no longer exists")
+}
+
+/// A replication origin is missing after the attempt to create it.
+pub(crate) fn origin_not_created() -> Report {
+    Report::new(
+        Code::ERRCODE_INTERNAL_ERROR,
+        "could not create replication origin",
+    )
+}
+
+fn rejection(message: String) -> Report {
+    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+}
+
 impl Failure {
     pub(super) fn refused(target: &Target, refusal: Refusal) -> Failure {
-        Failure::Refused(match refusal {
-            Refusal::BeyondHorizon => format!(
-                "a change of table {} is as old as deletes that had to be forgotten, so that nobody can tell whether its \
-                 row was deleted; make the subscription anew, and copy its tables with ha.sub_resync_table",
-                target.name
-            ),
-            Refusal::Resolver(kind) => format!(
-                "conflict {} on table {}, whose resolver for it is error",
-                kind.as_str(),
-                target.name
-            ),
+        let table = &target.name;
+        Failure::Rejected(match refusal {
+            Refusal::BeyondHorizon => rejection(format!("cannot resolve conflict on table \"{table}\""))
+                .detail(
+                    "The remote change is not newer than tombstones that were already removed, so the row may have \
+                     been deleted.",
+                )
+                .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table()."),
+            Refusal::Resolver(kind) => rejection(format!(
+                "conflict {} on table \"{table}\" has resolver \"error\"",
+                kind.as_str()
+            )),
         })
     }
 
     pub(super) fn awaits_copy(schema: &str, name: &str) -> Failure {
-        Failure::Refused(format!(
-            "the copy of table {} is due: retry this once it is done or given up",
-            pgrx::spi::quote_qualified_identifier(schema, name)
-        ))
+        let table = pgrx::spi::quote_qualified_identifier(schema, name);
+        Failure::Rejected(
+            rejection(format!("table \"{table}\" is waiting to be copied"))
+                .hint("Retry after the copy has finished or has been canceled."),
+        )
     }
 
-    /// What a trigger changed on a node on the way here says what the row was there afterwards, and not what was added to it.
+    /// A change that a trigger made on a forwarding node carries only the new row, not the amount that was added.
     pub(super) fn not_merged(table: &str, forwarder: NodeId) -> Failure {
-        Failure::Refused(format!(
-            "a forwarded change of table {table}, which has merge columns, does not tell what it added; node {forwarder} has no merge \
-             rules for the table, or a trigger there made the change: mend that, then discard it, and copy the table anew with \
-             ha.sub_resync_table unless another subscription brings that node's changes too"
-        ))
+        Failure::Rejected(
+            rejection(format!("forwarded change for table \"{table}\" lacks the old values of its delta columns"))
+                .detail(format!(
+                    "Node {forwarder} has no merge rules for this table, or a trigger on that node made the change."
+                ))
+                .hint(
+                    "Fix that node and discard the change. Then run ha.sub_resync_table(), unless another \
+                     subscription also delivers that node's changes.",
+                ),
+        )
     }
 
     pub(super) fn may_count_twice(table: &str) -> Failure {
-        Failure::Refused(format!(
-            "a forwarded change of table {table}, which has merge columns, had been set aside on its way, and might count twice: \
-             discard it if another subscription brings this table's changes of that node too, else retry it"
-        ))
+        Failure::Rejected(
+            rejection(format!("forwarded change for table \"{table}\" might count twice"))
+                .detail("The table has merge columns, and the change was quarantined on an upstream node.")
+                .hint(
+                    "Discard the change if another subscription also delivers its origin's changes of this table. \
+                     Otherwise retry it.",
+                ),
+        )
     }
 
     pub(super) fn nobody_to_ask(target: &Target, kind: ConflictType) -> Failure {
-        Failure::Refused(format!(
-            "conflict {} on table {}, whose resolver for it cannot be called",
+        Failure::Rejected(rejection(format!(
+            "cannot call resolver function for conflict {} on table \"{}\"",
             kind.as_str(),
             target.name
-        ))
+        )))
     }
 }

@@ -9,6 +9,7 @@ use pgrx::prelude::*;
 
 use super::dispatch;
 use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::{self, bgworker, latch, server};
 use crate::shmem::holdback::{self, Released};
@@ -132,7 +133,7 @@ impl Positions {
     /// Looks what has become durable, and wakes the receiver if there is news that has waited a moment: a signal
     /// per transaction would cost more than the transaction's rows. Returns how long to wait before the next look.
     /// `between`: no transaction is open.
-    pub(super) fn publish(&mut self, between: bool) -> Result<Duration, String> {
+    pub(super) fn publish(&mut self, between: bool) -> Result<Duration, Report> {
         let mut next = IDLE;
         if between && let Some(wait) = self.record_in() {
             if wait.is_zero() {
@@ -187,12 +188,12 @@ impl Positions {
     }
 
     /// Writes down that everything up to here has been dealt with, so that it may be reported as flushed.
-    pub(super) fn record(&mut self) -> Result<(), String> {
+    pub(super) fn record(&mut self) -> Result<(), Report> {
         if self.tracker.unrecorded() == 0 {
             return Ok(());
         }
         let (origin, position) = (self.origin, self.tracker.applied());
-        let end = bgworker::catch(|| origin.record(position.0)).map_err(|caught| caught.describe())?;
+        let end = bgworker::catch(|| origin.record(position.0))?;
         self.tracker.committed(position, Lsn(end));
         self.recorded = Instant::now();
         Ok(())

@@ -18,6 +18,7 @@ use super::resolve::Met;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::pg::datum::to_server;
+use crate::pg::error::Report;
 use crate::pg::spi;
 use crate::shmem::layout::{self, Subscription, TableCounters};
 use crate::shmem::{self};
@@ -26,15 +27,20 @@ use crate::shmem::{self};
 pub(super) fn copied_on_provider(place: &Subscription, schema: &str, name: &str) {
     let subscription = place.text.read(|text| text.name.as_str().to_owned());
     let table = pgrx::spi::quote_qualified_identifier(schema, name);
-    let what = format!(
-        "table {table} of subscription \"{subscription}\" was copied on the provider: its rows were not forwarded, nor what \
-         changed during the copy; ha.sub_resync_table brings them here"
-    );
-    log!("pg_ha {what}");
+    let what = format!("table {table} of subscription \"{subscription}\" was copied on the provider");
+    let detail = "The copied rows, and the changes made during the copy, were not forwarded.";
+    let hint = "Run ha.sub_resync_table() to copy them to this node.";
+    Report::new(
+        PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
+        format!("pg_ha {what}"),
+    )
+    .detail(detail)
+    .hint(hint)
+    .log();
     events::record(
         "table_copied_on_provider",
         Severity::Warning,
-        &what,
+        &format!("{what}. {detail} {hint}"),
         serde_json::json!({ "subscription": subscription, "table": table }),
     );
 }

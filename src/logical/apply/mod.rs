@@ -3,7 +3,7 @@
 pub(crate) mod conflict;
 mod delay;
 mod dispatch;
-mod error;
+pub(crate) mod error;
 pub(crate) mod exec;
 mod feedback;
 mod log_conflict;

@@ -14,9 +14,11 @@ use pg_ha_replication::protocol::codec::{
 };
 use pgrx::PgSqlErrorCode;
 
+use super::error::origin_not_created;
 use super::exec;
 use crate::logical::catalog::applied_changes::{self, TransactionId};
 use crate::logical::catalog::{origins, subscription_tables, worker_config};
+use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::{bgworker, spi};
 use crate::shmem;
@@ -71,7 +73,7 @@ impl Lanes {
             };
             let origin = bgworker::read(|| origins::ensure_way(&way))
                 .map_err(Stray::Catalog)?
-                .ok_or_else(|| Stray::Catalog("the replication origin could not be made".to_owned()))?;
+                .ok_or_else(|| Stray::Catalog(origin_not_created()))?;
             let lane = Lane {
                 origin,
                 progress: origin.durable_progress(),
@@ -98,7 +100,7 @@ impl Lanes {
 /// Why a transaction has no lane.
 pub(super) enum Stray {
     Origin(NodeId),
-    Catalog(String),
+    Catalog(Report),
 }
 
 /// A subscription of this node, as far as it matters by which ways changes come.
@@ -144,10 +146,11 @@ impl Rivals {
     }
 
     /// Learns what has changed. One load where nothing has. Between two transactions.
-    pub(super) fn attend(&mut self) -> Result<(), String> {
+    pub(super) fn attend(&mut self) -> Result<(), Report> {
         let current = Some(generation());
         if self.generation != current {
-            bgworker::read(|| self.look())?;
+            bgworker::read(|| self.look())
+                .map_err(|error| error.prefixed("could not read replication paths"))?;
             self.generation = current;
         }
         Ok(())
@@ -243,7 +246,7 @@ impl Rivals {
     /// Before a frame, between two transactions: keeps others from the origin of the transaction that begins in it, if
     /// they can bring it too. False if one of them was at it for as long as this waits; meanwhile others may want
     /// something of this process.
-    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, String> {
+    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, Report> {
         self.attend()?;
         if self.paths.len() < 2 {
             return Ok(true);
@@ -279,7 +282,7 @@ impl Rivals {
             // It may have been granted as the time was over.
             taken = bgworker::in_transaction(|| exec::claim(number, false));
         }
-        let taken = taken.map_err(|caught| caught.describe())?;
+        let taken = taken?;
         self.claimed = taken.then_some(origin);
         Ok(taken)
     }
@@ -325,7 +328,7 @@ impl Rivals {
 
     /// Forgets what was noted of transactions that cannot come again, and of those older than `oldest`. Between two
     /// transactions. True if there may be more.
-    pub(super) fn forget(&mut self, oldest: PgTimestamp) -> Result<bool, String> {
+    pub(super) fn forget(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
         bgworker::read(|| -> Result<bool, spi::Error> {
             let mut more = false;
             for origin in applied_changes::origins()? {

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::text::count;
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::apply::quarantine::{Quarantine, Waiting};
 use pg_ha_replication::protocol::codec::{Begin, Encoder, List, Logical, Message, Seen};
@@ -28,6 +29,7 @@ use crate::logical::catalog::exceptions::{self as catalog, Fault, NewChange, New
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::catalog::messages::{self, Settled};
 use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
 use crate::pg::{bgworker, origin};
 use crate::shmem::{layout, watermarks};
 use entry::{relations, shown, touched};
@@ -171,9 +173,9 @@ impl Ward {
     }
 
     /// Removes what a crash left, when the applier starts.
-    pub(super) fn tidy(&self) -> Result<(), String> {
+    pub(super) fn tidy(&self) -> Result<(), Report> {
         let known = bgworker::read(|| catalog::spooled(self.subscription_id))?;
-        file::keep_only(self.subscription_id, &known).map_err(|error| error.to_string())
+        Ok(file::keep_only(self.subscription_id, &known)?)
     }
 
     /// Learns what was retried or discarded. One load where nothing was. Between two transactions. `others`: the
@@ -182,7 +184,7 @@ impl Ward {
     /// All that waits is read anew. While much of it is retried, one after the other, that must not be all that this
     /// process does, so it may lag behind: since nobody else adds to what waits, too much is known at worst, and before
     /// that matters there is another look.
-    pub(super) fn attend(&mut self, others: &[i32]) -> Result<(), String> {
+    pub(super) fn attend(&mut self, others: &[i32]) -> Result<(), Report> {
         if self.beside.set(others) {
             (self.generation, self.rests_until) = (None, None);
         }
@@ -194,7 +196,8 @@ impl Ward {
         if self.rests_until.is_some_and(|until| started < until) {
             return Ok(());
         }
-        bgworker::read(|| self.learn(current))?;
+        bgworker::read(|| self.learn(current))
+            .map_err(|error| error.prefixed("could not read ha.exceptions"))?;
         let took = started.elapsed();
         self.rests_until = (took > SHORT).then(|| started + took * REST);
         Ok(())
@@ -494,18 +497,26 @@ impl Ward {
         self.last_line = Some(Instant::now());
         let why = match &aside.fault {
             Some(fault) => format!("{} [SQLSTATE {}]", fault.message, fault.sqlstate),
-            None => "earlier changes of the same rows wait there".to_owned(),
+            None => "earlier changes of the same rows are in quarantine".to_owned(),
         };
         let number = aside.written.first().map_or(0, |(id, _)| *id);
         let more = match core::mem::take(&mut self.unsaid) {
             0 => String::new(),
-            unsaid => format!("; {unsaid} more transactions since the last such line"),
+            unsaid => format!(" (transactions quarantined since the last such message: {unsaid})"),
         };
         let what = format!(
-            "subscription \"{}\" set {} changes aside, from exception {number} on: {why}{more}",
-            self.subscription, aside.count
+            "subscription \"{}\" quarantined {}, starting at exception {number}: {why}{more}",
+            self.subscription,
+            count(aside.count, "change", "changes")
         );
-        log!("pg_ha {what}; see ha.exceptions");
+        let mut report = Report::new(
+            PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
+            format!("pg_ha {what}"),
+        );
+        if let Some(detail) = aside.fault.as_ref().and_then(|fault| fault.detail.as_deref()) {
+            report = report.detail(detail);
+        }
+        report.hint("See ha.exceptions.").log();
         if first {
             events::record(
                 "exception",

@@ -1,30 +1,29 @@
-//! Applying a transaction again and again, until it is applied, or set aside, or there is nothing to be hoped for.
+//! The retry loop: applies a transaction until it commits, is quarantined or ends the stream. The policy is
+//! [`next_attempt`].
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Lsn;
-use pg_ha_replication::apply::quarantine::{self, Behaviour, Cause, Step};
+use pg_ha_replication::apply::retry::{
+    AttemptError, Attempts, Available, ErrorSource, NextAttempt, next_attempt,
+};
 use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
-use pgrx::PgSqlErrorCode;
 
 use super::dispatch::Apply;
-use super::error::{Failure, Trouble};
+use super::error::{Failure, Trouble, context_sentence};
 use super::exec::table::Look;
-use super::exec::{self, unique_conflict};
+use super::exec::{error_context, unique_conflict};
 use super::feedback::Positions;
 use super::quarantine::Replay;
 use super::spool::Held;
 use super::worker::Leaps;
 use crate::guc;
-use crate::pg::xact;
-use crate::pg::{bgworker, latch};
+use crate::pg::error::Report;
+use crate::pg::{bgworker, latch, xact};
 
-/// Times a transaction is tried again after a passing error before the stream starts over.
-const RETRIES: u32 = 5;
-
-/// Longest time without a look around while waiting for the next attempt.
+/// Longest time between checks for signals while waiting for the next attempt.
 const LOOK_AROUND: Duration = Duration::from_millis(200);
 
 /// A transaction in one frame (or what there is of it in there).
@@ -67,22 +66,21 @@ where
     }
 }
 
-/// Applies what `work` brings; again, if it is all of a transaction and met an error that another attempt may not meet.
-/// `work` is told whether it is another attempt, and how inserts go about it. `replay`: the same once more, to be set
-/// aside; None where that must not be.
+/// Runs `work`, and repeats it after errors if it starts outside a transaction. `work` receives whether this is a
+/// repetition, and the insert mode. `replay` supplies the same messages for quarantine; None forbids quarantine.
 pub(super) fn attempt(
     apply: &mut Apply,
     positions: &mut Positions,
     leaps: &mut Leaps,
     replay: Option<&dyn Replay>,
     work: impl FnMut(&mut Apply, bool, Look, &mut Positions) -> Result<(), Failure>,
-) -> Result<(), String> {
+) -> Result<(), Report> {
     let outcome = attempts(apply, positions, leaps, replay, work);
     apply.set_by_rows(false);
-    outcome.map_err(|trouble| told(&trouble.line, apply))
+    outcome.map_err(|trouble| with_context(trouble.report, apply))
 }
 
-/// The same, for who wants to know what went wrong.
+/// Like [`attempt`], but returns the error with its retry class.
 pub(super) fn attempts(
     apply: &mut Apply,
     positions: &mut Positions,
@@ -90,155 +88,118 @@ pub(super) fn attempts(
     replay: Option<&dyn Replay>,
     mut work: impl FnMut(&mut Apply, bool, Look, &mut Positions) -> Result<(), Failure>,
 ) -> Result<(), Trouble> {
-    unique_conflict::look(false);
-    let (mut passed, mut made) = (0, 0);
+    let repeatable = !apply.in_transaction();
+    // An optimistic insert fails if the row exists, so only work that can be repeated may use it.
+    let mut state = Attempts::new(repeatable, repeatable && leaps.next() == Look::Never);
     let mut again = false;
-    let whole = !apply.in_transaction();
-    // Only what can be tried again may go without a look.
-    let mut look = if whole { leaps.next() } else { Look::First };
     loop {
-        let trouble = match bgworker::catch(|| work(apply, again, look, positions)) {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(failure)) => {
-                xact::abort();
-                let trouble = Trouble::of(&failure);
-                if !matches!(trouble.cause, Some(Cause::Lasting)) && !matches!(failure, Failure::Raised(_)) {
-                    return Err(trouble);
-                }
-                trouble
-            }
-            Err(caught)
-                if look == Look::Never && caught.sqlstate == PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION =>
-            {
-                leaps.missed();
-                look = Look::First;
-                again = true;
-                exec::error_context::take_place();
-                apply.forget_open_transaction();
-                continue;
-            }
-            // The row of another key has a value that one of these rows wants: the newer one gets it.
-            Err(caught) if whole && !unique_conflict::looks() && is_taken(caught.sqlstate) => {
-                unique_conflict::look(true);
-                look = Look::First;
-                again = true;
-                exec::error_context::take_place();
-                apply.forget_open_transaction();
-                continue;
-            }
-            Err(caught) => Trouble::from(caught),
+        unique_conflict::look(state.precheck);
+        apply.set_by_rows(state.by_rows);
+        let look = if state.optimistic {
+            Look::Never
+        } else {
+            Look::First
         };
-        // A unique key that a local transaction took between our look and our insert looks like one that is taken.
-        let passing = trouble.cause == Some(Cause::Passing)
-            || whole
-                && ["23505", "23P01"].contains(&trouble.sqlstate.as_str())
-                && passed < RETRIES
-                && made == 0;
-        if passing {
-            if !whole || passed >= RETRIES {
+        let Err((source, trouble)) = run(|| work(apply, again, look, positions)) else {
+            return Ok(());
+        };
+        let error = AttemptError {
+            source,
+            class: trouble.cause,
+            sqlstate: &trouble.sqlstate,
+        };
+        let next = next_attempt(
+            &mut state,
+            error,
+            guc::exception_behaviour(),
+            guc::exception_patience(),
+            || available(apply, replay, repeatable, &trouble),
+        )
+        .map_err(|failure| Trouble::of(&failure))?;
+        match (next, replay) {
+            (NextAttempt::Quarantine { attempts }, Some(replay)) => {
+                return quarantine(apply, replay, trouble, attempts, positions);
+            }
+            (NextAttempt::Fail | NextAttempt::Quarantine { .. }, _) => return Err(trouble),
+            (NextAttempt::FailAndSpool, _) => {
+                positions
+                    .place()
+                    .to_gather
+                    .store(apply.under_way().unwrap_or(0), Release);
                 return Err(trouble);
             }
-            passed += 1;
-            again = true;
-            exec::error_context::take_place();
-            positions.place().retries.fetch_add(1, Relaxed);
-            apply.forget_open_transaction();
-            latch::wait(Duration::from_millis(10 << passed));
-            continue;
-        }
-        let (Some(Cause::Lasting), Some(end), Some(replay)) = (trouble.cause, apply.under_way(), replay)
-        else {
-            return Err(trouble);
-        };
-        let behaviour = guc::exception_behaviour();
-        let complete = whole && ends(replay, end).map_err(|failure| Trouble::of(&failure))?;
-        if !complete {
-            // What a newer row stands in the way of can be applied once all of it is here.
-            if behaviour != Behaviour::Stop || ["23505", "23P01"].contains(&trouble.sqlstate.as_str()) {
-                positions.place().to_gather.store(end, Release);
-            }
-            return Err(trouble);
-        }
-        made += 1;
-        let failed = apply.number();
-        let known = match apply.table_of(replay, failed) {
-            Ok(table) => apply.knows(&trouble, table.as_ref()),
-            Err(failure) => return Err(Trouble::of(&failure)),
-        };
-        let step = match quarantine::next(behaviour, made, known, guc::exception_patience()) {
-            // What fails although each change stands for itself fails at its commit.
-            Step::SetRowsAside if apply.is_by_rows() => Step::SetTransactionAside,
-            step => step,
-        };
-        match step {
-            Step::Stop => return Err(trouble),
-            Step::Again(wait) => {
-                again = true;
-                look = Look::First;
-                exec::error_context::take_place();
+            (NextAttempt::WithLookup, _) => leaps.missed(),
+            (NextAttempt::WithPrecheck | NextAttempt::ByRows, _) => {}
+            (NextAttempt::AfterTransient(_) | NextAttempt::AfterPermanent(_), _) => {
                 positions.place().retries.fetch_add(1, Relaxed);
-                apply.forget_open_transaction();
-                pause(wait, positions).map_err(stopped)?;
             }
-            Step::SetRowsAside => {
-                again = true;
-                look = Look::First;
-                exec::error_context::take_place();
-                apply.forget_open_transaction();
-                apply.set_by_rows(true);
-                // A change that fails is set aside from here on, also one whose row has only to wait for a unique value.
-                unique_conflict::look(true);
-            }
-            Step::SetTransactionAside => {
-                apply.set_by_rows(false);
-                let place = exec::error_context::take_place();
-                let set = bgworker::catch(|| {
-                    apply.set_transaction_aside(replay, (failed, &trouble), made, place.clone(), positions)
-                });
-                return match set {
-                    Ok(Ok(())) => Ok(()),
-                    Ok(Err(failure)) => {
-                        xact::abort();
-                        Err(beside(&trouble, &Trouble::of(&failure)))
-                    }
-                    Err(caught) => Err(beside(&trouble, &Trouble::from(caught))),
-                };
-            }
+        }
+        again = true;
+        error_context::take_place();
+        apply.forget_open_transaction();
+        if let NextAttempt::AfterTransient(delay) = next {
+            latch::wait(delay);
+        } else if let NextAttempt::AfterPermanent(delay) = next {
+            pause(delay, positions).map_err(|report| Trouble::of(&Failure::Bookkeeping(report)))?;
         }
     }
 }
 
-/// Whether an error says that another row has a unique value, or excludes a row.
-fn is_taken(sqlstate: PgSqlErrorCode) -> bool {
-    [
-        PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
-        PgSqlErrorCode::ERRCODE_EXCLUSION_VIOLATION,
-    ]
-    .contains(&sqlstate)
+/// Runs one attempt. After an error the local transaction is aborted.
+fn run(work: impl FnOnce() -> Result<(), Failure>) -> Result<(), (ErrorSource, Trouble)> {
+    let outcome = bgworker::catch(work).map_err(|caught| (ErrorSource::Server, Trouble::from(caught)))?;
+    outcome.map_err(|failure| {
+        xact::abort();
+        let source = match failure {
+            Failure::Raised(_) => ErrorSource::Rethrown,
+            _ => ErrorSource::Applier,
+        };
+        (source, Trouble::of(&failure))
+    })
 }
 
-/// What could not be set aside, and why not.
-fn beside(trouble: &Trouble, why: &Trouble) -> Trouble {
-    let line = format!("{}; {}", why.line, trouble.line);
-    Trouble {
-        cause: None,
-        line,
-        ..trouble.clone()
+/// How much of the failed transaction `replay` holds.
+fn available(
+    apply: &mut Apply,
+    replay: Option<&dyn Replay>,
+    repeatable: bool,
+    trouble: &Trouble,
+) -> Result<Available, Failure> {
+    let (Some(end), Some(replay)) = (apply.under_way(), replay) else {
+        return Ok(Available::Nothing);
+    };
+    if !repeatable || !ends(replay, end)? {
+        return Ok(Available::Part);
     }
+    let table = apply.table_of(replay, apply.number())?;
+    Ok(Available::All {
+        repeated_error: apply.knows(trouble, table.as_ref()),
+    })
 }
 
-fn stopped(line: String) -> Trouble {
-    Trouble {
+/// Quarantines the failed transaction. If that fails too, the error names both causes and has no retry class.
+fn quarantine(
+    apply: &mut Apply,
+    replay: &dyn Replay,
+    trouble: Trouble,
+    attempts: u32,
+    positions: &mut Positions,
+) -> Result<(), Trouble> {
+    apply.set_by_rows(false);
+    let (failed, context) = (apply.number(), error_context::take_place());
+    let outcome =
+        run(|| apply.set_transaction_aside(replay, (failed, &trouble), attempts, context, positions));
+    outcome.map_err(|(_, second)| Trouble {
         cause: None,
-        sqlstate: "XX000".to_owned(),
-        message: line.clone(),
-        detail: None,
-        line,
-    }
+        report: second
+            .report
+            .more_detail(&format!("The transaction failed with: {}", trouble.report)),
+        sqlstate: trouble.sqlstate,
+    })
 }
 
 /// Waits, while what was done before becomes known.
-fn pause(wait: Duration, positions: &mut Positions) -> Result<(), String> {
+fn pause(wait: Duration, positions: &mut Positions) -> Result<(), Report> {
     let until = Instant::now() + wait;
     loop {
         let left = until.saturating_duration_since(Instant::now());
@@ -254,19 +215,30 @@ fn pause(wait: Duration, positions: &mut Positions) -> Result<(), String> {
     }
 }
 
-/// What went wrong, with where. A row of many columns is cut, so that what follows it can still be shown.
-fn told(error: &str, stream: &Apply) -> String {
-    const LONGEST: usize = 700;
-    let cut = (0..=LONGEST).rev().find(|at| error.is_char_boundary(*at));
-    let shown = match cut.and_then(|cut| error.get(..cut)) {
-        Some(beginning) if error.len() > LONGEST => format!("{beginning} ..."),
-        _ => error.to_owned(),
-    };
-    let value = match exec::error_context::take_place() {
-        Some(value) => format!("; {value}"),
-        None => String::new(),
-    };
-    format!("{shown}{value}{}", stream.where_it_stands())
+/// Adds the failed value and the remote transaction to an error. Its message and detail, which may quote a wide row,
+/// are shortened so that the additions and the hint still fit in `last_error`.
+fn with_context(report: Report, apply: &Apply) -> Report {
+    const MAX_BYTES: usize = 660;
+    let hint = report.hint_text().map(str::to_owned);
+    let mut left = MAX_BYTES.saturating_sub(hint.as_ref().map_or(0, String::len));
+    let mut report = report.map_text(|text| {
+        let end = (0..=left.min(text.len()))
+            .rev()
+            .find(|at| text.is_char_boundary(*at))
+            .unwrap_or(0);
+        left -= end;
+        match text.get(..end) {
+            Some(start) if end < text.len() => format!("{start} ..."),
+            _ => text.to_owned(),
+        }
+    });
+    if let Some(hint) = hint {
+        report = report.hint(hint);
+    }
+    if let Some(context) = error_context::take_place() {
+        report = report.more_detail(&context_sentence(&context));
+    }
+    apply.add_transaction(report)
 }
 
 /// Whether the commit of the transaction with this end is among the messages: the first of several frames begins outside of

@@ -4,6 +4,7 @@
 //! over, so that after any crash either both have happened or neither.
 
 use pg_ha_model::Lsn;
+use pg_ha_model::text::count;
 use pg_ha_replication::apply::skip::{self, Verdict};
 use pg_ha_replication::protocol::codec::Begin;
 use pgrx::prelude::*;
@@ -11,6 +12,7 @@ use pgrx::prelude::*;
 use super::exec;
 use crate::logical::catalog::{subscriptions, worker_config};
 use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
 use crate::pg::{bgworker, spi};
 use crate::shmem;
 
@@ -50,10 +52,12 @@ impl Skip {
 
     /// Before the transaction, between two others: a wish may have been taken back since this process began, which is
     /// looked for only when it would be carried out.
-    pub(super) fn judge(&mut self, begin: &Begin<'_>) -> Result<Verdict, String> {
+    pub(super) fn judge(&mut self, begin: &Begin<'_>) -> Result<Verdict, Report> {
         let verdict = skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn);
         if verdict == Verdict::PassOver {
-            let found = bgworker::read(|| worker_config::subscriptions(Some(self.subscription_id)))?.pop();
+            let found = bgworker::read(|| worker_config::subscriptions(Some(self.subscription_id)))
+                .map_err(|error| error.prefixed("could not read skip LSN"))?
+                .pop();
             self.wanted = found.and_then(|known| known.skip_lsn).map(Lsn);
             return Ok(skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn));
         }
@@ -63,7 +67,7 @@ impl Skip {
     /// For messages: what somebody may do who does not want a transaction.
     pub(super) fn advice(&self, end_lsn: u64) -> String {
         format!(
-            "SELECT ha.sub_skip_lsn({}, '{}') would pass over it",
+            "Run SELECT ha.sub_skip_lsn({}, '{}') to skip the transaction.",
             pgrx::spi::quote_literal(&self.subscription),
             Lsn(end_lsn)
         )
@@ -86,13 +90,13 @@ impl Skip {
     pub(super) fn done(&mut self, passed: &Passed) {
         self.wanted = None;
         let what = format!(
-            "subscription \"{}\" passed over transaction {} ending at {}: {} changes were not applied",
+            "subscription \"{}\" skipped transaction {} ending at {} with {}",
             self.subscription,
             passed.xid,
             Lsn(passed.end_lsn),
-            passed.changes
+            count(passed.changes, "change", "changes")
         );
-        log!("pg_ha {what}, as ha.sub_skip_lsn had asked for");
+        log!("pg_ha {what}, as requested by ha.sub_skip_lsn()");
         events::record(
             "transaction_skipped",
             Severity::Warning,
@@ -109,10 +113,10 @@ impl Skip {
     pub(super) fn outrun(&mut self) {
         let Some(wanted) = self.wanted.take() else { return };
         let what = format!(
-            "subscription \"{}\" passed over nothing: no transaction ended at {wanted}",
+            "subscription \"{}\" skipped nothing: no transaction ends at skip LSN {wanted}",
             self.subscription
         );
-        log!("pg_ha {what}, which ha.sub_skip_lsn had named");
+        log!("pg_ha {what}");
         events::record(
             "transaction_skipped",
             Severity::Warning,

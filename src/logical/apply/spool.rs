@@ -11,16 +11,18 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Instant;
 
-use pg_ha_replication::apply::spool::{Ledger, Limits, Step, Unknown};
+use pg_ha_replication::apply::spool::{Full, Ledger, Limits, Step, Unknown};
 use pg_ha_replication::protocol::codec::{CodecError, Decoder, Message, StreamCommit};
+use pgrx::PgSqlErrorCode;
 
 use super::dispatch::Apply;
-use super::error::Failure;
+use super::error::{Failure, out_of_order, undecodable};
 use super::feedback::Positions;
 use super::retry::{Streamed, attempt};
 use super::worker::Leaps;
 use crate::guc;
 use crate::pg::bgworker;
+use crate::pg::error::{Report, sentence};
 use crate::shmem::layout;
 use file::SpoolFile;
 
@@ -73,26 +75,23 @@ impl Spool {
         apply: &mut Apply,
         positions: &mut Positions,
         leaps: &mut Leaps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Report> {
         if apply.in_transaction() {
-            return Err(
-                "the stream is out of order: a transaction in progress inside another one".to_owned(),
-            );
+            return Err(out_of_order("streamed transaction inside another transaction"));
         }
         let mut decoder = Decoder::new(frame);
-        while let Some(message) = decoder.next().map_err(unreadable)? {
+        while let Some(message) = decoder.next().map_err(|error| undecodable(&error))? {
             match message {
                 // The rest of the frame is the chunk.
                 Message::StreamStart(start) => {
                     self.keep(start.xid, frame)?;
                     break;
                 }
-                Message::StreamAbortSub(abort) => self
-                    .ledger
-                    .aborted(abort.xid, abort.subxid)
-                    .map_err(|error| error.to_string())?,
+                Message::StreamAbortSub(abort) => {
+                    self.ledger.aborted(abort.xid, abort.subxid).map_err(unknown)?
+                }
                 Message::StreamAbort(abort) => {
-                    self.ledger.ended(abort.xid).map_err(|error| error.to_string())?;
+                    self.ledger.ended(abort.xid).map_err(unknown)?;
                     self.held.remove(&abort.xid);
                 }
                 Message::StreamCommit(commit) => self.committed(&commit, apply, positions, leaps)?,
@@ -102,10 +101,10 @@ impl Spool {
                     self.rollback_prepared(&rollback, apply, positions, leaps)?;
                 }
                 other => {
-                    return Err(format!(
-                        "the stream is out of order: {} beside the end of a transaction in progress",
+                    return Err(out_of_order(&format!(
+                        "unexpected {} at the end of a streamed transaction",
                         other.name()
-                    ));
+                    )));
                 }
             }
         }
@@ -114,12 +113,12 @@ impl Spool {
     }
 
     /// Keeps a chunk, in memory or on disk.
-    fn keep(&mut self, xid: u32, frame: &[u8]) -> Result<(), String> {
+    fn keep(&mut self, xid: u32, frame: &[u8]) -> Result<(), Report> {
         let bytes = frame.len() as u64;
         loop {
             let step = self.ledger.next(xid, bytes, limits()).map_err(|full| {
-                format!(
-                    "{full}; raise ha.spool_max_size, or set the option streaming of the subscription to false"
+                spool_full(full).hint(
+                    "Raise \"ha.spool_max_size\", or set the subscription option \"streaming\" to false.",
                 )
             })?;
             match step {
@@ -130,12 +129,12 @@ impl Spool {
                 }
                 Step::Write => {
                     if let Some(file) = self.held.entry(xid).or_default().file.as_mut() {
-                        file.append(frame).map_err(|error| error.to_string())?;
+                        file.append(frame)?;
                     }
                     self.ledger.written(xid, bytes);
                     return Ok(());
                 }
-                Step::Move(victim) => self.move_to_disk(victim).map_err(|error| error.to_string())?,
+                Step::Move(victim) => self.move_to_disk(victim)?,
             }
         }
     }
@@ -159,10 +158,10 @@ impl Spool {
         apply: &mut Apply,
         positions: &mut Positions,
         leaps: &mut Leaps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Report> {
         let (held, aborted) = self
             .take(commit.begin.xid)
-            .ok_or_else(|| Unknown(commit.begin.xid).to_string())?;
+            .ok_or_else(|| unknown(Unknown(commit.begin.xid)))?;
         self.place.set_action("applying a large transaction");
         let whole = Streamed {
             begin: &commit.begin,
@@ -196,16 +195,16 @@ impl Spool {
     }
 
     /// Whether a frame belongs to the transaction that could not be applied and has to be gathered first.
-    pub(super) fn gathers(&mut self, frame: &[u8]) -> Result<bool, String> {
+    pub(super) fn gathers(&mut self, frame: &[u8]) -> Result<bool, Report> {
         let wanted = self.place.to_gather.load(Acquire);
         if self.gathering.is_some() || wanted == 0 {
             return Ok(self.gathering.is_some());
         }
-        let (begun, ended) = ends(frame).map_err(unreadable)?;
+        let (begun, ended) = ends(frame).map_err(|error| undecodable(&error))?;
         if begun != Some(wanted) || ended {
             return Ok(false);
         }
-        let file = SpoolFile::create(self.subscription_id, GATHERED).map_err(|error| error.to_string())?;
+        let file = SpoolFile::create(self.subscription_id, GATHERED)?;
         let held = Held {
             file: Some(file),
             frames: Vec::new(),
@@ -222,25 +221,25 @@ impl Spool {
         apply: &mut Apply,
         positions: &mut Positions,
         leaps: &mut Leaps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Report> {
         let Some((_, held)) = &mut self.gathering else {
             return Ok(());
         };
         let bytes = frame.len() as u64;
         self.ledger.next(GATHERED, bytes, limits()).map_err(|full| {
-            format!(
-                "a transaction that could not be applied has to be gathered first: {full}; raise ha.spool_max_size"
-            )
+            spool_full(full)
+                .more_detail("A transaction that failed must be spooled before it can be retried.")
+                .hint("Raise \"ha.spool_max_size\".")
         })?;
         if let Some(file) = &mut held.file {
-            file.append(frame).map_err(|error| error.to_string())?;
+            file.append(frame)?;
         }
         self.ledger.written(GATHERED, bytes);
         self.show();
-        if !ends(frame).map_err(unreadable)?.1 {
+        if !ends(frame).map_err(|error| undecodable(&error))?.1 {
             return Ok(());
         }
-        self.ledger.ended(GATHERED).map_err(|error| error.to_string())?;
+        self.ledger.ended(GATHERED).map_err(unknown)?;
         let Some((_, held)) = self.gathering.take() else {
             return Ok(());
         };
@@ -297,7 +296,7 @@ impl Held {
             // What was committed before becomes durable meanwhile.
             if looked.elapsed() >= positions.look() {
                 looked = Instant::now();
-                positions.publish(false).map_err(Failure::Positions)?;
+                positions.publish(false).map_err(Failure::Bookkeeping)?;
             }
             Ok(())
         })
@@ -364,6 +363,14 @@ fn ends(frame: &[u8]) -> Result<(Option<u64>, bool), CodecError> {
     Ok((begun, ended))
 }
 
-fn unreadable(error: CodecError) -> String {
-    format!("the stream cannot be read: {error}")
+fn unknown(error: Unknown) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, error.to_string())
+}
+
+fn spool_full(full: Full) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
+        "spool is full",
+    )
+    .detail(sentence(&full.to_string()))
 }

@@ -9,6 +9,7 @@ use super::feedback::Positions;
 use super::relation_map::{Gate, Tables};
 use crate::logical::catalog::subscription_tables as catalog;
 use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
 use crate::pg::{bgworker, latch};
 use crate::shmem::tablesync::{self, Phase};
 use crate::shmem::{self, layout};
@@ -36,7 +37,7 @@ impl Gates {
     }
 
     /// Does what copiers wait for, and learns what has changed. Two loads where there is nothing to do.
-    pub(super) fn attend(&mut self, positions: &mut Positions, tables: &mut Tables) -> Result<(), String> {
+    pub(super) fn attend(&mut self, positions: &mut Positions, tables: &mut Tables) -> Result<(), Report> {
         let position = positions.applied();
         let Some(area) = shmem::area() else {
             return Ok(());
@@ -74,7 +75,7 @@ impl Gates {
         }
     }
 
-    fn look(&mut self, tables: &mut Tables) -> Result<(), String> {
+    fn look(&mut self, tables: &mut Tables) -> Result<(), Report> {
         let id = self.subscription_id;
         let found = bgworker::read(|| catalog::gated(id))?;
         self.copied = found
@@ -96,7 +97,7 @@ impl Gates {
     }
 
     /// The stream has passed the positions of some copied tables: from here on they are like any other.
-    fn open(&mut self, position: u64) -> Result<(), String> {
+    fn open(&mut self, position: u64) -> Result<(), Report> {
         let passed: Vec<(i32, String)> = self
             .copied
             .iter()

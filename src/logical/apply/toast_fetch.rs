@@ -42,22 +42,15 @@ pub(crate) enum CompleteError {
     Encode(#[from] EncodeError),
     #[error(transparent)]
     Decode(#[from] CodecError),
-    #[error("what the provider said of a row of table {0} cannot be read")]
+    #[error("could not parse row of table \"{0}\" fetched from the provider")]
     Answer(String),
-    #[error(
-        "column \"{column}\" of table {table}, stored out of line and not changed, could not be fetched from the \
-         provider (with REPLICA IDENTITY FULL there it would come along): {error}"
-    )]
+    #[error("could not fetch column \"{column}\" of table \"{table}\" from the provider: {error}")]
     Peer {
         table: String,
         column: String,
         error: Box<PeerError>,
     },
-    #[error(
-        "the provider was asked for a row of table {table} and does not show transaction {xid}, which changed it, after {} s: \
-         its commit waits, for a synchronous standby perhaps; it is tried again",
-        waited.as_secs()
-    )]
+    #[error("could not fetch row of table \"{table}\" from the provider")]
     Unfinished {
         table: String,
         xid: u32,

@@ -12,6 +12,7 @@ use std::collections::HashSet;
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::apply::quarantine::Cause;
 use pg_ha_replication::protocol::codec::{Begin, CommitPrepared, List, Message, Prepare, RollbackPrepared};
+use pgrx::PgSqlErrorCode;
 
 use super::dispatch::Apply;
 use super::error::Failure;
@@ -24,6 +25,7 @@ use super::worker::Leaps;
 use crate::logical::catalog::prepared::{self as catalog, Found};
 use crate::pg::bgworker;
 use crate::pg::bgworker::read;
+use crate::pg::error::Report;
 use commit::gid_prefix;
 
 /// Longest name of a prepared transaction, in bytes (GIDSIZE without the final zero).
@@ -48,7 +50,7 @@ impl Spool {
         apply: &mut Apply,
         positions: &mut Positions,
         leaps: &mut Leaps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Report> {
         let (id, xid) = (self.subscription_id, prepare.begin.xid);
         let local_gid = self.local_gid(xid, prepare.gid);
         let (held, aborted) = self.take(xid).unwrap_or_default();
@@ -63,16 +65,22 @@ impl Spool {
             return attempt(apply, positions, leaps, |apply, _, _, positions| {
                 apply.pass_over(&prepare.begin, positions, || {
                     let (nothing, none) = (Held::default(), HashSet::new());
-                    keep(id, prepare, "ha.sub_skip_lsn named it", &nothing, &none)
+                    keep(
+                        id,
+                        prepare,
+                        "it was skipped with ha.sub_skip_lsn()",
+                        &nothing,
+                        &none,
+                    )
                 })
             });
         }
         let reason = if held.is_empty() {
-            Some("nothing of it is replicated".to_owned())
+            Some("it has no replicated changes".to_owned())
         } else if apply.has_others() {
             // They may bring it as well, or changes of rows that it would hold: those would wait for it, and it for them, since
             // its end may come behind what waits for theirs. The server sees no deadlock with what is prepared.
-            Some("changes come by other subscriptions too".to_owned())
+            Some("this node has other subscriptions".to_owned())
         } else {
             tentatively(prepare, &local_gid, &held, &aborted, apply, positions, leaps)?
         };
@@ -90,7 +98,7 @@ impl Spool {
         apply: &mut Apply,
         positions: &mut Positions,
         leaps: &mut Leaps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Report> {
         let (id, xid) = (self.subscription_id, commit.begin.xid);
         let local_gid = self.local_gid(xid, commit.gid);
         let found = read(|| catalog::find(id, xid, &local_gid))?;
@@ -132,12 +140,15 @@ impl Spool {
             }
             // Before a restart.
             Found::Nothing if apply.is_behind(&commit.begin) => Ok(()),
-            Found::Nothing => Err(format!(
-                "transaction {xid} of the provider, \"{}\", has committed, but what was prepared of it here, \
-                 \"{local_gid}\", is gone: somebody has ended it by hand. Drop the subscription, create it again, \
-                 and copy its tables with ha.sub_resync_table",
+            Found::Nothing => Err(Report::new(
+                PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+                format!("prepared transaction \"{local_gid}\" does not exist"),
+            )
+            .detail(format!(
+                "The provider has committed transaction {xid} (\"{}\"), but it was finished manually on this node.",
                 commit.gid
-            )),
+            ))
+            .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table().")),
         }
     }
 
@@ -147,7 +158,7 @@ impl Spool {
         apply: &mut Apply,
         positions: &mut Positions,
         leaps: &mut Leaps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Report> {
         let (id, xid) = (self.subscription_id, rollback.xid);
         let local_gid = self.local_gid(xid, rollback.gid);
         let found = read(|| catalog::find(id, xid, &local_gid))?;
@@ -180,7 +191,7 @@ fn tentatively(
     apply: &mut Apply,
     positions: &mut Positions,
     leaps: &mut Leaps,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, Report> {
     let mut refused = None;
     let outcome = attempts(apply, positions, leaps, None, |apply, again, look, positions| {
         apply.begin_tentative(&prepare.begin, again, look)?;
@@ -200,9 +211,9 @@ fn tentatively(
         // It may be rolled back yet. What cannot be applied then is dealt with when it commits.
         Err(trouble) if trouble.cause == Some(Cause::Lasting) => {
             apply.give_up();
-            Ok(Some(trouble.line))
+            Ok(Some(trouble.report.to_string()))
         }
-        Err(trouble) => Err(trouble.line),
+        Err(trouble) => Err(trouble.report),
     }
 }
 
@@ -268,7 +279,7 @@ fn each_kept(
         let frame = if bgworker::is_in_transaction() {
             bgworker::with_latest_snapshot(|| catalog::frame(subscription_id, xid, number))?
         } else {
-            read(|| catalog::frame(subscription_id, xid, number)).map_err(Failure::Quarantine)?
+            read(|| catalog::frame(subscription_id, xid, number)).map_err(Failure::Bookkeeping)?
         };
         let Some(frame) = frame else { return Ok(()) };
         show(&frame)?;
@@ -304,6 +315,6 @@ fn attempt(
     positions: &mut Positions,
     leaps: &mut Leaps,
     work: impl FnMut(&mut Apply, bool, Look, &mut Positions) -> Result<(), Failure>,
-) -> Result<(), String> {
+) -> Result<(), Report> {
     attempt_replayed(apply, positions, leaps, None, work)
 }

@@ -13,7 +13,7 @@ use pg_ha_replication::conflict::types::{Conflict, ConflictType, Version};
 use pg_ha_replication::conflict::{Kind, Outcome, Placement, Plan, RowVersion, Whose, Write, place, ranked};
 use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
 use pg_ha_replication::subscription_options::RunAs;
-use pgrx::log;
+use pgrx::PgSqlErrorCode;
 
 use super::conflict::json::Rows;
 use super::exec::table::RowChange;
@@ -24,6 +24,7 @@ use super::resolve::Origins;
 use super::worker as apply_worker;
 use crate::logical::catalog::parked_rows::{self, WaitingTable};
 use crate::logical::catalog::worker_config;
+use crate::pg::error::{LastLogged, Report};
 use crate::pg::xact;
 use crate::pg::{bgworker, latch, origin, run_as, server, spi};
 use crate::shmem::{self, tombstone_hints};
@@ -57,7 +58,7 @@ pub(crate) fn run() {
     apply_worker::settle();
     bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
     unique_conflict::look(true);
-    let mut complained = String::new();
+    let mut complained = LastLogged::default();
     loop {
         bgworker::heed_signals(0);
         let began = Instant::now();
@@ -66,11 +67,7 @@ pub(crate) fn run() {
             Err(error) => (false, Some(error)),
         };
         match error {
-            Some(error) if error != complained => {
-                log!("pg_ha cannot let a row return from ha.waiting_rows: {error}");
-                complained = error;
-            }
-            Some(_) => {}
+            Some(error) => complained.log("pg_ha could not reinsert a row from ha.waiting_rows", error),
             None => complained.clear(),
         }
         let took = began.elapsed();
@@ -104,7 +101,7 @@ fn nobody_waits() -> Result<bool, spi::Error> {
 }
 
 /// Looks at all rows that wait: whether any returned, and what went wrong with the first that could not be looked at.
-fn look(here: NodeId) -> Result<(bool, Option<String>), String> {
+fn look(here: NodeId) -> Result<(bool, Option<Report>), Report> {
     let subscriptions = bgworker::read(|| worker_config::subscriptions(None))?;
     let trusts_owners = |run_as| run_as == RunAs::SubscriptionOwner;
     let all = !subscriptions.is_empty()
@@ -128,7 +125,7 @@ fn look(here: NodeId) -> Result<(bool, Option<String>), String> {
                     xact::abort();
                     error = error.or(Some(failure));
                 }
-                Err(caught) => error = error.or(Some(caught.describe())),
+                Err(caught) => error = error.or(Some(caught.into())),
             }
         }
     }
@@ -162,16 +159,27 @@ fn one(
     key: &[Vec<u8>],
     here: NodeId,
     origins: &mut Origins,
-) -> Result<bool, String> {
+) -> Result<bool, Report> {
+    let invalid_key = |reason: String| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
+            format!("invalid key: {reason}"),
+        )
+    };
     let mut frame = Encoder::new();
-    frame.start_insert(0, u16::try_from(key.len()).map_err(|error| error.to_string())?);
+    frame.start_insert(
+        0,
+        u16::try_from(key.len()).map_err(|error| invalid_key(error.to_string()))?,
+    );
     for value in key {
         frame.text(value);
     }
-    frame.finish_message().map_err(|error| error.to_string())?;
+    frame
+        .finish_message()
+        .map_err(|error| invalid_key(error.to_string()))?;
     let mut decoder = Decoder::new(frame.as_bytes());
     let Ok(Some(Message::Insert(insert))) = decoder.next() else {
-        return Err("its key cannot be read".to_owned());
+        return Err(invalid_key("could not decode it".to_owned()));
     };
     exec::begin();
     origin::mark_unsent();
@@ -180,12 +188,10 @@ fn one(
         origins,
         stands: false,
     };
-    let target = Target::resolve(remote).map_err(|error| error.to_string())?;
+    let target = Target::resolve(remote)?;
     exec::lock_table(target.oid);
-    let mut table = Opened::open(&target).map_err(|error| error.to_string())?;
-    table
-        .apply(&target, &RowChange::Update(None, &insert.new), &mut judge)
-        .map_err(|error| error.to_string())?;
+    let mut table = Opened::open(&target)?;
+    table.apply(&target, &RowChange::Update(None, &insert.new), &mut judge)?;
     table.close();
     exec::commit_here();
     Ok(judge.stands)

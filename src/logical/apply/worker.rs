@@ -20,6 +20,7 @@ use pgrx::prelude::*;
 
 use super::delay::Delay;
 use super::dispatch::Apply;
+use super::error::{not_a_node, origin_not_created, subscription_dropped};
 use super::exec::table::Look;
 use super::feedback::Positions;
 use super::retry;
@@ -30,6 +31,7 @@ use crate::guc;
 use crate::logical::catalog::{origins, seen_origins, worker_config};
 use crate::logical::receiver::{HEADER, KIND_ASKED, KIND_DATA};
 use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
 use crate::pg::fatal_error::{self, FatalError};
 use crate::pg::origin::Origin;
 use crate::pg::shm_mq::{Receiver, Taken};
@@ -75,14 +77,14 @@ pub(crate) fn run(index: usize, queue: u32) {
 }
 
 /// Shows the subscription as failed, until a transaction is applied again.
-fn fail(place: &layout::Subscription, error: &str) {
+fn fail(place: &layout::Subscription, error: &Report) {
     let name = place.text.read(|text| text.name.as_str().to_owned());
     place.failed_in_applier.store(1, Release);
     // Whoever sees the status finds its reason.
-    let other = place.set_error(error);
+    let other = place.set_error(&error.to_string());
     place.set_action("waiting to try again");
     if place.set_status(Status::Failed) || other {
-        log!("pg_ha subscription \"{name}\" failed: {error}");
+        error.log_as(&format!("pg_ha subscription \"{name}\" failed"));
         events::record(
             "subscription",
             Severity::Error,
@@ -97,11 +99,11 @@ fn report_fatal(place: &layout::Subscription, fatal: &FatalError) {
     if !place.is_wanted() || place.receiver_pid.load(Acquire) == 0 {
         return;
     }
-    let error = format!("the applier ended: {}", fatal.error.describe());
+    let error = Report::from(fatal.error.clone()).prefixed("the applier ended");
     if fatal.in_transaction || !fatal.is_termination() {
         fail(place, &error);
     } else {
-        place.set_error(&error);
+        place.set_error(&error.to_string());
     }
 }
 
@@ -127,17 +129,17 @@ pub(crate) fn settle() {
 }
 
 /// Applies what comes until the receiver is gone.
-fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<(), String> {
+fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<(), Report> {
     let id = place.id.load(Acquire);
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
-        .ok_or_else(|| "the subscription is not in the catalog any more".to_owned())?;
-    let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
-    let here = local.origin().map_err(|error| error.to_string())?;
-    let provider = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
+        .ok_or_else(subscription_dropped)?;
+    let local = shmem::local_node().ok_or_else(not_a_node)?;
+    let here = local.origin()?;
+    let provider = NodeId::new(subscription.provider_node as u32)?;
     let origin: Origin = bgworker::read(|| origins::ensure(provider, &subscription.provider_uid))?
-        .ok_or_else(|| "the replication origin could not be made".to_owned())?;
-    bgworker::in_transaction(|| origin.use_in_session()).map_err(|caught| caught.describe())?;
+        .ok_or_else(origin_not_created)?;
+    bgworker::in_transaction(|| origin.use_in_session())?;
     // What is started from counts as flushed, so it has to be.
     let start = subscription.start_after(origin.durable_progress());
     let mut seen = SeenVersions::new(PgTimestamp(subscription.created_at));
@@ -292,9 +294,12 @@ fn take(
     positions: &mut Positions,
     leaps: &mut Leaps,
     message: &[u8],
-) -> Result<(), String> {
+) -> Result<(), Report> {
     let Some((head, payload)) = message.split_at_checked(HEADER) else {
-        return Err("the queue holds a message that is too short".to_owned());
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
+            "message from the receiver is too short",
+        ));
     };
     if head[0] != KIND_DATA {
         // Everything up to this position of the provider has passed through the queue before it.

@@ -21,6 +21,7 @@ use crate::node::identity;
 use crate::node::peer::find_primary::{self, NotFound};
 use crate::node::peer::handshake::{self, Response};
 use crate::pg::bgworker::read;
+use crate::pg::error::Report;
 use crate::pg::libpq::Patience;
 use crate::pg::walreceiver::Connection;
 use crate::pg::{bgworker, latch};
@@ -98,12 +99,17 @@ fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String,
             let (first, past) = (&subscription.dsn, subscription.reign);
             find_primary::primary(first, members, past, Patience::Interruptible, MEMBER)
         };
-        match bgworker::catch(search).map_err(|caught| Ended::Lost(caught.describe()))? {
+        match bgworker::catch(search).map_err(|caught| Ended::Lost(caught.into()))? {
             Ok(found) => return Ok((found.dsn, found.answer)),
             Err(error @ NotFound::NoPrimary(_)) if since.elapsed() >= CHANGE => {
                 return Err(Ended::NoPrimary(error.to_string()));
             }
-            Err(NotFound::Unreachable(error)) => return Err(Ended::Unreachable(error)),
+            Err(NotFound::Unreachable(error)) => {
+                return Err(Ended::Unreachable(Report::new(
+                    PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+                    error,
+                )));
+            }
             Err(NotFound::NoPrimary(_)) => latch::wait(PAUSE),
         }
         bgworker::heed_signals(0);
@@ -114,10 +120,10 @@ fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String,
 fn ask(dsn: &str, connection: &mut Connection) -> Result<Response, Ended> {
     let question = handshake::question();
     let rows = bgworker::in_transaction(|| connection.query(&question, 1))
-        .map_err(|caught| Ended::Lost(caught.describe()))?
+        .map_err(|caught| Ended::Lost(caught.into()))?
         .map_err(|error| Ended::Refused(hide(dsn, &error)))?;
     let text = rows.into_iter().flatten().flatten().next().unwrap_or_default();
-    handshake::read_answer(&text).map_err(|report| Ended::Refused(report.message().to_owned()))
+    handshake::read_answer(&text).map_err(Ended::Refused)
 }
 
 /// Refuses who is no primary, and one whose WAL is not what was applied here.
@@ -126,7 +132,7 @@ fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> R
         return Ok(());
     };
     if !standing.accepts_writes {
-        let refused = format!("node \"{}\" accepts no writes now", node.node_name);
+        let refused = format!("node \"{}\" does not accept writes", node.node_name);
         return Err(Ended::NoPrimary(refused));
     }
     match parting(subscription, &standing.lineage) {
@@ -150,14 +156,13 @@ fn parting(subscription: &PlannedSubscription, theirs: &str) -> Option<(Lineage,
 
 /// Writes down where the changes come from, before the first of them is applied, and who else is in that group. Whether others
 /// have to know.
-fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Result<bool, String> {
+fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Result<bool, Report> {
     let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
         return Ok(false);
     };
-    let told = |error: crate::pg::spi::Error| error.to_string();
-    let identity = identity::on_disk().map_err(|error| error.to_string())?;
-    let known = catalog::all().map_err(told)?;
-    let local = catalog::local(identity.as_ref()).map_err(told)?;
+    let identity = identity::on_disk()?;
+    let known = catalog::all()?;
+    let local = catalog::local(identity.as_ref())?;
     let theirs = format!("node \"{}\"", node.node_name);
     let news = handshake::plan(&known, &answer.nodes, Some(&node.node_uid), &theirs);
     let merged = match (news, &local) {
@@ -177,12 +182,12 @@ fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Res
         reign: standing.reign(),
         lineage: standing.lineage.clone(),
     };
-    if !subscriptions::set_present(subscription.id, &subscription.given_dsn, &present).map_err(told)? {
+    if !subscriptions::set_present(subscription.id, &subscription.given_dsn, &present)? {
         return Ok(false);
     }
     let mut changes = false;
     if let Some((_, fork)) = parting(subscription, &standing.lineage) {
-        let copied = subscription_tables::copy_again_beyond(subscription.id, fork.0).map_err(told)?;
+        let copied = subscription_tables::copy_again_beyond(subscription.id, fork.0)?;
         changes = !copied.is_empty();
         let names = |again: bool| {
             let names = copied.iter().filter(|(_, copies)| *copies == again);
@@ -195,13 +200,12 @@ fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Res
         let (name, node) = (&subscription.name, &present.node);
         if !again.is_empty() {
             log!(
-                "pg_ha subscription \"{name}\" copies again what the last primary had and node \"{node}\" has not: {again}"
+                "pg_ha subscription \"{name}\" resynchronizes tables that were copied from beyond the fork point of new primary \"{node}\": {again}"
             );
         }
         if !kept.is_empty() {
             let message = format!(
-                "rows that the last primary had and node \"{node}\" has not may remain in {kept}, whose copy kept the rows \
-                 that were here"
+                "rows that new primary \"{node}\" lacks may remain in tables that were copied without truncation: {kept}"
             );
             log!("pg_ha subscription \"{name}\": {message}");
             events::record(

@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::handshake::MEMBERS_MESSAGE;
 use crate::pg::bgworker::read;
+use crate::pg::error::Report;
 use crate::pg::slot::view;
 use crate::pg::{latch, origin};
 use crate::shmem::{self, fence};
@@ -24,7 +25,7 @@ pub(super) struct Subscribers {
 
 impl Subscribers {
     /// Called when the catalogs have changed. A subscriber fetches the members when it connects; only changes are sent.
-    pub(super) fn tell_members(&mut self, group: &str) -> Result<(), String> {
+    pub(super) fn tell_members(&mut self, group: &str) -> Result<(), Report> {
         let members: Vec<Node> = read(catalog::all)?
             .into_iter()
             .filter(|node| node.group_name == group)
@@ -33,7 +34,8 @@ impl Subscribers {
         if before.is_none_or(|before| before == members) {
             return Ok(());
         }
-        let content = serde_json::to_string(&members).map_err(|error| error.to_string())?;
+        let content = serde_json::to_string(&members)
+            .map_err(|error| Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, error.to_string()))?;
         origin::log_message(MEMBERS_MESSAGE, &content, false);
         Ok(())
     }
@@ -54,7 +56,7 @@ impl Subscribers {
         }
         match read(view::readers) {
             Ok(readers) => readers.into_iter().for_each(latch::terminate),
-            Err(error) => log!("pg_ha could not read the replication slots: {error}"),
+            Err(error) => error.log_as("pg_ha could not read the replication slots"),
         }
         Some(FENCED)
     }

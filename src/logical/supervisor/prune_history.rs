@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pgrx::prelude::*;
-
 use crate::logical::catalog::{conflict_history, exceptions};
+use crate::pg::error::LastLogged;
 use crate::pg::{bgworker, spi};
 use crate::{guc, shmem};
 
@@ -22,7 +21,7 @@ const BATCH: usize = 20_000;
 pub(super) struct History {
     next: Instant,
     batch: usize,
-    complained: String,
+    complained: LastLogged,
 }
 
 impl History {
@@ -30,7 +29,7 @@ impl History {
         History {
             next: Instant::now(),
             batch: GLANCE,
-            complained: String::new(),
+            complained: LastLogged::default(),
         }
     }
 
@@ -64,10 +63,10 @@ impl History {
                 if count == 0 { LOOK } else { MORE }
             }
             Err(error) => {
-                if self.complained != error {
-                    log!("pg_ha could not prune ha.conflict_history and ha.exceptions: {error}");
-                    self.complained = error;
-                }
+                self.complained.log(
+                    "pg_ha could not prune ha.conflict_history and ha.exceptions",
+                    error,
+                );
                 LOOK
             }
         };

@@ -95,7 +95,7 @@ impl Mended {
             }
             Err(error) => {
                 if !self.complained {
-                    log!("pg_ha could not check whether quarantined transactions can be retried: {error}");
+                    error.log_as("pg_ha could not check whether quarantined transactions can be retried");
                     self.complained = true;
                 }
                 LOOK
@@ -135,7 +135,7 @@ impl Holds {
                 }
             }
             Err(error) if !self.complained => {
-                log!("pg_ha could not read the quarantined transactions: {error}");
+                error.log_as("pg_ha could not read ha.exceptions");
                 self.complained = true;
             }
             Err(_) => {}

@@ -13,6 +13,7 @@ use crate::logical::catalog::tombstones::{self, Purged};
 use crate::logical::catalog::worker_config::{KnownNode, PlannedSubscription};
 use crate::logical::clock::{self, file};
 use crate::node::events::{self, Severity};
+use crate::pg::error::{LastLogged, Report};
 use crate::pg::{self, bgworker, server};
 use crate::shmem::tombstone_hints::{self, Wanted};
 use crate::shmem::watermarks;
@@ -54,7 +55,7 @@ pub(super) struct Memory {
     origins: Vec<i32>,
     /// One of these groups sends no watermark to this node: it only subscribes, or is joining.
     any_unheard: bool,
-    complained: String,
+    complained: LastLogged,
 }
 
 impl Memory {
@@ -73,7 +74,7 @@ impl Memory {
             counts: None,
             origins: Vec::new(),
             any_unheard: true,
-            complained: String::new(),
+            complained: LastLogged::default(),
         }
     }
 
@@ -116,11 +117,9 @@ impl Memory {
         });
         match done {
             Ok(()) => self.complained.clear(),
-            Err(error) if self.complained != error => {
-                log!("pg_ha could not prune ha.dead_row_entries: {error}");
-                self.complained = error;
-            }
-            Err(_) => {}
+            Err(error) => self
+                .complained
+                .log("pg_ha could not prune ha.dead_row_entries", error),
         }
         next.min(self.purge_next.saturating_duration_since(Instant::now()))
     }
@@ -195,11 +194,8 @@ impl Memory {
         let floor = clock::floor();
         if floor != self.floor {
             if let Err(error) = file::save(floor) {
-                let error = error.to_string();
-                if self.complained != error {
-                    log!("pg_ha could not save the clock floor: {error}");
-                    self.complained = error;
-                }
+                self.complained
+                    .log("pg_ha could not save the clock floor", error.into());
                 return;
             }
             self.floor = floor;
@@ -213,13 +209,13 @@ impl Memory {
         });
         match told {
             Ok(()) => self.told_settled = self.told_settled.max(settled.settled),
-            Err(error) => log!("pg_ha could not send the watermark to subscribers: {error}"),
+            Err(error) => error.log_as("pg_ha could not send the applied watermark to subscribers"),
         }
         self.told_at = pg::current_wal();
     }
 
     /// Loads, once, the times of force-pruned tombstones and the providers' last reported watermarks.
-    pub(super) fn learn_forgotten(&mut self) -> Result<(), String> {
+    pub(super) fn learn_forgotten(&mut self) -> Result<(), Report> {
         if !self.knows_forgotten {
             tombstones::heed_forgotten(&bgworker::read(tombstones::forgotten)?);
             for (provider, settled) in bgworker::read(seen_origins::settled)? {
@@ -231,7 +227,7 @@ impl Memory {
     }
 
     /// Clears the hints of tables whose metadata no longer matters, so that changes can skip the lookup.
-    fn count(&mut self) -> Result<(), String> {
+    fn count(&mut self) -> Result<(), Report> {
         if !self.counted {
             // Deletes of transactions that were prepared before can be neither seen nor counted.
             let since = self.since;
@@ -264,7 +260,7 @@ impl Memory {
         Ok(())
     }
 
-    fn purge(&mut self, here: NodeId) -> Result<(), String> {
+    fn purge(&mut self, here: NodeId) -> Result<(), Report> {
         if Instant::now() < self.purge_next {
             return Ok(());
         }

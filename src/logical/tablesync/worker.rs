@@ -27,6 +27,7 @@ use super::provider::{self, Moment};
 use super::{conflict_metadata, deferred_indexes, wait_for_provider};
 use crate::guc;
 use crate::logical::apply::conflict::row_versions;
+use crate::logical::apply::error::{context_sentence, not_a_node, origin_not_created};
 use crate::logical::apply::exec::error_context::take_place;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows;
@@ -37,6 +38,7 @@ use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::{copied_progress, origins};
 use crate::logical::clock;
 use crate::node::events::{self, Severity};
+use crate::pg::error::Report;
 use crate::pg::origin::{self, Origin};
 use crate::pg::walreceiver::{Connection, StreamError};
 use crate::pg::xact;
@@ -112,9 +114,9 @@ pub(crate) enum Failure {
     #[error("the table was renamed or dropped on the provider during the copy")]
     Renamed,
     #[error("{0}")]
-    Raised(String),
-    #[error("reading the catalogs failed: {0}")]
-    Catalog(String),
+    Raised(Report),
+    #[error("{0}")]
+    Catalog(Report),
     /// The subscription was disabled or dropped, or nobody wants the copy any more.
     #[error("the copy is not wanted any more")]
     Unwanted,
@@ -122,11 +124,34 @@ pub(crate) enum Failure {
 
 impl From<spi::Error> for Failure {
     fn from(error: spi::Error) -> Self {
-        Failure::Catalog(error.to_string())
+        Failure::Catalog(error.into())
     }
 }
 
 impl Failure {
+    /// The error as users see it.
+    fn report(&self) -> Report {
+        let code = match self {
+            Failure::Row(error) | Failure::Empty(delete_rows::EmptyError::Table(error)) => {
+                return error.into();
+            }
+            Failure::Complete(error) => return error.into(),
+            Failure::Raised(report) => return report.clone(),
+            Failure::Catalog(report) => return report.clone().prefixed("could not read the catalogs"),
+            Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
+            Failure::Lost(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+            Failure::NotThere => PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            Failure::NoTable => PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            Failure::Duplicate { .. } => PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
+            Failure::Answer(_) | Failure::Codec(_) | Failure::Order(_) => {
+                PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION
+            }
+            Failure::Empty(_) => PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
+            _ => PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        };
+        Report::new(code, self.to_string())
+    }
+
     /// Whether the next attempt may well succeed. Otherwise somebody has to look.
     fn is_passing(&self) -> bool {
         matches!(
@@ -206,7 +231,7 @@ pub(crate) fn run(index: usize) {
     crate::pg::fatal_error::on_exit(move |fatal| {
         if place.is_wanted() {
             xact::abort();
-            note_end(index, &fatal.error.describe(), !fatal.is_termination());
+            note_end(index, &fatal.error.clone().into(), !fatal.is_termination());
         }
     });
     crate::logical::apply::worker::settle();
@@ -220,7 +245,7 @@ pub(crate) fn run(index: usize) {
             }
         }
         Err(error) => {
-            log!("pg_ha copier cannot start: {error}");
+            error.log_as("pg_ha could not start table copy");
             note_end(index, &error, false);
         }
     }
@@ -228,7 +253,7 @@ pub(crate) fn run(index: usize) {
 }
 
 /// Records an error that ends the worker outside [`perform`], for all of its tables.
-fn note_end(index: usize, error: &str, lasting: bool) {
+fn note_end(index: usize, error: &Report, lasting: bool) {
     let reason = format!("the copier ended: {error}");
     for copy in tablesync::led_by(index) {
         // The error is in the log too.
@@ -253,7 +278,7 @@ pub(crate) fn forget(index: usize) {
 }
 
 /// Reads what there is to do; None when there is nothing (any more).
-fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<Work>, String> {
+fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<Work>, Report> {
     let copies = tablesync::led_by(index);
     let Some(subscription_id) = copies.first().map(|copy| copy.subscription_id()) else {
         return Ok(None);
@@ -282,13 +307,13 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
     ) else {
         return Ok(None);
     };
-    let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
-    let here = local.origin().map_err(|error| error.to_string())?;
-    let provider = NodeId::new(subscription.provider_node as u32).map_err(|error| error.to_string())?;
+    let local = shmem::local_node().ok_or_else(not_a_node)?;
+    let here = local.origin()?;
+    let provider = NodeId::new(subscription.provider_node as u32)?;
     run_as::run_as(subscription.options.run_as());
     wait_for_applier(place);
     let origin = bgworker::read(|| origins::ensure_for_copies(provider, &subscription.provider_uid))?
-        .ok_or_else(|| "the replication origin of copies could not be made".to_owned())?;
+        .ok_or_else(origin_not_created)?;
     let nodes = bgworker::read(worker_config::nodes)?;
     let ours = [here, provider].map(|node| i32::from(node.get()));
     let others = nodes
@@ -341,12 +366,9 @@ fn perform(work: &Work) -> Result<(), Failure> {
             PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE | PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION => {
                 Failure::Lost(caught.message)
             }
-            _ => Failure::Raised(match copy_in::take_error_context() {
-                Some(context) => format!("{}; {context}", caught.describe()),
-                None => match take_place() {
-                    Some(place) => format!("{place}: {}", caught.describe()),
-                    None => caught.describe(),
-                },
+            _ => Failure::Raised(match copy_in::take_error_context().or_else(take_place) {
+                Some(context) => Report::from(caught).more_detail(&context_sentence(&context)),
+                None => caught.into(),
             }),
         }),
     }
@@ -526,32 +548,40 @@ pub(crate) fn complain(work: &Work, failure: &Failure) {
         _ => work.pieces.iter().map(|piece| &piece.table).collect(),
     };
     let subscription = &work.subscription.name;
-    let why = hide(&work.subscription.dsn, &failure.to_string());
+    let why = failure
+        .report()
+        .map_text(|text| hide(&work.subscription.dsn, text));
     let reason = |table: &PendingTable| {
         let name = table.qualified_name();
-        let advice = match failure {
-            Failure::NotThere | Failure::NotPublished | Failure::NoTable | Failure::PartOf(_) => format!(
-                "; if that is meant, SELECT ha.sub_cancel_copy({}, {}) gives the copy up",
-                pgrx::spi::quote_literal(subscription),
-                pgrx::spi::quote_literal(&name)
-            ),
-            _ => String::new(),
-        };
-        format!("copy of table {name} failed: {why}{advice}")
+        let report = why.clone().prefixed(&format!("copy of table {name} failed"));
+        match failure {
+            Failure::NotThere | Failure::NotPublished | Failure::NoTable | Failure::PartOf(_) => {
+                report.hint(format!(
+                    "If that is intended, run SELECT ha.sub_cancel_copy({}, {}) to cancel the copy.",
+                    pgrx::spi::quote_literal(subscription),
+                    pgrx::spi::quote_literal(&name)
+                ))
+            }
+            _ => report,
+        }
     };
     let lasting = !failure.is_passing();
     let changed = bgworker::read(|| {
         failed.iter().try_fold(false, |changed, table| {
-            Ok::<_, spi::Error>(catalog::set_error(table.table_id, &reason(table), lasting)? || changed)
+            Ok::<_, spi::Error>(
+                catalog::set_error(table.table_id, &reason(table).to_string(), lasting)? || changed,
+            )
         })
     });
     if let (true, Some(first)) = (changed.unwrap_or(true), failed.first()) {
-        let others = match failed.len() - 1 {
-            0 => String::new(),
-            others => format!(" (and with it that of {others} others)"),
+        let report = match failed.len() {
+            1 => reason(first),
+            count => reason(first).more_detail(&format!(
+                "The failure affects {count} tables that were copied together."
+            )),
         };
-        let message = format!("subscription \"{subscription}\": {}{others}", reason(first));
-        log!("pg_ha {message}");
+        report.log_as(&format!("pg_ha subscription \"{subscription}\""));
+        let message = format!("subscription \"{subscription}\": {report}");
         let severity = if lasting {
             Severity::Error
         } else {

@@ -1,7 +1,8 @@
-//! Policy of the applier: feedback, spooling, quarantine, skipping and timeline checks.
+//! Policy of the applier: feedback, retries, spooling, quarantine, skipping and timeline checks.
 
 pub mod feedback;
 pub mod quarantine;
+pub mod retry;
 pub mod skip;
 pub mod spool;
 pub mod timeline_history;

@@ -130,7 +130,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
 
     // The change is quarantined, not lost, if the resolver does not decide or returns an invalid result.
     for (id, resolver, words) in [
-        (2, "error", "whose resolver for it is error"),
+        (2, "error", "has resolver \"error\""),
         (3, "s.wrong", "invalid result \"whatever\""),
     ] {
         cluster.everywhere(&format!(

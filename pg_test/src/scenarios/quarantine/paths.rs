@@ -312,7 +312,7 @@ fn not_merged(stage: &Stage) -> Result<()> {
     sync_along(&cluster, &[1, 2, 3])?;
     enable(&cluster, one, three)?;
     both_ways(&cluster)?;
-    let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%does not tell what it added%'";
+    let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%lacks the old values of its delta columns%'";
     expect(three, &cluster, discard, "t")?;
     expect(three, &cluster, RETRY, "t")?;
     compare::identical(&cluster, &["t", "log"])

@@ -47,7 +47,7 @@ fn copy(stage: &Stage) -> Result<()> {
     expect(
         two,
         &cluster,
-        "SELECT ok, message LIKE '%copy of table public.t is due%' FROM ha.exception_retry()",
+        "SELECT ok, message LIKE '%table \"public.t\" is waiting to be copied%' FROM ha.exception_retry()",
         "f | t",
     )?;
     expect(

@@ -75,7 +75,7 @@ fn offered(error: &str) -> Result<&str> {
         .find("SELECT ha.sub_skip_lsn")
         .context("no statement in the error")?;
     let length = error[start..]
-        .find(" would pass")
+        .find(" to skip the transaction")
         .context("no end of the statement")?;
     Ok(&error[start..start + length])
 }

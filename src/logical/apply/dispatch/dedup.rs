@@ -59,12 +59,13 @@ impl Apply {
     /// Looks what other ways have brought of the open transaction, if there are any. Before its first change.
     pub(super) fn meet_others(&mut self) -> Result<(), Failure> {
         // What is retried was noted when it was set aside.
-        let shared =
-            |open: &&mut Open| !open.skip && self.retry.is_none() && self.rivals.share(open.version.origin);
-        let Some(open) = self.open.as_mut().filter(shared) else {
+        let shared = |open: &&mut Open| {
+            !open.skip && self.stream.retry.is_none() && self.stream.rivals.share(open.version.origin)
+        };
+        let Some(open) = self.transaction.open.as_mut().filter(shared) else {
             return Ok(());
         };
-        if open.arrival.insert(self.rivals.meet(open.id())?).is_late() {
+        if open.arrival.insert(self.stream.rivals.meet(open.id())?).is_late() {
             self.ward.look_beside()?;
         }
         Ok(())
@@ -72,7 +73,7 @@ impl Apply {
 
     /// What was found of the present message and this table before: a change that fails is met again to be set aside.
     fn met_before(&self, relation: u32) -> Option<Left> {
-        let open = self.open.as_ref()?;
+        let open = self.transaction.open.as_ref()?;
         match open.arrival {
             None => Some(Left::whole(Verdict::Apply)),
             Some(_) => open
@@ -94,7 +95,7 @@ impl Apply {
             return Ok(left);
         }
         let marks = self.tables.marks(relation)?;
-        let Some(open) = &mut self.open else {
+        let Some(open) = &mut self.transaction.open else {
             return Ok(Left::whole(Verdict::Apply));
         };
         let (passage, (old, new)) = (open.passage(told), change.rows());
@@ -108,7 +109,7 @@ impl Apply {
             .arrival
             .as_mut()
             .map_or(Left::whole(Verdict::Apply), |arrival| {
-                arrival.meet_row(&marks, self.rivals.era(marks.shape()), row, passage)
+                arrival.meet_row(&marks, self.stream.rivals.era(marks.shape()), row, passage)
             });
         open.met.push((relation, left));
         Ok(left)
@@ -123,12 +124,12 @@ impl Apply {
             self.tables.marks(relation)?.merges(),
             self.tables.shape(relation)?,
         );
-        let Some(open) = &mut self.open else {
+        let Some(open) = &mut self.transaction.open else {
             return Ok(Verdict::Apply);
         };
         let verdict = open.arrival.as_mut().map_or(Verdict::Apply, |arrival| {
             arrival.meet(Change {
-                digest: shape.truncate() ^ self.rivals.era(&shape),
+                digest: shape.truncate() ^ self.stream.rivals.era(&shape),
                 relation,
                 keyed: shape.is_keyed() && !merges,
                 kind: Kind::Truncate,
@@ -142,7 +143,9 @@ impl Apply {
     pub(crate) fn refusal(&self, relation: u32, doubt: Doubt) -> Failure {
         match (self.tables.described(relation), doubt) {
             (Ok((_, table)), Doubt::MayCountTwice) => Failure::may_count_twice(&table.qualified_name()),
-            (Ok((_, table)), Doubt::NotMerged) => Failure::not_merged(&table.qualified_name(), self.provider),
+            (Ok((_, table)), Doubt::NotMerged) => {
+                Failure::not_merged(&table.qualified_name(), self.stream.provider)
+            }
             (Err(error), _) => error.into(),
         }
     }
@@ -155,7 +158,7 @@ impl Apply {
         told: bool,
         emptied: &'a mut Vec<u32>,
     ) -> Result<Option<(Message<'a>, Option<Failure>)>, Failure> {
-        let end_lsn = self.open.as_ref().map_or(0, |open| open.end_lsn);
+        let end_lsn = self.transaction.open.as_ref().map_or(0, |open| open.end_lsn);
         if let Message::Truncate(truncate) = message {
             for relation in truncate.relations.iter() {
                 if !self.tables.may_change(relation, end_lsn)

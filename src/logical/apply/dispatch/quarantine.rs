@@ -16,6 +16,7 @@ use crate::logical::apply::preimage::Kept;
 use crate::logical::apply::quarantine::{Head, Replay, Why, is_change};
 use crate::logical::catalog::exceptions::Fault;
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
+use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::subxact;
 
@@ -29,46 +30,42 @@ impl Apply {
         seen: SeenVersions,
         settled: PgTimestamp,
     ) {
-        self.retry = Some(Lane { origin, progress: 0 });
-        self.resumes = resumes;
-        self.seen = seen;
-        self.provider_settled = settled;
-        self.check = pg_ha_replication::protocol::validate::StreamCheck::greeted();
+        self.stream.retry = Some(Lane { origin, progress: 0 });
+        self.stream.resumes = resumes;
+        self.stream.seen = seen;
+        self.stream.provider_settled = settled;
+        self.stream.check = pg_ha_replication::protocol::validate::StreamCheck::greeted();
     }
 
     /// The end of the transaction that is being applied, or was until an error ended it.
     pub(crate) fn under_way(&self) -> Option<u64> {
-        self.under_way
+        self.transaction.under_way
     }
 
     /// How many messages of the transaction have come in this attempt: the last one is what failed.
     pub(crate) fn number(&self) -> u64 {
-        self.number
+        self.attempt.number
     }
 
     /// See [`crate::logical::apply::quarantine::Ward::attend`].
-    pub(crate) fn attend_quarantine(&mut self) -> Result<(), String> {
-        self.ward.attend(self.rivals.beside())
+    pub(crate) fn attend_quarantine(&mut self) -> Result<(), Report> {
+        self.ward.attend(self.stream.rivals.beside())
     }
 
     /// The other subscriptions whose quarantine holds changes of this one. Between two transactions.
-    pub(crate) fn beside(&mut self) -> Result<&[i32], String> {
-        self.rivals.attend()?;
-        Ok(self.rivals.beside())
+    pub(crate) fn beside(&mut self) -> Result<&[i32], Report> {
+        self.stream.rivals.attend()?;
+        Ok(self.stream.rivals.beside())
     }
 
     /// See [`crate::logical::apply::quarantine::Ward::tidy`].
-    pub(crate) fn tidy(&self) -> Result<(), String> {
+    pub(crate) fn tidy(&self) -> Result<(), Report> {
         self.ward.tidy()
     }
 
     /// Changes are applied one by one from here on, and those that fail are set aside.
     pub(crate) fn set_by_rows(&mut self, by_rows: bool) {
-        self.by_rows = by_rows;
-    }
-
-    pub(crate) fn is_by_rows(&self) -> bool {
-        self.by_rows
+        self.attempt.by_rows = by_rows;
     }
 
     /// A change while others are in quarantine, or while each is to stand for itself.
@@ -77,29 +74,29 @@ impl Apply {
         message: &Message<'_>,
         progress: &mut dyn Progress,
     ) -> Result<(), Failure> {
-        let Some(open) = self.open.as_ref().filter(|open| !open.skip) else {
+        let Some(open) = self.transaction.open.as_ref().filter(|open| !open.skip) else {
             return self.act(message, progress);
         };
         let tentative = open.tentative;
         // By itself, since the rest of its transaction must not be discarded with it.
         if open.arrival.is_some()
-            && let Some((relation, change)) = row_change(message, self.look)
+            && let Some((relation, change)) = row_change(message, self.attempt.look)
             && !self.is_gated(message)
             && guc::exception_behaviour() != Behaviour::Stop
             && self
-                .meet_row(relation, change, self.prior.is_some())?
+                .meet_row(relation, change, self.transaction.prior.is_some())?
                 .doubt
                 .is_some()
         {
-            let told = self.prior.take();
+            let told = self.transaction.prior.take();
             return self.put_aside(message, None, None, told.as_ref(), None);
         }
-        if self.retry.is_none()
+        if self.stream.retry.is_none()
             && let Some(mut waits_for) = self.ward.holds(&self.tables, message)?
         {
             if tentative {
                 return Err(Failure::NotBeforeCommit(
-                    "a row of it waits in quarantine".to_owned(),
+                    "it changes a row that has quarantined changes".to_owned(),
                 ));
             }
             if !self.ward.is_locked() && self.ward.lock()? {
@@ -112,19 +109,21 @@ impl Apply {
             if self.is_gated(message) {
                 return self.act(message, progress);
             }
-            let told = self.prior.take();
+            let told = self.transaction.prior.take();
             let waits_for = Some(waits_for).filter(|id| *id != i64::MAX);
             return self.put_aside(message, None, waits_for, told.as_ref(), None);
         }
-        if self.by_rows && !tentative {
+        if self.attempt.by_rows && !tentative {
             return self.by_itself(message, progress);
         }
         self.act(message, progress)
     }
 
     fn is_gated(&self, message: &Message<'_>) -> bool {
-        let Some(open) = &self.open else { return false };
-        row_change(message, self.look)
+        let Some(open) = &self.transaction.open else {
+            return false;
+        };
+        row_change(message, self.attempt.look)
             .is_some_and(|(relation, _)| !self.tables.may_change(relation, open.end_lsn))
     }
 
@@ -132,7 +131,7 @@ impl Apply {
     fn by_itself(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
         // Nothing that is open may outlive the subtransaction that opened it.
         self.tables.close();
-        let told = self.prior.clone();
+        let told = self.transaction.prior.clone();
         let outcome = subxact::run(|| {
             self.act(message, progress)?;
             self.tables.close();
@@ -176,14 +175,16 @@ impl Apply {
             return Ok(());
         };
         let fault = refusal.map(|refusal| Trouble::of(&refusal).fault(None)).or(fault);
-        let Some(open) = &self.open else { return Ok(()) };
-        let seen = seen(&self.seen);
+        let Some(open) = &self.transaction.open else {
+            return Ok(());
+        };
+        let seen = seen(&self.stream.seen);
         let (bytes, attempts) = whole.unwrap_or((0, u32::from(fault.is_some())));
         let why = Why {
             whole: whole.is_some(),
             bytes,
             attempts,
-            head: &head(open, &seen, self.provider_settled),
+            head: &head(open, &seen, self.stream.provider_settled),
         };
         self.ward
             .set_aside(&self.tables, (&message, told), fault, waits_for, &why)
@@ -198,7 +199,7 @@ impl Apply {
         place: Option<String>,
         progress: &mut dyn Progress,
     ) -> Result<(), Failure> {
-        let end = self.under_way;
+        let end = self.transaction.under_way;
         self.forget_open_transaction();
         // First its size, and which change it is that failed; an error at the commit stands with the last one.
         let (mut number, mut bytes, mut last, mut at) = (0u64, 0u64, 0u64, 0u64);
@@ -221,13 +222,13 @@ impl Apply {
         })?;
         let at = if at == 0 { last } else { at };
         let fault = trouble.fault(place);
-        self.number = 0;
+        self.attempt.number = 0;
         replay.each(&mut |message| {
-            self.number += 1;
+            self.attempt.number += 1;
             // What followed the failure has not been looked at yet.
-            if self.number > self.checked {
-                self.check.observe(message)?;
-                self.checked = self.number;
+            if self.attempt.number > self.attempt.checked {
+                self.stream.check.observe(message)?;
+                self.attempt.checked = self.attempt.number;
             }
             match message {
                 Message::Relation(relation) => self.tables.describe(relation),
@@ -236,23 +237,25 @@ impl Apply {
                     lane.origin.use_in_session();
                     exec::begin();
                     lane.origin.mark_changes();
-                    self.under_way = end;
-                    self.open = Some(opened(begin, lane));
+                    self.transaction.under_way = end;
+                    self.transaction.open = Some(opened(begin, lane));
                     self.meet_others()?;
                 }
-                Message::Commit(commit) if self.open.is_some() => {
+                Message::Commit(commit) if self.transaction.open.is_some() => {
                     replay.leave()?;
                     self.commit(commit, progress)?;
                 }
                 Message::Logical(logical) if logical.transactional && logical.prefix == RETRIED_MESSAGE => {
                     self.told(logical)?;
                 }
-                Message::Prior(prior) if self.open.is_some() => self.prior = Some(Kept::keep(prior)?),
-                message if self.open.is_some() && is_change(message) => {
-                    let told = self.prior.take();
+                Message::Prior(prior) if self.transaction.open.is_some() => {
+                    self.transaction.prior = Some(Kept::keep(prior)?)
+                }
+                message if self.transaction.open.is_some() && is_change(message) => {
+                    let told = self.transaction.prior.take();
                     crate::pg::bgworker::heed_signals(0);
-                    let fault = (self.number == at).then(|| fault.clone());
-                    if let Some(open) = &mut self.open {
+                    let fault = (self.attempt.number == at).then(|| fault.clone());
+                    if let Some(open) = &mut self.transaction.open {
                         open.met.clear();
                     }
                     self.put_aside(message, fault, None, told.as_ref(), Some((bytes, attempts)))?;
@@ -292,21 +295,6 @@ impl Apply {
     /// Whether another transaction failed for this reason a moment ago.
     pub(crate) fn knows(&mut self, trouble: &Trouble, table: Option<&(String, String)>) -> bool {
         self.ward.knows(trouble, table)
-    }
-}
-
-impl Trouble {
-    /// For `ha.exceptions`; `place`: where it was raised.
-    pub(crate) fn fault(&self, place: Option<String>) -> Fault {
-        let detail = match (&self.detail, place) {
-            (Some(detail), Some(place)) => Some(format!("{detail}; {place}")),
-            (detail, place) => detail.clone().or(place),
-        };
-        Fault {
-            sqlstate: self.sqlstate.clone(),
-            message: self.message.clone(),
-            detail,
-        }
     }
 }
 

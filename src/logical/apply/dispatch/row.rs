@@ -15,8 +15,10 @@ use crate::shmem::watermarks;
 impl Apply {
     pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), Failure> {
         self.count_passed();
-        let told = self.prior.take();
-        let Some(open) = &self.open else { return Ok(()) };
+        let told = self.transaction.prior.take();
+        let Some(open) = &self.transaction.open else {
+            return Ok(());
+        };
         if open.skip {
             return Ok(());
         }
@@ -32,7 +34,12 @@ impl Apply {
             self.meet_row(relation, change, told.is_some())?,
         );
         let (verdict, change) = (left.verdict, &dedup::rest(left, change));
-        let Some(open) = self.open.as_mut().filter(|_| verdict != Verdict::Skip) else {
+        let Some(open) = self
+            .transaction
+            .open
+            .as_mut()
+            .filter(|_| verdict != Verdict::Skip)
+        else {
             return Ok(());
         };
         open.changes += 1;
@@ -45,7 +52,7 @@ impl Apply {
         }
         // Also where this is the only way, and nothing was met.
         if passage.hides_count(operation) && !target.merges.is_empty() {
-            return Err(Failure::not_merged(&target.name, self.provider));
+            return Err(Failure::not_merged(&target.name, self.stream.provider));
         }
         if matches!(left.doubt, Some(Doubt::MayCountTwice)) {
             return Err(Failure::may_count_twice(&target.name));
@@ -55,23 +62,24 @@ impl Apply {
         }
         let prior = told.as_ref().and_then(Kept::prior);
         let witness = Witness::Stream {
-            seen: &self.seen,
-            forwarder: passage.forwarded.then_some(self.provider),
+            seen: &self.stream.seen,
+            forwarder: passage.forwarded.then_some(self.stream.provider),
             complete: &open.complete,
             // With changes in quarantine there, nothing tells what it has.
-            gaps: self.provider_settled < watermarks::told_gap(self.provider),
-            ahead: match watermarks::told_ahead(self.provider) {
+            gaps: self.stream.provider_settled < watermarks::told_gap(self.stream.provider),
+            ahead: match watermarks::told_ahead(self.stream.provider) {
                 PgTimestamp::BEGIN => false,
-                ahead => ahead > self.rivals.others_reached(),
+                ahead => ahead > self.stream.rivals.others_reached(),
             },
-            out_of_turn: self.retry.is_some() || open.detained,
-            settled: self.provider_settled,
-            resumes: self.resumes,
+            out_of_turn: self.stream.retry.is_some() || open.detained,
+            settled: self.stream.provider_settled,
+            resumes: self.stream.resumes,
             bygone: prior
                 .and_then(|prior| prior.after)
-                .filter(|death| self.rivals.began_after(death.version)),
+                .filter(|death| self.stream.rivals.began_after(death.version)),
         };
-        let mut judging = Judging::new(remote, verdict, target, witness, &mut self.origins).knowing(prior);
+        let mut judging =
+            Judging::new(remote, verdict, target, witness, &mut self.stream.origins).knowing(prior);
         let outcome = if tentative {
             // Nothing is asked for: the provider does not show what has not committed.
             judging.unseen = true;
@@ -83,7 +91,7 @@ impl Apply {
         let met = judging.into_met();
         if tentative && parked_rows::take_met() {
             return Err(Failure::NotBeforeCommit(format!(
-                "a row of table {} waits for a unique value, or has to",
+                "a row of table \"{}\" is parked or would have to be parked",
                 target.name
             )));
         }
@@ -92,7 +100,7 @@ impl Apply {
             Outcome::NeedRow => return Err(two_phase::not_shown(target)),
             Outcome::Refuse(_) | Outcome::Ask(_) if tentative => {
                 return Err(Failure::NotBeforeCommit(format!(
-                    "it has to be decided about a row of table {}",
+                    "a conflict on table \"{}\" cannot be resolved before commit",
                     target.name
                 )));
             }
@@ -107,7 +115,7 @@ impl Apply {
         if tentative && (!met.is_empty() || !as_it_came) {
             let what = met
                 .first()
-                .map_or("another row than was meant", |met| met.conflict.kind.as_str());
+                .map_or("unexpected local row", |met| met.conflict.kind.as_str());
             return Err(Failure::NotBeforeCommit(format!(
                 "{what} on table {}",
                 target.name
@@ -127,7 +135,7 @@ impl Apply {
     /// A change is left out that a copy of its table brings, or has brought. What is retried waits while the copy is
     /// due: it would be gone if that were given up.
     pub(super) fn leave_to_copy(&self, relation: u32) -> Result<(), Failure> {
-        if self.retry.is_none() || !self.tables.awaits_copy(relation) {
+        if self.stream.retry.is_none() || !self.tables.awaits_copy(relation) {
             return Ok(());
         }
         let table = self.tables.described(relation)?.1;

@@ -31,7 +31,7 @@ fn noted(target: &Target, version: Version) -> Result<Noted, EmptyError> {
 impl Apply {
     pub(super) fn truncate(&mut self, truncate: &Truncate<'_>) -> Result<(), Failure> {
         self.count_passed();
-        let Some(open) = self.open.as_ref().filter(|open| !open.skip) else {
+        let Some(open) = self.transaction.open.as_ref().filter(|open| !open.skip) else {
             return Ok(());
         };
         // Without the tables that are being copied, or were, with what followed this: these keep their rows, and the server would
@@ -178,14 +178,16 @@ impl Apply {
         relation: u32,
         mut stays: impl FnMut(&StandingRow<'_>, RowVersion) -> bool,
     ) -> Result<bool, Failure> {
-        let Some(open) = &self.open else { return Ok(false) };
+        let Some(open) = &self.transaction.open else {
+            return Ok(false);
+        };
         let (remote, origin_lsn, forwarded) = (open.version, open.origin_lsn, open.lane_number != 0);
         let (target, counters) = (self.tables.target(relation)?, self.tables.counters(relation));
         let mut any_stays = false;
         // More would only push each other out of the history.
         let mut room = 0..guc::max_conflicts();
         scan::each_row(target, |row| -> Result<(), Failure> {
-            let Some(version) = self.origins.version(row.stamp()) else {
+            let Some(version) = self.stream.origins.version(row.stamp()) else {
                 return Ok(());
             };
             if stays(row, version) {
@@ -196,8 +198,8 @@ impl Apply {
                 return Ok(());
             };
             if here.origin == remote.origin
-                || self.seen.covers(here)
-                || forwarded && here.origin == self.provider
+                || self.stream.seen.covers(here)
+                || forwarded && here.origin == self.stream.provider
             {
                 return Ok(());
             }

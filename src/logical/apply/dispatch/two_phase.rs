@@ -17,28 +17,29 @@ use crate::logical::apply::exec::target::{Key, Target};
 use crate::logical::apply::paths::Lane;
 use crate::logical::apply::two_phase::commit;
 use crate::logical::catalog::subscription_tables;
+use crate::pg::error::Report;
 use crate::pg::xact;
 use crate::pg::{bgworker, run_as};
 
 impl Apply {
     /// The node whose transactions come.
     pub(crate) fn provider(&self) -> NodeId {
-        self.provider
+        self.stream.provider
     }
 
     /// Whether a transaction that ends there was applied before a restart.
     pub(crate) fn is_behind(&self, begin: &Begin<'_>) -> bool {
-        begin.origin_lsn.0 <= self.lanes.own.progress
+        begin.origin_lsn.0 <= self.stream.lanes.own.progress
     }
 
     /// Whether this node has other subscriptions.
     pub(crate) fn has_others(&self) -> bool {
-        self.rivals.has_others()
+        self.stream.rivals.has_others()
     }
 
     /// Whether somebody wants this transaction passed over.
-    pub(crate) fn passes_over(&mut self, begin: &Begin<'_>) -> Result<bool, String> {
-        Ok(self.skip.judge(begin)? == Verdict::PassOver)
+    pub(crate) fn passes_over(&mut self, begin: &Begin<'_>) -> Result<bool, Report> {
+        Ok(self.stream.skip.judge(begin)? == Verdict::PassOver)
     }
 
     /// Begins a prepared transaction, which does not commit yet. `again`: it has been begun before and failed.
@@ -50,13 +51,13 @@ impl Apply {
     ) -> Result<(), Failure> {
         self.start_frame(again, look);
         if !again {
-            self.check.begin_prepared(begin)?;
+            self.stream.check.begin_prepared(begin)?;
         }
         let lane = self.learn(begin)?;
         lane.origin.use_in_session();
         exec::begin();
         lane.origin.mark_changes();
-        self.open = Some(Open {
+        self.transaction.open = Some(Open {
             tentative: true,
             ..opened(begin, lane)
         });
@@ -67,13 +68,15 @@ impl Apply {
     pub(crate) fn give_up(&mut self) {
         xact::abort();
         self.forget_open_transaction();
-        self.check.give_up();
+        self.stream.check.give_up();
     }
 
     /// Prepares it under this name; or says why the server cannot, with nothing done: triggers may have made temporary
     /// tables, or too many others are prepared, whose ends come behind this in the stream.
     pub(crate) fn prepare(&mut self, gid: &str, progress: &mut dyn Progress) -> Result<(), Failure> {
-        let Some(open) = &self.open else { return Ok(()) };
+        let Some(open) = &self.transaction.open else {
+            return Ok(());
+        };
         let stamp = open.lane.origin;
         let (end_lsn, origin_lsn, time) = (open.end_lsn, open.origin_lsn, open.version.timestamp.0);
         self.tables.close();
@@ -90,10 +93,10 @@ impl Apply {
                 _ => Failure::Raised(caught),
             }
         })?;
-        self.open = None;
+        self.transaction.open = None;
         let counts = core::mem::take(&mut self.counts);
-        self.prepared_counts.insert(gid.to_owned(), counts);
-        self.check.give_up();
+        self.stream.prepared_counts.insert(gid.to_owned(), counts);
+        self.stream.check.give_up();
         self.done(end_lsn, origin_lsn, progress);
         Ok(())
     }
@@ -128,12 +131,12 @@ impl Apply {
     ) -> Result<(), Failure> {
         let stamp = self.learn(begin)?.origin;
         stamp.use_in_session();
-        self.skip.begin_in_its_place()?;
+        self.stream.skip.begin_in_its_place()?;
         stamp.mark_changes();
         work()?;
         let local_end = exec::commit(stamp, begin.origin_lsn.0, begin.commit_ts.0);
         self.advance(begin.origin_lsn.0);
-        self.skip.done(&Passed::new(begin));
+        self.stream.skip.done(&Passed::new(begin));
         match local_end {
             Some(local_end) => progress.committed(begin.end_lsn.0, local_end),
             None => progress.received(begin.end_lsn.0),
@@ -153,13 +156,13 @@ impl Apply {
         stamp.use_in_session();
         let time = begin.commit_ts.0;
         commit::finish(stamp, begin.origin_lsn.0, time, gid, commits);
-        let counts = self.prepared_counts.remove(gid);
+        let counts = self.stream.prepared_counts.remove(gid);
         if commits {
             if let Some(mut counts) = counts {
-                counts.publish(self.place);
+                counts.publish(self.stream.place);
             }
-            self.place.transactions.fetch_add(1, Relaxed);
-            self.place.applied_commit.store(time, Relaxed);
+            self.stream.place.transactions.fetch_add(1, Relaxed);
+            self.stream.place.applied_commit.store(time, Relaxed);
         }
         self.done(begin.end_lsn.0, begin.origin_lsn.0, progress);
         Ok(())
@@ -167,7 +170,7 @@ impl Apply {
 
     /// Prepared transactions are the provider's own: what it prepared for others comes when it commits.
     fn advance(&mut self, origin_lsn: u64) {
-        let own = &mut self.lanes.own;
+        let own = &mut self.stream.lanes.own;
         own.progress = own.progress.max(origin_lsn);
     }
 
@@ -220,13 +223,13 @@ pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
     };
     if runs {
         return Err(Failure::NotBeforeCommit(format!(
-            "triggers or rules of table {} run for it",
+            "it fires triggers or rules of table \"{}\"",
             target.name
         )));
     }
     match target.key {
         Key::Full => Err(Failure::NotBeforeCommit(format!(
-            "rows of table {} have no key",
+            "table \"{}\" has no key",
             target.name
         ))),
         Key::Index { .. } | Key::None => Ok(()),
@@ -236,12 +239,12 @@ pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
 /// Why a transaction is not prepared of which a value has to be asked for.
 pub(super) fn not_shown(target: &Target) -> Failure {
     Failure::NotBeforeCommit(format!(
-        "the provider does not show a row of table {} yet, a value of which has to be asked for",
+        "a row of table \"{}\" must be fetched from the provider, where it is not visible yet",
         target.name
     ))
 }
 
 /// Why a transaction is not prepared that a copy is in the way of.
 pub(super) fn being_copied() -> Failure {
-    Failure::NotBeforeCommit("a table of it is being copied".to_owned())
+    Failure::NotBeforeCommit("one of its tables is being copied".to_owned())
 }

@@ -19,7 +19,7 @@ use pgrx::prelude::*;
 
 use super::{file as files, is_change};
 use crate::logical::apply::dispatch::{Apply, Progress};
-use crate::logical::apply::error::{Failure, Trouble};
+use crate::logical::apply::error::{Failure, Trouble, not_a_node, origin_not_created};
 use crate::logical::apply::exec::table::Look;
 use crate::logical::apply::exec::{self, error_context, unique_conflict};
 use crate::logical::apply::relation_map::Gate;
@@ -27,6 +27,7 @@ use crate::logical::apply::worker as apply_worker;
 use crate::logical::catalog::exceptions::{self as catalog, Fault, PendingChange};
 use crate::logical::catalog::messages::Settled;
 use crate::logical::catalog::{origins, subscription_tables, worker_config};
+use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::xact;
 use crate::pg::{bgworker, latch, run_as};
@@ -71,7 +72,7 @@ pub(crate) fn run(database: u32, transaction_id: i64) {
         exec::commit_here();
     });
     if let Err(caught) = alone {
-        log!("pg_ha cannot retry exceptions: {}", caught.describe());
+        Report::from(caught).log_as("pg_ha could not retry quarantined transactions");
         bgworker::exit(0);
     }
     bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
@@ -79,12 +80,12 @@ pub(crate) fn run(database: u32, transaction_id: i64) {
     bgworker::set(c"synchronous_commit", c"on");
     let wanted = (transaction_id != 0).then_some(transaction_id);
     if let Err(error) = retry(wanted) {
-        log!("pg_ha cannot retry exceptions: {error}");
+        error.log_as("pg_ha could not retry quarantined transactions");
     }
     bgworker::exit(0);
 }
 
-fn retry(wanted: Option<i64>) -> Result<(), String> {
+fn retry(wanted: Option<i64>) -> Result<(), Report> {
     let mut known = HashMap::new();
     let mut attempted = HashSet::new();
     loop {
@@ -115,7 +116,7 @@ enum Tried {
 }
 
 /// Retries one transaction, and writes down what became of it.
-fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
+fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, Report> {
     let Some(pending) = bgworker::read(|| catalog::find(id))? else {
         return Ok(Tried::Other);
     };
@@ -128,7 +129,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
             None => {
                 let fault = Fault {
                     sqlstate: "42704".to_owned(),
-                    message: format!("subscription \"{}\" is not there any more", pending.subscription),
+                    message: format!("subscription \"{}\" no longer exists", pending.subscription),
                     detail: None,
                 };
                 return bgworker::read(|| catalog::set_failed(id, None, &fault)).map(|()| Tried::Other);
@@ -171,15 +172,14 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, String> {
 }
 
 impl Known {
-    fn find(subscription_id: i32) -> Result<Option<Known>, String> {
+    fn find(subscription_id: i32) -> Result<Option<Known>, Report> {
         let found = bgworker::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
         let (Some(subscription), Some(place)) = (found, subscription::find(subscription_id)) else {
             return Ok(None);
         };
-        let local = shmem::local_node().ok_or_else(|| "this server is no node".to_owned())?;
-        let here = local.origin().map_err(|error| error.to_string())?;
-        let provider =
-            NodeId::new(subscription.provider_node.cast_unsigned()).map_err(|error| error.to_string())?;
+        let local = shmem::local_node().ok_or_else(not_a_node)?;
+        let here = local.origin()?;
+        let provider = NodeId::new(subscription.provider_node.cast_unsigned())?;
         let since = PgTimestamp(subscription.created_at);
         let seen = SeenVersions::new(since);
         let apply = Apply::new(place, &subscription, here, provider, Origin(0), 0, seen);
@@ -196,7 +196,7 @@ impl Known {
     }
 
     /// Learns what waits, also of other subscriptions that bring the same origins, if this transaction is not known to.
-    fn learn(&mut self, id: i64, subscription_id: i32) -> Result<(), String> {
+    fn learn(&mut self, id: i64, subscription_id: i32) -> Result<(), Report> {
         if self.changes.contains_key(&id) {
             return Ok(());
         }
@@ -263,9 +263,10 @@ impl Known {
     fn replay(&mut self, pending: &catalog::Pending, at: &mut Option<i32>) -> Result<bool, Failure> {
         let mut head = Decoder::new(&pending.head);
         let Some(Message::Begin(begin)) = head.next()? else {
-            return Err(Failure::Quarantine(
-                "a transaction without a beginning".to_owned(),
-            ));
+            return Err(Failure::Bookkeeping(Report::new(
+                PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
+                "quarantined transaction has no BEGIN message",
+            )));
         };
         let settled = match head.next()? {
             Some(Message::Logical(logical)) => serde_json::from_slice::<Settled>(logical.content).ok(),
@@ -335,13 +336,13 @@ impl Known {
             path,
         };
         bgworker::read(|| origins::ensure_way(&way))
-            .map_err(Failure::Quarantine)?
-            .ok_or_else(|| Failure::Quarantine("the replication origin could not be made".to_owned()))
+            .map_err(Failure::Bookkeeping)?
+            .ok_or_else(|| Failure::Bookkeeping(origin_not_created()))
     }
 }
 
 /// Tables that are to be copied, or were: what came before their copies is in them.
-fn gates(subscription_id: i32) -> Result<HashMap<(String, String), Gate>, String> {
+fn gates(subscription_id: i32) -> Result<HashMap<(String, String), Gate>, Report> {
     let tables = bgworker::read(|| subscription_tables::copied_until(subscription_id))?;
     Ok(tables
         .into_iter()
