@@ -1,11 +1,12 @@
 //! The receiver: one per enabled subscription, started by the supervisor.
 //!
-//! It connects to the provider, starts the stream where this node's progress of the provider's origin ends, starts an
-//! applier and feeds it through a queue in dynamic shared memory, and reports to the provider how far the applier is.
-//! When the queue is full it stops reading (the provider then waits too) but goes on reporting, so that a slow applier
-//! is not taken for a dead subscriber. It blocks on its latch and its socket only; connecting waits for the network,
-//! interruptibly. It ends when it is told to, when the provider ends the stream, or when its applier is gone; the
-//! supervisor starts a new one. Nothing of it survives a crash and nothing needs to: progress is kept with the data.
+//! It connects to the provider, starts the stream at this node's progress of the provider's origin, and starts an
+//! applier, which it feeds through a queue in dynamic shared memory. It reports the applier's progress to the provider.
+//! While the queue is full it stops reading but keeps reporting, so that a slow applier does not look like a dead
+//! subscriber. It blocks only on its latch and its socket, and interruptibly while connecting.
+//!
+//! It exits on request, when the stream ends or when its applier exits; the supervisor starts a new one. It has no
+//! durable state, because progress is stored with the data.
 
 mod error;
 mod provider;
@@ -34,24 +35,24 @@ use crate::pg::{self, bgworker, fatal_error};
 use crate::shmem::{self, Status, layout};
 use error::Ended;
 
-/// Time between two reports while messages keep coming: an answer to each would cost both sides more than it tells.
+/// Time between reports while messages keep arriving. Answering each one would be too expensive for both sides.
 const BUSY_REPORT: Duration = Duration::from_millis(50);
 
-/// While messages keep coming, every so many of them there is a look around.
+/// While messages keep arriving, the clock and shared state are checked once per this many.
 const LOOK: u32 = 32;
 
-/// How long to let messages gather while the applier has more than enough: to be woken for each would cost more than to
-/// pass it on.
+/// How long to let messages accumulate while the applier has a backlog. A wake-up per message would cost more than
+/// forwarding it.
 const NAP: Duration = Duration::from_millis(1);
 
 /// How long an applier may take to start.
 const APPLIER_START: Duration = Duration::from_secs(10);
 
-/// Head of a message to the applier: its kind, and where the provider's WAL was.
+/// The size of a queue message's header: its kind, and the provider's WAL positions and send time.
 pub(crate) const HEADER: usize = 25;
 pub(crate) const KIND_DATA: u8 = b'd';
 pub(crate) const KIND_POSITION: u8 = b'p';
-/// A position, and the provider waits to hear that it is durable here (when it shuts down, for one).
+/// A position for which the provider has requested a reply, for example at shutdown.
 pub(crate) const KIND_ASKED: u8 = b'a';
 
 pub(crate) fn run(index: usize) {
@@ -88,7 +89,7 @@ pub(crate) fn run(index: usize) {
     if let Some(status) = ended.status(place) {
         let (said, report) = (said.flatten(), ended.into_report());
         let text = said.clone().unwrap_or_else(|| report.to_string());
-        // Whoever sees the status finds its reason.
+        // Set the error first, so that a reader of the status finds it.
         let other = place.set_error(&text);
         if place.set_status(status) || other {
             let context = format!("pg_ha subscription \"{name}\" is {}", status.as_str());
@@ -103,7 +104,7 @@ pub(crate) fn run(index: usize) {
     bgworker::exit(0);
 }
 
-/// Why the applier ended, if it has said so. It lets go of the queue before it does, so wait for its exit.
+/// The applier's error, if any. The applier detaches from the queue before it reports, so wait for its exit.
 fn appliers_error(place: &layout::Subscription) -> Option<String> {
     let since = Instant::now();
     while place.applier_pid.load(Acquire) != 0 && since.elapsed() < APPLIER_START {
@@ -128,7 +129,7 @@ fn record(name: &str, severity: Severity, status: &str, text: &str) {
     );
 }
 
-/// Streams until that ends; returns the subscription's name and why.
+/// Runs the stream. Returns the subscription's name and the reason why the stream ended.
 fn serve(index: usize, place: &'static layout::Subscription) -> (String, Ended) {
     let id = place.id.load(Acquire);
     let shown = place.text.read(|text| text.name.as_str().to_owned());
@@ -145,7 +146,7 @@ fn serve(index: usize, place: &'static layout::Subscription) -> (String, Ended) 
     (subscription.name, ended)
 }
 
-/// Reads the subscription and sees that its origin exists.
+/// Reads the subscription and creates its replication origin if necessary.
 fn prepare(id: i32) -> Result<(PlannedSubscription, Origin), Report> {
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
@@ -156,7 +157,7 @@ fn prepare(id: i32) -> Result<(PlannedSubscription, Origin), Report> {
     Ok((subscription, origin))
 }
 
-/// There is no good end of a stream.
+/// A stream never ends successfully.
 enum Never {}
 
 fn stream(
@@ -191,7 +192,7 @@ fn stream(
     layout::Subscription::raise(&place.applied_lsn, start);
     bgworker::start_applier(index, number).ok_or(Ended::NoWorker)?;
     place.set_action("streaming");
-    // After a change that could not be applied it is for the applier to say that it could now.
+    // After an apply error, only the applier can clear the failed status.
     if place.failed_in_applier.load(Acquire) == 0 && place.set_status(Status::Replicating) {
         place.clear_error();
         log!(
@@ -209,7 +210,7 @@ fn stream(
     pump(place, subscription, &mut connection, &mut queue)
 }
 
-/// The provider does not start the stream: is it for want of the slot?
+/// Checks whether the provider refused to stream because the slot is missing or invalidated.
 fn why_refused(
     connection: &mut Connection,
     subscription: &PlannedSubscription,
@@ -259,8 +260,8 @@ fn pump(
         if !place.is_wanted() {
             bgworker::exit(0);
         }
-        // Messages since the last look around. The first one goes to the applier at once; those that come right behind it
-        // go together, and not each of them is worth a look at the clock and at what both processes write.
+        // Messages since the last check. The first one is flushed to the applier at once. Those right behind it are
+        // batched, which saves reads of the clock and of memory that both processes write.
         let mut since_look = 0;
         let mut heard = None;
         loop {
@@ -330,7 +331,7 @@ fn pump(
             Verdict::Gone(seconds) => return Err(Ended::Silent(seconds)),
         };
         match heard {
-            // If nothing comes meanwhile, the next turn waits for the socket.
+            // If nothing arrives meanwhile, the next iteration waits on the socket.
             Some((position, _)) if supply.is_ample(place.applied_lsn.load(Acquire), position) => {
                 pg::latch::wait(until.min(NAP));
             }
@@ -339,19 +340,19 @@ fn pump(
     }
 }
 
-/// How much the applier has in front of it, roughly.
+/// An estimate of the applier's backlog.
 #[derive(Default)]
 struct Supply {
-    /// A position that was passed on, and so many messages after it.
+    /// A position that was queued; `messages` counts the messages after it.
     mark: u64,
     messages: u32,
 }
 
 impl Supply {
-    /// More than it applies in [`NAP`].
+    /// More messages than the applier handles in [`BATCH_DELAY`].
     const AMPLE: u32 = 512;
 
-    /// `applied`: how far it is; `passed`: up to where it has been given everything.
+    /// `applied`: the applier's position; `queued`: the last position in the queue.
     fn is_ample(&mut self, applied: u64, passed: u64) -> bool {
         if applied >= self.mark {
             self.mark = passed;
@@ -361,7 +362,7 @@ impl Supply {
     }
 }
 
-/// The way from the provider to the applier.
+/// The receiver's end of the queue, with the state that it maintains while the queue is full.
 struct Feed<'f> {
     place: &'static layout::Subscription,
     queue: &'f mut Sender,
@@ -375,8 +376,8 @@ impl Feed<'_> {
     /// After an attempt to send: waits until the queue has taken it.
     fn pass_on(&mut self, mut sent: Sent) -> Result<(), Ended> {
         while sent == Sent::Full {
-            // Nothing is received before the queue has taken this; an applier that waits for a lock must not look like a
-            // dead subscriber meanwhile, nor we take the provider, which we do not hear, for one.
+            // Nothing is received meanwhile. Keep reporting, so that an applier that waits for a lock does not look
+            // like a dead subscriber, and do not count this time as silence of the provider.
             let until = self.reporter.report(self.place, false).map_err(self.lost)?;
             pg::latch::wait(until.min(Duration::from_secs(1)));
             bgworker::heed_signals(0);
@@ -395,7 +396,7 @@ impl Feed<'_> {
         }
     }
 
-    /// How far the provider is, and what has come of it.
+    /// Publishes the provider's WAL end and the received position.
     fn heard(&self, position: u64, wal_end: u64) {
         layout::Subscription::raise(&self.place.provider_lsn, wal_end);
         layout::Subscription::raise(&self.place.received_lsn, position);
@@ -423,21 +424,21 @@ impl ApplierWatch {
     }
 }
 
-/// A provider that stops asks again and again how far we are, and does not end before we have everything. That would be
-/// for ever while the applier waits for something else; what it has not applied is sent again.
+/// Detects a provider that is shutting down. It requests replies continuously and does not exit until everything is
+/// confirmed, which may be never while the applier waits. Disconnecting is safe: unapplied changes are sent again.
 #[derive(Default)]
 struct Urgency {
-    /// When it began to ask without a pause, when it asked last, and how far the applier was at the beginning.
+    /// The times of the first and the latest request in this burst, and the applied position at its start.
     asked: Option<(Instant, Instant, u64)>,
 }
 
 impl Urgency {
-    /// A provider that runs does not ask twice in this time.
+    /// A running provider does not request two replies within this time.
     const PAUSE: Duration = Duration::from_millis(500);
-    /// How long nothing may be applied while it asks.
+    /// How long the applier may make no progress during a burst.
     const PATIENCE: Duration = Duration::from_secs(3);
 
-    /// The provider asks; `applied`: how far the applier is.
+    /// Records a request for a reply. Returns true if the receiver should disconnect.
     fn is_hopeless(&mut self, applied: u64) -> bool {
         let now = Instant::now();
         let since = match self.asked {
@@ -449,29 +450,29 @@ impl Urgency {
     }
 }
 
-/// How long the provider has said nothing.
+/// Tracks the time since the provider's last message.
 struct Silence {
-    /// When it was known last that it had just said something.
+    /// When a message was last known to have just arrived.
     heard: Instant,
-    /// It has said something since; when exactly does not matter while more is at hand.
+    /// A message has arrived since. The clock is not read while more are available.
     spoke: bool,
     asked: bool,
-    /// Others could have taken its place: when it was looked for them last.
+    /// When the other members were last checked for a new primary; None if there are none.
     doubted: Option<Instant>,
 }
 
 enum Verdict {
     Alive,
-    /// It does not answer, and one of several: another may be primary by now.
+    /// The provider does not answer, and another member may be primary by now.
     Doubt,
-    /// Half of the time is over: it should say that it is there.
+    /// Half of the timeout has passed: request a reply.
     Ask,
-    /// It has not said anything for so many seconds.
+    /// The provider has been silent for this many seconds.
     Gone(u64),
 }
 
 impl Silence {
-    /// How long a member of a group of several may be silent before it is asked, and then not answer before others are.
+    /// If the provider has other members: the silence before a ping, and the further wait before they are checked.
     const SHORT: Duration = Duration::from_secs(2);
 
     fn new(one_of_several: bool) -> Silence {
@@ -515,12 +516,12 @@ impl Silence {
     }
 }
 
-/// What the provider has been told.
+/// Sends status updates to the provider.
 struct Reporter {
     sender: StatusSender,
     told: (u64, u64, u64),
     at: Instant,
-    /// When there was a look for news last.
+    /// When the positions were last checked.
     looked: Instant,
 }
 
@@ -534,19 +535,19 @@ impl Reporter {
         }
     }
 
-    /// Whether the provider has not heard of us for a while, although messages keep coming.
+    /// Whether a report is due although messages keep arriving.
     fn is_due(&self) -> bool {
         self.looked.elapsed() >= BUSY_REPORT
     }
 
-    /// Reports, and wants a sign of life back.
+    /// Reports and requests a reply.
     fn ask(&mut self, place: &layout::Subscription) -> Result<Duration, StreamError> {
         self.send(place, true)?;
         Ok(pg::status_interval())
     }
 
-    /// Reports if there is news of what is done here, if the provider asked or if it is time
-    /// (wal_receiver_status_interval); returns how long until the next time.
+    /// Reports if the positions have advanced, if the provider asked, or after `wal_receiver_status_interval`. Returns
+    /// the time until the next periodic report.
     fn report(&mut self, place: &layout::Subscription, now: bool) -> Result<Duration, StreamError> {
         self.looked = Instant::now();
         let (received, flushed, applied) = self.news(place);

@@ -1,7 +1,7 @@
-//! `apply_delay`: a transaction waits until so long after its commit.
+//! `apply_delay`: holds a transaction back until a fixed time after its commit.
 //!
-//! The wait comes before anything of the transaction is applied, in the applier's own loop, which goes on doing
-//! everything else meanwhile. What comes behind it waits in the queue, and then on the provider.
+//! The applier waits in its main loop before it starts the transaction, and keeps doing its other work. Later
+//! transactions wait in the queue, and then on the provider.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use pg_ha_replication::protocol::codec::{CommitPrepared, Decoder, Message, Strea
 use crate::pg;
 use crate::shmem::layout;
 
-/// A wait that is worth telling.
+/// The shortest wait that the subscription's status shows.
 const TOLD: Duration = Duration::from_millis(100);
 
 /// The delay of one subscription.
@@ -29,8 +29,8 @@ impl Delay {
         }
     }
 
-    /// When the transaction that begins in this frame may be applied (TimestampTz); None if at once. By the provider's
-    /// clock at its commit and this server's now. What cannot be read is for others to complain of.
+    /// When the transaction that begins in this frame may be applied (TimestampTz); None if at once. The provider's
+    /// commit timestamp is compared with the local clock. The dispatcher reports undecodable frames.
     pub(super) fn due(&self, frame: &[u8]) -> Option<i64> {
         if self.delay.is_zero() {
             return None;
@@ -40,7 +40,7 @@ impl Delay {
         }
         let mut decoder = Decoder::new(frame);
         while let Ok(Some(message)) = decoder.next() {
-            // What is only prepared does not wait: it shows when it commits.
+            // A PREPARE is not delayed, because its changes become visible only at commit.
             if let Message::Begin(begin)
             | Message::StreamCommit(StreamCommit { begin, .. })
             | Message::CommitPrepared(CommitPrepared { begin, .. }) = message
@@ -52,7 +52,7 @@ impl Delay {
         None
     }
 
-    /// How long to wait until then, and says so; None once it is time.
+    /// The remaining wait, or None if it is over. Shows a long wait in the subscription's status.
     pub(super) fn left(&mut self, due: i64) -> Option<Duration> {
         let left = u64::try_from(due.saturating_sub(pg::now()))
             .ok()

@@ -1,4 +1,4 @@
-//! From messages to transactions: what each message does, and the judgement of each row.
+//! The dispatcher: turns the messages of a change stream into local transactions.
 
 mod dedup;
 mod quarantine;
@@ -47,13 +47,13 @@ use dedup::row_change;
 use state::{AttemptState, Open, StreamState, TransactionState};
 use two_phase::opened;
 
-/// Who wants to know how far the stream is.
+/// Receives the stream's progress from the dispatcher.
 pub(crate) trait Progress {
     /// A remote transaction ending at `remote_end` is the local one whose commit record ends at `local_end`.
     fn committed(&mut self, remote_end: u64, local_end: u64);
-    /// Everything before this position of the provider has been dealt with, and nothing was committed for it.
+    /// Everything before this provider LSN is processed, without a local commit.
     fn received(&mut self, position: u64);
-    /// Somebody waits for the provider to hear of what is done up to here.
+    /// The provider is waiting for feedback up to this point.
     fn asked(&mut self);
     /// Whether the provider's commits wait for this subscription.
     fn synchronous(&mut self, synchronous: bool);
@@ -134,7 +134,7 @@ impl Apply {
         self.transaction.open.is_some()
     }
 
-    /// What the provider had applied of others, and up to when it had everything, if that changed since the last call.
+    /// The provider's version vector and applied watermark, if they changed since the last call.
     pub(super) fn take_changed_seen(&mut self) -> Option<(&SeenVersions, PgTimestamp)> {
         core::mem::take(&mut self.stream.seen_changed)
             .then_some((&self.stream.seen, self.stream.provider_settled))
@@ -165,7 +165,7 @@ impl Apply {
         self.tables.forget_open();
     }
 
-    /// Applies one frame. `again`: it has been begun before and failed.
+    /// Applies one frame. `again`: an earlier attempt at it failed.
     pub(super) fn frame(
         &mut self,
         frame: &[u8],
@@ -181,8 +181,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Messages of a frame, or of a transaction from the spool, follow. `again`: the same as before; `look`: how inserts
-    /// go about it.
+    /// Starts an attempt at a frame or a spooled transaction. `again`: an earlier attempt at it failed.
     pub(super) fn start_frame(&mut self, again: bool, look: Look) {
         self.attempt.number = 0;
         self.attempt.look = look;
@@ -194,7 +193,7 @@ impl Apply {
     /// Applies one message.
     pub(crate) fn next(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
         self.attempt.number += 1;
-        // What came before an error has been checked in an earlier attempt.
+        // An earlier attempt has already checked the messages before its error.
         if self.attempt.number > self.attempt.checked {
             self.stream.check.observe(message)?;
             self.attempt.checked = self.attempt.number;
@@ -258,7 +257,7 @@ impl Apply {
                 }
             }
             Message::Prior(prior) => self.transaction.prior = Some(Kept::keep(prior)?),
-            // They do not pass the check.
+            // The stream check rejects these.
             Message::StreamStart(_)
             | Message::StreamCommit(_)
             | Message::StreamAbort(_)
@@ -270,7 +269,7 @@ impl Apply {
         Ok(())
     }
 
-    /// A message that belongs to no transaction.
+    /// Handles a non-transactional logical message.
     fn told_at_once(&mut self, logical: &Logical<'_>, progress: &mut dyn Progress) {
         if self.transaction.open.is_none() {
             progress.received(logical.lsn.0);
@@ -280,7 +279,7 @@ impl Apply {
             messages::MESSAGE if self.transaction.open.is_none() => self.settles(logical.content),
             messages::MESSAGE => {}
             handshake::MEMBERS_MESSAGE if self.transaction.open.is_none() => {
-                // Whoever connects next asks for them anyway.
+                // A failure is harmless: the next connection fetches the members anyway.
                 if let Err(error) = bgworker::read(|| handshake::take_members(logical.content)) {
                     error.log_as("pg_ha could not record the members of the provider's group");
                 }
@@ -289,7 +288,7 @@ impl Apply {
                 let time = str::from_utf8(logical.content)
                     .ok()
                     .and_then(|time| time.parse().ok());
-                // One that cannot be read is of a version that says it otherwise: nothing is certain then.
+                // An unparsable time comes from another version of pg_ha; assume the worst.
                 let time = PgTimestamp(time.unwrap_or(i64::MAX));
                 match prefix {
                     messages::GAP_MESSAGE => watermarks::tell_gap(self.stream.provider, time),
@@ -300,14 +299,14 @@ impl Apply {
         }
     }
 
-    /// The provider told how far everything is. A message that cannot be read is of a version that says it otherwise.
+    /// Handles the provider's watermark message. An unparsable one comes from another version and is ignored.
     fn settles(&mut self, content: &[u8]) {
         let Ok(message) = serde_json::from_slice::<Settled>(content) else {
             return;
         };
         watermarks::tell_floor(self.stream.provider, PgTimestamp(message.floor));
         watermarks::tell_settled(self.stream.provider, PgTimestamp(message.settled));
-        // A provider that has just started says less than what was true before, and still is.
+        // A provider that has just started reports a lower watermark, but the earlier one still holds.
         let newer = PgTimestamp(message.settled) > self.stream.provider_settled;
         self.stream.provider_settled = self.stream.provider_settled.max(PgTimestamp(message.settled));
         for (node, time) in message.applied {
@@ -315,7 +314,7 @@ impl Apply {
                 continue;
             };
             if let Some(time) = time {
-                // What the provider's transactions tell of it may have been lost with an earlier stream.
+                // The same information in the provider's transactions may have been lost with an earlier stream.
                 self.stream.seen.advance(node, PgTimestamp(time));
                 self.stream.seen_changed = true;
                 seen_history::told(
@@ -325,22 +324,23 @@ impl Apply {
                     PgTimestamp(time),
                 );
             }
-            // Of the others only what this provider forwards counts, and nobody else brings.
+            // This counts only for origins that this provider forwards and no other subscription delivers.
             if self.stream.rivals.only_forwarded(node) {
                 watermarks::reach(node, PgTimestamp(time.unwrap_or(1)));
             }
         }
-        // From here on the provider may say no more that it knows of deletes up to then: the next applier must not apply what
-        // follows without this, or take it for changes of who did not know them; or refuse it, where they were forgotten.
+        // From now on the provider may omit tombstones up to the watermark, so the next applier needs it too. Without
+        // it, that applier would assume that the writers did not know those deletes, or would reject their changes if
+        // the tombstones were force-pruned.
         if newer && (tombstone_hints::any_death() || watermarks::forgotten() > PgTimestamp::BEGIN) {
             let (id, settled) = (self.stream.subscription_id, self.stream.provider_settled);
-            // Where it fails it is tried again as soon as there is nothing to do.
+            // After a failure it is saved again when the applier is idle.
             self.stream.seen_changed |=
                 bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), settled)).is_err();
         }
     }
 
-    /// A message of the transaction that is being applied.
+    /// Handles a transactional logical message.
     fn told(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
         if self.transaction.open.as_ref().is_none_or(|open| open.skip) {
             return Ok(());
@@ -400,20 +400,20 @@ impl Apply {
         };
         let id = self.stream.subscription_id;
         let end = self.transaction.open.as_ref().map(|open| open.end_lsn);
-        // It may have been copied by hand since, while this message was on its way.
+        // The user may have copied the table while this message was in transit.
         let asked = bgworker::with_latest_snapshot(|| {
             subscription_tables::ask(id, &table, ExistingRows::Refuse, end)
         })?;
         if !asked {
             return Ok(());
         }
-        // What follows of the table in this very transaction is the copy's as well.
+        // The copy also covers the table's later changes in this transaction.
         self.tables.close_gate(table.schema, table.name);
         self.transaction.asked_to_copy = true;
         Ok(())
     }
 
-    /// A table was copied on the provider: those changes of its origin that came with the copy are not forwarded.
+    /// Reports that the provider copied a table. The rows of that copy are not forwarded.
     fn told_of_copy(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
         let message: CopiedMessage = serde_json::from_slice(logical.content).map_err(Failure::Message)?;
         if message
@@ -426,7 +426,7 @@ impl Apply {
         Ok(())
     }
 
-    /// What a transaction says of its way and of what its writer had seen. Between two transactions.
+    /// Finds a transaction's replication path and advances the version vector. Call between transactions.
     fn learn(&mut self, begin: &Begin<'_>) -> Result<Lane, Failure> {
         self.stream.rivals.attend().map_err(Failure::Bookkeeping)?;
         if let Some(lane) = self.stream.retry {
@@ -461,7 +461,7 @@ impl Apply {
         let passed = (verdict == Verdict::PassOver).then(|| Passed::new(begin));
         let skip = applied || passed.is_some();
         if !skip {
-            // What is looked at from here on has been met: local commits that it could meet are past it.
+            // Later local commits must be newer than this transaction, which they may conflict with.
             clock::raise(begin.commit_ts.0);
             lane.origin.use_in_session();
             exec::begin();
@@ -485,7 +485,7 @@ impl Apply {
     fn commit(&mut self, commit: &Commit, progress: &mut dyn Progress) -> Result<(), Failure> {
         layout::Subscription::raise(&self.stream.place.provider_lsn, commit.wal_end.0);
         self.tables.close();
-        // While this can fail the transaction is there to be told of.
+        // The transaction stays open while this can fail, so that the error can name it.
         match &self.transaction.open {
             Some(open) if open.passed.is_some() => {
                 open.lane.origin.use_in_session();
@@ -508,7 +508,7 @@ impl Apply {
         let own = open.lane_number == 0;
         let stamp = open.lane.origin;
         let position = match self.stream.retry {
-            // Positions of a way grow, also for those to whom it is forwarded.
+            // The LSNs of a path must increase, also for the nodes to which it is forwarded.
             Some(_) => open.origin_lsn.max(stamp.progress() + 1),
             None => open.origin_lsn,
         };
@@ -517,8 +517,9 @@ impl Apply {
         if local_end.is_none()
             && (!own || open.arrival.is_some() || open.changes > 0 && self.stream.retry.is_none())
         {
-            // What others have applied of it is before this record in the WAL: once the record is safe, so is that. And what was
-            // judged and changed nothing must not come again: the provider has told more by then than its writer knew.
+            // Changes that other paths applied precede this record in the WAL, so they are durable once it is. And
+            // changes that lost their conflicts must not be sent again: by then the provider has reported more than
+            // their writer knew.
             local_end = Some(stamp.record(open.origin_lsn));
         }
         self.ward.publish();
@@ -533,7 +534,7 @@ impl Apply {
         if own {
             watermarks::reach(open.version.origin, open.version.timestamp);
         } else {
-            // The provider had it when it wrote what follows.
+            // The provider had applied it before it wrote its later transactions.
             self.stream
                 .seen
                 .advance(open.version.origin, open.version.timestamp);
@@ -556,13 +557,14 @@ impl Apply {
             .store(open.version.timestamp.0, Relaxed);
         match local_end {
             Some(local_end) if own => progress.committed(open.end_lsn, local_end),
-            // The stream starts where the provider's own progress is, which this has not moved: it is written down later.
+            // The stream restarts at the progress of the provider's own origin, which has not moved. It is recorded
+            // later.
             _ => progress.received(open.end_lsn),
         }
         Ok(())
     }
 
-    /// Where the open transaction may come again by another way: notes what was applied of it.
+    /// Records the applied changes of the open transaction if another path may deliver it again.
     fn note_applied(&self) -> Result<(), Failure> {
         if let Some(open) = &self.transaction.open
             && let Some(arrival) = &open.arrival
@@ -574,25 +576,25 @@ impl Apply {
         Ok(())
     }
 
-    /// See [`Rivals::attend`].
+    /// See [`OverlappingSubscriptions::refresh`].
     pub(super) fn attend_ways(&mut self) -> Result<(), Report> {
         self.stream.rivals.attend()
     }
 
-    /// See [`Rivals::claim`].
+    /// See [`OverlappingSubscriptions::lock_origin`].
     pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, Report> {
         self.stream.rivals.claim(frame)
     }
 
-    /// Gives the claim back unless a transaction is open: also after a frame that left none behind, such as a PREPARE, or
-    /// others of that origin would wait for whatever comes next.
+    /// Releases the origin lock unless a transaction is open. That includes a frame such as PREPARE: otherwise other
+    /// appliers of that origin would wait for this stream's next transaction.
     pub(super) fn release_claim(&mut self) {
         if self.transaction.open.is_none() {
             self.stream.rivals.release();
         }
     }
 
-    /// See [`Rivals::forget`].
+    /// See [`OverlappingSubscriptions::prune_digests`].
     pub(super) fn forget_noted(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
         self.stream.rivals.forget(oldest)
     }

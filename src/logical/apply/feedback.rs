@@ -1,4 +1,4 @@
-//! How far everything is: what the receiver reports to the provider, and `ha.status_subscriptions` shows.
+//! Feedback positions: the applied and flushed LSNs that the receiver reports and `ha.status_subscriptions` shows.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use crate::pg::{self, bgworker, latch, server};
 use crate::shmem::holdback::{self, Released};
 use crate::shmem::{self, Status, layout};
 
-/// How long commits may stay undurable before this process looks for their flush (the WAL writer's own delay).
+/// Time between checks whether commits have been flushed (the WAL writer's own delay).
 const FLUSH_LOOK: Duration = Duration::from_millis(200);
 
-/// The same while the provider's commits wait for this server: several share a flush when they come thick.
+/// The same for a synchronous subscription. Frequent commits share a flush.
 const SYNCHRONOUS_LOOK: Duration = Duration::from_millis(2);
 
-/// How long news wait for more before the receiver is signalled. Its report wakes the walsender too, and right after a commit
-/// both would be in the way of whoever reads the row.
+/// The delay before the receiver is woken, to batch reports. A report also wakes the walsender, and right after a
+/// commit both would compete for the CPU with a session that reads the row.
 const WAKE_PAUSE: Duration = Duration::from_millis(5);
 
 /// Longest idle wait.
@@ -34,20 +34,20 @@ pub(super) struct Positions {
     place: &'static layout::Subscription,
     origin: Origin,
     changed: bool,
-    /// Since when the receiver has news to hear of.
+    /// Since when there is progress that the receiver has not been woken for.
     untold: Option<Instant>,
-    /// When a position at which nothing was committed was recorded last.
+    /// When a position without a local commit was last recorded.
     recorded: Instant,
-    /// Somebody waits for the provider to hear of what is done up to now.
+    /// The provider is waiting for feedback on everything so far.
     asked: bool,
-    /// The same, until what was asked about is durable.
+    /// The same, until the requested position is durable.
     awaited: bool,
     /// The provider's commits wait for this subscription.
     synchronous: bool,
 }
 
-/// Up to where this server's WAL is durable here and with whoever may be promoted in its place: what is reported as flushed
-/// does not come again.
+/// The LSN up to which local WAL is durable here and on the standbys that may be promoted. The provider does not
+/// resend what is reported as flushed.
 fn durable() -> Lsn {
     let here = Lsn(pg::flushed_wal());
     match shmem::area().map(holdback::released) {
@@ -58,7 +58,7 @@ fn durable() -> Lsn {
 
 impl Positions {
     pub(super) fn new(place: &'static layout::Subscription, origin: Origin, start: u64) -> Positions {
-        // The provider tells each session anew.
+        // The provider announces this in each session.
         place.synchronous.store(0, Release);
         Positions {
             tracker: FlushTracker::resumed(Lsn(start), Lsn(pg::flushed_wal())),
@@ -77,12 +77,12 @@ impl Positions {
         self.place
     }
 
-    /// Everything of the provider before it has been dealt with.
+    /// The provider LSN up to which everything is processed.
     pub(super) fn applied(&self) -> u64 {
         self.tracker.applied().0
     }
 
-    /// How often to publish while there is always something to do.
+    /// How often to publish while the applier is busy.
     pub(super) fn look(&self) -> Duration {
         if self.synchronous {
             SYNCHRONOUS_LOOK
@@ -111,7 +111,7 @@ impl Positions {
         self.asked = true;
     }
 
-    /// Something was applied: what failed before does not any more.
+    /// Clears the failed status, because the stream has advanced.
     fn recovered(&mut self) {
         if self.place.failed_in_applier.swap(0, AcqRel) == 0 {
             return;
@@ -130,9 +130,8 @@ impl Positions {
         }
     }
 
-    /// Looks what has become durable, and wakes the receiver if there is news that has waited a moment: a signal
-    /// per transaction would cost more than the transaction's rows. Returns how long to wait before the next look.
-    /// `between`: no transaction is open.
+    /// Publishes the flushed LSN and wakes the receiver after a short delay: a signal per transaction would cost more
+    /// than the transaction's rows. Returns the time until the next call. `between`: no transaction is open.
     pub(super) fn publish(&mut self, between: bool) -> Result<Duration, Report> {
         let mut next = IDLE;
         if between && let Some(wait) = self.record_in() {
@@ -144,7 +143,7 @@ impl Positions {
         }
         if let Some(awaited) = self.tracker.awaited_local() {
             if self.synchronous && self.changed {
-                // Who waits for no more than that it is applied need not wait for the disk.
+                // A commit that waits only for the apply position need not wait for the flush.
                 self.wake();
             }
             if self.synchronous || self.asked && between {
@@ -166,7 +165,7 @@ impl Positions {
             }
             self.wake();
         }
-        // This server flushes at once where somebody waits; its standbys tell a moment later.
+        // The local flush is immediate if the provider waits; the standbys confirm a moment later.
         Ok(if self.tracker.has_pending() {
             let waits = self.synchronous || self.awaited;
             next.min(if waits { SYNCHRONOUS_LOOK } else { FLUSH_LOOK })
@@ -187,7 +186,7 @@ impl Positions {
         feedback::record_in(self.tracker.unrecorded(), since, asked).map(Duration::from_millis)
     }
 
-    /// Writes down that everything up to here has been dealt with, so that it may be reported as flushed.
+    /// Writes the applied position to the WAL, so that it can be reported as flushed.
     pub(super) fn record(&mut self) -> Result<(), Report> {
         if self.tracker.unrecorded() == 0 {
             return Ok(());

@@ -1,7 +1,7 @@
-//! Conflicts: their history, their numbers, and a word in the log without flooding it.
+//! Conflict reporting: writes `ha.conflict_history`, counts conflicts, and logs them at a limited rate.
 //!
-//! The history is written with the transaction that met the conflict, so that it is as durable and happens as often.
-//! What is counted and logged is so once that transaction is committed.
+//! The history is written in the transaction that had the conflict, so it commits or aborts with it. Counters and log
+//! messages follow after the commit.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -23,7 +23,7 @@ use crate::pg::spi;
 use crate::shmem::layout::{self, Subscription, TableCounters};
 use crate::shmem::{self};
 
-/// Says that a table of the provider was copied there from another node, and what follows from that here.
+/// Reports that the provider copied a table from another node, so that this node lacks those rows.
 pub(super) fn copied_on_provider(place: &Subscription, schema: &str, name: &str) {
     let subscription = place.text.read(|text| text.name.as_str().to_owned());
     let table = pgrx::spi::quote_qualified_identifier(schema, name);
@@ -45,7 +45,7 @@ pub(super) fn copied_on_provider(place: &Subscription, schema: &str, name: &str)
     );
 }
 
-/// At most one line in the log per this time; the counters tell of all.
+/// Shortest time between log messages. The counters include all conflicts.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// A version for the log: the node's name, or its number if it is not known here, and the commit time.
@@ -66,9 +66,9 @@ pub(super) struct Conflicts {
     place: &'static Subscription,
     last_line: Option<Instant>,
     unsaid: u64,
-    /// Those of the open transaction, by table, as they were met.
+    /// The open transaction's number of conflicts, by table.
     of: Vec<(Option<&'static TableCounters>, u64)>,
-    /// The line for the first of them.
+    /// The log message for the first of them.
     line: Option<String>,
     subscription: Vec<u8>,
     /// Names of nodes in the server's encoding, as of a generation of the catalogs.
@@ -90,12 +90,12 @@ impl Conflicts {
         }
     }
 
-    /// A transaction begins: settings count from here.
+    /// Reads the settings at the start of a transaction.
     pub(super) fn begin(&mut self) {
         json::want((guc::max_conflicts() > 0).then(guc::conflict_max_row_size));
     }
 
-    /// A change met a conflict, which has been settled. `origin_lsn`: where the remote transaction ends at its origin.
+    /// Records a resolved conflict. `origin_lsn`: the end of the remote transaction on its origin.
     pub(super) fn note(
         &mut self,
         met: &Met,
@@ -178,7 +178,7 @@ impl Conflicts {
         self.last_line = Some(Instant::now());
     }
 
-    /// The transaction did not happen.
+    /// Resets the transaction's state after an abort.
     pub(super) fn forget(&mut self) {
         self.of.clear();
         self.line = None;

@@ -1,5 +1,5 @@
-//! By which ways transactions come: the origins under which this process commits them, and the other appliers of this
-//! node that may bring the same.
+//! Replication paths: the origins under which this applier commits, and the other subscriptions of this node that may
+//! deliver the same transactions.
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -23,17 +23,17 @@ use crate::pg::origin::Origin;
 use crate::pg::{bgworker, spi};
 use crate::shmem;
 
-/// How long to wait for another applier before looking around.
+/// How long to wait for another applier's origin lock before returning to the main loop.
 const PATIENCE: &CStr = c"200ms";
 
-/// One way: what its commits are stamped with, and up to where its transactions are dealt with.
+/// The replication origin of one path, and the LSN up to which its transactions are processed.
 #[derive(Clone, Copy)]
 pub(super) struct Lane {
     pub(super) origin: Origin,
     pub(super) progress: u64,
 }
 
-/// All ways that lead through this subscription's provider.
+/// All replication paths through this subscription's provider.
 pub(super) struct Lanes {
     here: NodeId,
     provider: NodeId,
@@ -53,7 +53,7 @@ impl Lanes {
         }
     }
 
-    /// The lane of a transaction; Err for one that cannot come from this provider. Between two transactions.
+    /// The path of a transaction; an error if this provider cannot have sent it. Call between transactions.
     pub(super) fn of(&mut self, begin: &Begin<'_>) -> Result<&mut Lane, Stray> {
         if begin.lane == 0 && begin.origin == self.provider {
             return Ok(&mut self.own);
@@ -78,14 +78,14 @@ impl Lanes {
                 origin,
                 progress: origin.durable_progress(),
             };
-            // Other appliers of this origin have one more to reckon with.
+            // Other appliers of this origin must learn of the new path.
             shmem::catalog_changed();
             self.forwarded.insert(key, lane);
         }
         self.forwarded.get_mut(&key).ok_or(Stray::Origin(begin.origin))
     }
 
-    /// A lane's transactions are dealt with up to here.
+    /// Sets the progress of a path.
     pub(super) fn passed(&mut self, origin: &NodeId, lane: u16, position: u64) {
         let lane = match lane {
             0 => Some(&mut self.own),
@@ -97,13 +97,13 @@ impl Lanes {
     }
 }
 
-/// Why a transaction has no lane.
+/// The reason why a transaction has no path.
 pub(super) enum Stray {
     Origin(NodeId),
     Catalog(Report),
 }
 
-/// A subscription of this node, as far as it matters by which ways changes come.
+/// A subscription of this node, with the origins that it delivers.
 struct Path {
     subscription_id: i32,
     provider_uid: String,
@@ -111,22 +111,22 @@ struct Path {
     created: PgTimestamp,
 }
 
-/// The other subscriptions of this node, enabled or not: what comes by one of them too is applied once.
+/// The other subscriptions of this node, enabled or not. A change that several of them deliver is applied once.
 pub(super) struct Rivals {
     subscription_id: i32,
     provider_uid: String,
-    /// As of which generation of the catalogs; none: not known yet. (After a crash they are counted from 0 again.)
+    /// The catalog generation of this data; None before the first load. (Generations restart at 0 after a crash.)
     generation: Option<u64>,
     paths: Vec<Path>,
-    /// Those of them that bring any origin which this one does.
+    /// The subscriptions that share an origin with this one.
     beside: Vec<i32>,
-    /// The origins of which anything is noted, perhaps by a subscription that was dropped since.
+    /// The origins that have recorded digests, perhaps from a subscription that was dropped since.
     noted: Vec<NodeId>,
-    /// When tables, by the digests of their names, were copied last: what was applied before is not in them any more.
+    /// The time of each table's last copy, by name digest. A copy replaces the rows that were applied before it.
     copied: HashMap<u64, u64>,
-    /// The origin that others are kept from.
+    /// The origin whose lock this applier holds.
     claimed: Option<NodeId>,
-    /// The ways of origins that others bring, as far as they were asked for.
+    /// A cache of all paths of shared origins.
     lanes: HashMap<NodeId, Vec<(String, Origin)>>,
 }
 
@@ -145,7 +145,7 @@ impl Rivals {
         }
     }
 
-    /// Learns what has changed. One load where nothing has. Between two transactions.
+    /// Reloads the subscriptions if the catalogs changed; otherwise one atomic load. Call between transactions.
     pub(super) fn attend(&mut self) -> Result<(), Report> {
         let current = Some(generation());
         if self.generation != current {
@@ -179,30 +179,30 @@ impl Rivals {
         Ok(())
     }
 
-    /// Tells the changes of a table from those that were applied before it was copied, and went with its rows.
+    /// A salt for the table's digests, so that changes applied before its last copy do not count as duplicates.
     pub(super) fn era(&self, shape: &Shape) -> u64 {
         let copied = self.copied.get(&shape.table()).copied().unwrap_or_default();
         copied.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    /// Whether changes come to this node by other subscriptions too.
+    /// Whether this node has other subscriptions.
     pub(super) fn has_others(&self) -> bool {
         self.paths
             .iter()
             .any(|path| path.subscription_id != self.subscription_id)
     }
 
-    /// The other subscriptions that can bring changes which this one does.
+    /// The other subscriptions that can deliver the same changes as this one.
     pub(super) fn beside(&self) -> &[i32] {
         &self.beside
     }
 
-    /// Whether changes of this origin may have come by another subscription.
+    /// Whether another subscription may have delivered changes of this origin.
     pub(super) fn share(&self, origin: NodeId) -> bool {
         self.bring_too(origin) || self.noted.contains(&origin)
     }
 
-    /// Whether another subscription can bring changes of this origin.
+    /// Whether another subscription can deliver changes of this origin.
     pub(super) fn bring_too(&self, origin: NodeId) -> bool {
         let others = self.paths.iter();
         others
@@ -210,22 +210,22 @@ impl Rivals {
             .any(|path| path.sources.brings(origin))
     }
 
-    /// Whether something was committed before any of the subscriptions was made that bring its origin: what it did is in the
-    /// rows that this node began with.
+    /// Whether a commit predates all subscriptions that deliver its origin. Its effect is then in this node's initial
+    /// rows.
     pub(super) fn began_after(&self, version: Version) -> bool {
         let mut paths = self
             .paths
             .iter()
             .filter(|path| path.sources.brings(version.origin))
             .peekable();
-        // Another forwarder may have been behind, and bring it still. This provider had it, and would have by now.
+        // Another forwarder may have lagged and may still deliver it. This provider would have sent it by now.
         let certain = |path: &Path| {
             path.sources.provider == version.origin || path.subscription_id == self.subscription_id
         };
         paths.peek().is_some() && paths.all(|path| certain(path) && version.timestamp < path.created)
     }
 
-    /// Whether changes of an origin come from this subscription's provider, as forwarded, and from nobody else.
+    /// Whether this provider forwards the origin's changes, and no other subscription delivers them.
     pub(super) fn only_forwarded(&self, origin: NodeId) -> bool {
         let mut brought = self.paths.iter().filter(|path| path.sources.brings(origin));
         let by_us =
@@ -233,7 +233,7 @@ impl Rivals {
         brought.next().as_ref().is_some_and(by_us) && brought.next().is_none()
     }
 
-    /// Up to when everything of the providers of all other subscriptions is applied here.
+    /// The time up to which the changes of all other subscriptions' providers are applied here.
     pub(super) fn others_reached(&self) -> PgTimestamp {
         let others = self.paths.iter();
         others
@@ -243,9 +243,8 @@ impl Rivals {
             .unwrap_or(PgTimestamp(i64::MAX))
     }
 
-    /// Before a frame, between two transactions: keeps others from the origin of the transaction that begins in it, if
-    /// they can bring it too. False if one of them was at it for as long as this waits; meanwhile others may want
-    /// something of this process.
+    /// Locks the origin of the transaction that begins in a frame, if other appliers can deliver it too. Returns false
+    /// on timeout, so that the caller can serve processes that wait for it. Call between transactions.
     pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, Report> {
         self.attend()?;
         if self.paths.len() < 2 {
@@ -264,7 +263,7 @@ impl Rivals {
                     | Message::CommitPrepared(CommitPrepared { begin, .. }),
                 )) => break begin.origin,
                 Ok(Some(_)) => {}
-                // What cannot be read is for others to complain of.
+                // The dispatcher reports undecodable frames.
                 Ok(None) | Err(_) => return Ok(true),
             }
         };
@@ -279,7 +278,7 @@ impl Rivals {
             bgworker::set(c"lock_timeout", c"0");
         }
         if matches!(&taken, Err(caught) if caught.sqlstate == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE) {
-            // It may have been granted as the time was over.
+            // The lock may have been granted just as the timeout fired.
             taken = bgworker::in_transaction(|| exec::claim(number, false));
         }
         let taken = taken?;
@@ -287,16 +286,16 @@ impl Rivals {
         Ok(taken)
     }
 
-    /// The transaction has ended.
+    /// Releases the origin lock at the end of a transaction.
     pub(super) fn release(&mut self) {
         if let Some(origin) = self.claimed.take() {
             exec::release(origin.get());
         }
     }
 
-    /// Looks what others have applied of this transaction. In its local transaction, before the first change.
+    /// Loads what other paths have applied of a transaction. Call in the local transaction, before the first change.
     pub(super) fn meet(&mut self, id: TransactionId) -> Result<Arrival, spi::Error> {
-        // Where it was not known before that others can bring it.
+        // The origin was not known to be shared when the frame arrived.
         if self.claimed != Some(id.origin) {
             self.release();
             exec::claim(id.origin.get(), true);
@@ -304,7 +303,7 @@ impl Rivals {
         }
         let current = Some(generation());
         bgworker::with_latest_snapshot(|| {
-            // Others may have found new ways while this process waited.
+            // Other appliers may have added paths while this one waited.
             if self.generation != current {
                 self.look()?;
                 self.generation = current;
@@ -313,12 +312,12 @@ impl Rivals {
                 std::collections::hash_map::Entry::Occupied(known) => known.into_mut(),
                 std::collections::hash_map::Entry::Vacant(free) => free.insert(origins::ways_of(id.origin)?),
             };
-            // Positions of one way grow; where no other one has come as far, this transaction cannot have come.
+            // The LSNs of a path increase, so only a path that has reached this one can have delivered the transaction.
             let came = lanes
                 .iter()
                 .filter(|(uid, _)| *uid != self.provider_uid)
                 .any(|(_, lane)| lane.progress() >= id.position);
-            // Two lanes of this provider may bring parts of one transaction, but never the same part.
+            // Two paths of this provider may deliver parts of one transaction, but never the same part.
             Ok(match came {
                 true => Arrival::late(applied_changes::noted(id)?),
                 false => Arrival::first(),
@@ -326,8 +325,8 @@ impl Rivals {
         })
     }
 
-    /// Forgets what was noted of transactions that cannot come again, and of those older than `oldest`. Between two
-    /// transactions. True if there may be more.
+    /// Prunes the digests of transactions that cannot arrive again or are older than `oldest`. Returns true if there
+    /// may be more. Call between transactions.
     pub(super) fn forget(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
         bgworker::read(|| -> Result<bool, spi::Error> {
             let mut more = false;
@@ -349,7 +348,7 @@ impl Rivals {
                     let of_path = lanes.iter().filter(|(uid, _)| *uid == path.provider_uid);
                     of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
                 });
-                // A forwarder that has passed a transaction may still bring it: by another lane, or once it is retried there.
+                // A forwarder that is past a transaction may still deliver it: by another path, or after a retry there.
                 let forwarders = paths.iter().filter(|path| path.sources.provider != origin);
                 let settled = forwarders.map(|path| shmem::watermarks::told_settled(path.sources.provider));
                 let up_to = (

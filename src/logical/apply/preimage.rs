@@ -1,10 +1,10 @@
-//! What is told before a change, until the change comes: in the next message of the same frame, or of the spool.
+//! An owned pre-image, which the applier keeps until the next message brings its change.
 
 use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
 
 use super::toast_fetch::CompleteError;
 
-/// A [`Prior`] with memory of its own: the message, encoded.
+/// A [`PreImage`] stored as its encoded message.
 #[derive(Clone)]
 pub(crate) struct Kept(Vec<u8>);
 
@@ -15,7 +15,7 @@ impl Kept {
         Ok(Kept(encoder.as_bytes().to_vec()))
     }
 
-    /// It itself.
+    /// The decoded pre-image.
     pub(crate) fn prior(&self) -> Option<Prior<'_>> {
         match Decoder::new(&self.0).next() {
             Ok(Some(Message::Prior(prior))) => Some(prior),
@@ -23,7 +23,7 @@ impl Kept {
         }
     }
 
-    /// As it came.
+    /// The encoded message.
     pub(crate) fn message(&self) -> &[u8] {
         &self.0
     }

@@ -1,8 +1,8 @@
-//! What cannot be applied is set aside, in the local transaction that moves the progress past it; and later changes of
-//! the same rows join it, rather than overtake it.
+//! Quarantine: stores changes that cannot be applied, in the local transaction that advances the progress past them.
+//! Later changes of the same rows are quarantined too, so that they keep their order.
 //!
-//! What is kept of a change is a frame of the stream, with the descriptions of its tables where they are needed for the
-//! first time in its transaction: enough to apply it at any later time.
+//! Each change is stored as a frame of the stream, preceded by the descriptions of the tables that it is the first in
+//! its transaction to use. That is enough to apply it at any later time.
 
 mod entry;
 pub(crate) mod file;
@@ -35,51 +35,51 @@ use crate::shmem::{layout, watermarks};
 use entry::{relations, shown, touched};
 use other_subscriptions::Beside;
 
-/// How many changes are written at once, and how many bytes of them are gathered at most.
+/// The most changes, and the most bytes, that are buffered for one write.
 const BATCH: usize = 1000;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// At most one line in the log per this time; the view tells of all.
+/// Shortest time between log messages. `ha.exceptions` shows all changes.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Time from one look at what waits to the next, in multiples of what the first one took,
+/// The time between reloads of the quarantine, as a multiple of the last reload's duration.
 const REST: u32 = 10;
 
-/// and how long that may be without a rest.
+/// A reload that takes no longer than this needs no pause.
 const SHORT: Duration = Duration::from_millis(2);
 
-/// For how long nothing is expected of another attempt where one failed for the same reason.
+/// For this long after a transaction was quarantined, others with the same error are not retried.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
-/// All messages of one remote transaction, which can be gone through any number of times.
+/// The messages of one remote transaction, which can be visited repeatedly.
 pub(crate) trait Replay {
     fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure>;
 
-    /// It is set aside: in the local transaction of that, before its commit.
+    /// Called when the transaction is quarantined, before the local commit.
     fn leave(&self) -> Result<(), Failure> {
         Ok(())
     }
 }
 
-/// What is being set aside in the open transaction.
+/// The changes that the open transaction is quarantining.
 struct Aside {
     transaction_id: i64,
     commit_ts: PgTimestamp,
-    /// Tables whose description stands in a frame.
+    /// Tables whose description is in a stored frame.
     described: HashSet<u32>,
     changes: Vec<NewChange>,
     gathered: usize,
     file: Option<file::Writer>,
-    /// As far as written, and with them what later changes have to know.
+    /// The changes written so far with their ids, reduced to what is needed to block later ones.
     written: Vec<(i64, NewChange)>,
     count: u64,
     bytes: u64,
     number: i32,
-    /// What the first one failed of.
+    /// The error of the first failed change.
     fault: Option<Fault>,
 }
 
-/// Why transactions were set aside lately.
+/// An error for which a transaction was quarantined recently.
 struct Reason {
     sqlstate: String,
     /// Schema and name of the table whose change failed.
@@ -87,35 +87,35 @@ struct Reason {
     at: Instant,
 }
 
-/// The quarantine of one subscription, as its applier knows it.
+/// The applier's view of one subscription's quarantine.
 pub(super) struct Ward {
     place: &'static layout::Subscription,
-    /// Of the place.
+    /// The index of the subscription's shared memory entry.
     index: usize,
-    /// Whose transactions come; None: several nodes'.
+    /// The origin that the subscription delivers; None if there are several.
     origin: Option<NodeId>,
     subscription_id: i32,
     subscription: String,
-    /// As of which generation.
+    /// The quarantine generation of this view.
     generation: Option<u64>,
-    /// Until then [`Self::attend`] does not look again.
+    /// [`Self::refresh`] does not reload before this time.
     rests_until: Option<Instant>,
     waiting: Quarantine,
-    /// When the oldest transaction of it was committed. Until it is applied, nothing behind it counts as settled.
+    /// The commit time of the oldest quarantined transaction, which holds back the applied watermark.
     oldest: Option<PgTimestamp>,
-    /// What waits of other subscriptions that bring the same origins.
+    /// The quarantine of other subscriptions that deliver the same origins.
     beside: Beside,
-    /// What joined in the open transaction, by what it waits for.
+    /// The changes quarantined in the open transaction, under the ids of their blockers.
     fresh: Quarantine,
     aside: Option<Aside>,
-    /// The open transaction keeps retries away.
+    /// The open transaction holds the lock that excludes retries.
     locked: bool,
     reasons: Vec<Reason>,
     last_line: Option<Instant>,
     unsaid: u64,
 }
 
-/// What the transaction is whose changes are set aside.
+/// The header of a transaction whose changes are quarantined.
 pub(super) struct Head<'h> {
     pub(super) xid: u32,
     pub(super) commit_lsn: Lsn,
@@ -125,17 +125,17 @@ pub(super) struct Head<'h> {
     pub(super) origin_lsn: Lsn,
     pub(super) lane: u16,
     pub(super) via: &'h [NodeId],
-    /// All that its writer is known to have seen.
+    /// Its writer's version vector.
     pub(super) seen: &'h [Seen],
-    /// Up to when its node had everything of everybody.
+    /// The applied watermark of its writer's node.
     pub(super) settled: PgTimestamp,
 }
 
-/// Which changes are set aside, and how they fared.
+/// The extent and history of a transaction's quarantine.
 pub(super) struct Why<'w> {
-    /// All changes of the transaction.
+    /// All changes of the transaction are quarantined.
     pub(super) whole: bool,
-    /// Its size where it is known before.
+    /// The transaction's size, if known in advance.
     pub(super) bytes: u64,
     pub(super) attempts: u32,
     pub(super) head: &'w Head<'w>,
@@ -172,18 +172,17 @@ impl Ward {
         }
     }
 
-    /// Removes what a crash left, when the applier starts.
+    /// Removes the files that a crash left behind. Called when the applier starts.
     pub(super) fn tidy(&self) -> Result<(), Report> {
         let known = bgworker::read(|| catalog::spooled(self.subscription_id))?;
         Ok(file::keep_only(self.subscription_id, &known)?)
     }
 
-    /// Learns what was retried or discarded. One load where nothing was. Between two transactions. `others`: the
-    /// subscriptions that bring the same origins.
+    /// Reloads the quarantine after retries or discards; otherwise one atomic load. Call between transactions.
+    /// `others`: the subscriptions that deliver the same origins.
     ///
-    /// All that waits is read anew. While much of it is retried, one after the other, that must not be all that this
-    /// process does, so it may lag behind: since nobody else adds to what waits, too much is known at worst, and before
-    /// that matters there is another look.
+    /// A reload reads all pending changes, so it is throttled while many are retried in a row. A stale view is safe:
+    /// only this process adds changes, so at worst it lists too many, and it is reloaded before that matters.
     pub(super) fn attend(&mut self, others: &[i32]) -> Result<(), Report> {
         if self.beside.set(others) {
             (self.generation, self.rests_until) = (None, None);
@@ -203,7 +202,7 @@ impl Ward {
         Ok(())
     }
 
-    /// The same in the local transaction, at once; true if that changed what waits.
+    /// Reloads without throttling, in the local transaction. Returns true if the quarantine had changed.
     fn look_again(&mut self) -> Result<bool, Failure> {
         let current = self.current();
         if self.generation == Some(current) {
@@ -213,8 +212,8 @@ impl Ward {
         Ok(true)
     }
 
-    /// Learns what others have set aside since the last look: of a transaction that they have brought, say, whose changes are
-    /// left out here, so that nothing else would hold those that follow. In the local transaction.
+    /// Loads what other subscriptions have quarantined since the last load. This applier skips the changes that they
+    /// delivered first, so nothing else would block the later changes of those rows. Call in the local transaction.
     pub(super) fn look_beside(&mut self) -> Result<(), Failure> {
         if watermarks::any_held().is_some() {
             bgworker::with_latest_snapshot(|| self.beside.learn_more())?;
@@ -222,7 +221,7 @@ impl Ward {
         Ok(())
     }
 
-    /// Grows when anything that may be known here waits no more.
+    /// The quarantine generation, which increases when a change of this or an overlapping subscription leaves it.
     fn current(&self) -> u64 {
         self.place
             .exceptions_generation
@@ -264,10 +263,10 @@ impl Ward {
             .min())
     }
 
-    /// Before the first change of a transaction joins: what is retried meanwhile is waited for. In the local
-    /// transaction; true if that changed what waits.
+    /// Waits for running retries and excludes new ones, before a transaction's first blocked change. Call in the local
+    /// transaction. Returns true if the quarantine had changed.
     pub(super) fn lock(&mut self) -> Result<bool, Failure> {
-        // In one order, since their appliers do the same.
+        // Lock in a fixed order, because the other appliers take the same locks.
         let all: BTreeSet<i32> = self.beside.ids().chain([self.subscription_id]).collect();
         all.into_iter().for_each(exec::lock_quarantine);
         self.locked = true;
@@ -287,8 +286,8 @@ impl Ward {
             .any(|known| known.sqlstate == trouble.sqlstate && known.table.as_ref() == table)
     }
 
-    /// Sets aside one change of the open transaction, with what was told before it. `fault`: what it failed of;
-    /// `waits_for`: the exception that it must not overtake.
+    /// Quarantines one change of the open transaction, with its pre-image. `fault`: its error; `waits_for`: the
+    /// exception that it must not overtake.
     pub(super) fn set_aside(
         &mut self,
         tables: &Tables,
@@ -298,7 +297,7 @@ impl Ward {
         why: &Why<'_>,
     ) -> Result<(), Failure> {
         if self.aside.is_none() {
-            // What does not wait any more takes no room.
+            // Changes that have left the quarantine must not count against its limits.
             self.look_again()?;
             self.aside = Some(self.begin(why)?);
         }
@@ -312,7 +311,7 @@ impl Ward {
                 frame.extend_from_slice(tables.described(relation)?.0);
             }
         }
-        // What the change is told from goes with it: a counter's difference, above all.
+        // The retry needs the pre-image, above all to compute deltas.
         if let Some(told) = told {
             frame.extend_from_slice(told.message());
         }
@@ -345,7 +344,7 @@ impl Ward {
             }
         }
         if !why.whole {
-            // Within this transaction, whatever follows it waits for the same.
+            // Later changes of these rows in this transaction wait for the same exception.
             self.fresh.add(Waiting {
                 id: waits_for.unwrap_or(i64::MAX),
                 tables: &change.table_digests,
@@ -375,7 +374,7 @@ impl Ward {
             seen: List::from(head.seen),
         })?;
         let settled = Settled {
-            // Nothing is told of others.
+            // The message has no entries for other origins.
             at: head.settled.0,
             floor: 0,
             settled: head.settled.0,
@@ -430,7 +429,7 @@ impl Ward {
         })
     }
 
-    /// Before the commit: all that was set aside is written.
+    /// Writes all buffered changes. Call before the commit.
     pub(super) fn write(&mut self) -> Result<(), Failure> {
         let Some(aside) = &mut self.aside else {
             return Ok(());
@@ -439,7 +438,7 @@ impl Ward {
         if let Some(file) = aside.file.take() {
             file.finish()?;
         }
-        // Before anything behind it can count as applied, also to those who read of it in the WAL.
+        // Before any later change can count as applied, here or for subscribers that read the WAL.
         watermarks::hold_back(
             self.index,
             Some(
@@ -527,7 +526,7 @@ impl Ward {
         }
     }
 
-    /// The transaction did not happen.
+    /// Resets the transaction's state after an abort.
     pub(super) fn forget(&mut self) {
         self.locked = false;
         if !self.fresh.is_empty() {
@@ -535,7 +534,7 @@ impl Ward {
         }
         let Some(aside) = self.aside.take() else { return };
         watermarks::hold_back(self.index, self.oldest, self.origin);
-        // (It may have been closed already.) What cannot be removed now is when the applier starts again.
+        // The file may be closed already. If this fails, the next applier removes it.
         let _ = file::forget(self.subscription_id, aside.transaction_id);
     }
 }
@@ -550,7 +549,7 @@ impl Aside {
         let numbers =
             bgworker::with_latest_snapshot(|| catalog::insert_changes(self.transaction_id, &changes))?;
         let written = numbers.into_iter().zip(changes).map(|(number, change)| {
-            // What is needed of it from here on.
+            // Keep only what is needed after the write.
             let known = NewChange {
                 change: None,
                 row: None,
@@ -567,11 +566,11 @@ impl Aside {
 
 const TRUNCATE: &str = "TRUNCATE";
 
-/// Whether the message is a change that can be set aside.
+/// Whether the message is a change that can be quarantined.
 pub(super) fn is_change(message: &Message<'_>) -> bool {
     match message {
         Message::Insert(_) | Message::Update(_) | Message::Delete(_) | Message::Truncate(_) => true,
-        // Those of users are nobody's concern here.
+        // The applier ignores users' logical messages.
         Message::Logical(logical) => {
             logical.transactional && logical.prefix.starts_with("pg_ha.") && logical.prefix != RETRIED_MESSAGE
         }

@@ -1,4 +1,4 @@
-//! The tables that the provider has described, and what they are here.
+//! The relation map: the tables that the provider has described, and their local counterparts.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -21,9 +21,9 @@ use crate::shmem::table_stats;
 pub(super) enum Gate {
     /// All.
     Open,
-    /// Those that end beyond this position of the provider: what comes before was copied.
+    /// Those that end beyond this provider LSN. The copy includes the earlier ones.
     Beyond(u64),
-    /// None: a copy of the table will bring everything.
+    /// None: a pending copy will include their changes.
     Closed,
 }
 
@@ -31,19 +31,19 @@ pub(super) enum Gate {
 pub(super) struct Known {
     remote: Rc<RemoteTable>,
     shape: Rc<Shape>,
-    /// As it was described.
+    /// The encoded relation message.
     description: Vec<u8>,
     gate: Gate,
     /// Its local counterpart, until that changes.
     target: Option<Target>,
-    /// Of that counterpart, once they were asked for.
+    /// The local table's deduplication key, computed on first use.
     marks: Option<Rc<Marks>>,
     counters: Option<&'static TableCounters>,
-    /// What is left of it, if an earlier transaction had it open.
+    /// The executor state cached from an earlier transaction.
     kept: Option<Kept>,
 }
 
-/// Why it is not known whether a table may be truncated.
+/// An error while checking whether a table may be truncated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TruncateError {
     #[error(transparent)]
@@ -56,14 +56,14 @@ pub(crate) enum TruncateError {
 /// buffers, and some kilobytes: a transaction that changes thousands of tables must not hold that of all of them.
 const MAX_OPEN: usize = 128;
 
-/// All of them, and those that the current transaction has opened.
+/// All described tables, and those that the current transaction has opened.
 pub(crate) struct Tables {
     subscription_id: i32,
     known: FxHashMap<u32, Known>,
-    /// The tables, by schema and name, that are not open to all transactions.
+    /// The sync states of tables that are being copied, by schema and name.
     gates: HashMap<(String, String), Gate>,
     open: Vec<(u32, Opened)>,
-    /// Of how many something is left that earlier transactions had open, [`MAX_OPEN`] at most.
+    /// The number of cached executor states, at most [`MAX_OPEN`].
     kept: usize,
     /// Those whose definition changed while they were open.
     outdated: Vec<u32>,
@@ -82,7 +82,7 @@ impl Tables {
         }
     }
 
-    /// The provider describes a table, for the first time or anew.
+    /// Stores or replaces the provider's description of a table.
     pub(crate) fn describe(&mut self, relation: &codec::Relation<'_>) {
         if let Some(place) = self.open.iter().position(|(id, _)| *id == relation.id) {
             self.open.swap_remove(place).1.close();
@@ -106,7 +106,7 @@ impl Tables {
         }
     }
 
-    /// Sets which tables are not open to all transactions.
+    /// Replaces the sync states of all tables.
     pub(super) fn set_gates(&mut self, gates: HashMap<(String, String), Gate>) {
         for known in self.known.values_mut() {
             known.gate = gate(&gates, &known.remote);
@@ -114,7 +114,7 @@ impl Tables {
         self.gates = gates;
     }
 
-    /// Closes one table to the stream, until the gates are set again.
+    /// Makes the stream skip one table until the sync states are replaced.
     pub(super) fn close_gate(&mut self, schema: String, name: String) {
         let mut gates = core::mem::take(&mut self.gates);
         gates.insert((schema, name), Gate::Closed);
@@ -133,7 +133,7 @@ impl Tables {
         }
     }
 
-    /// The same for a table that is truncated under its own name: a table above it may be what is copied.
+    /// The same for a TRUNCATE. It names the partition, while the table being copied may be an ancestor.
     pub(super) fn may_truncate(&mut self, id: u32, end_lsn: u64) -> Result<bool, TruncateError> {
         if self.gates.is_empty() {
             return Ok(true);
@@ -149,7 +149,7 @@ impl Tables {
         }))
     }
 
-    /// The tables that a table is a partition of here, by schema and name.
+    /// The local partition ancestors of a table, by schema and name.
     pub(super) fn above(&self, id: u32) -> Result<Vec<(String, String)>, TruncateError> {
         let table = self.described(id)?.1;
         Ok(bgworker::with_latest_snapshot(|| {
@@ -157,7 +157,7 @@ impl Tables {
         })?)
     }
 
-    /// Whether a copy of the table is due.
+    /// Whether a copy of the table is pending.
     pub(super) fn awaits_copy(&self, id: u32) -> bool {
         self.known
             .get(&id)
@@ -208,7 +208,7 @@ impl Tables {
             self.resolve(id)?;
             let oid = self.target(id)?.oid;
             exec::lock_table(oid);
-            // Taking the lock may have told us of a change that the target does not know yet.
+            // Taking the lock may have processed an invalidation of the target.
             self.forget_changed();
             if let Some(target) = self.known.get(&id).and_then(|known| known.target.as_ref())
                 && target.oid == oid
@@ -238,14 +238,14 @@ impl Tables {
         Ok(())
     }
 
-    /// By what changes of the table are recognised when they come again.
+    /// The table's shape on the provider, from which digests are computed.
     pub(crate) fn shape(&self, id: u32) -> Result<Rc<Shape>, ApplyError> {
         let known = self.known.get(&id).ok_or(ApplyError::UnknownTable(id))?;
         Ok(Rc::clone(&known.shape))
     }
 
-    /// By what they are recognised here. A table that is missing, or does not fit, is taken to be as on the provider: its changes
-    /// have to be recognised after it was mended.
+    /// The table's deduplication key on this node. A missing or incompatible table is assumed to be as on the provider,
+    /// so that its changes are still recognized after it is fixed.
     pub(super) fn marks(&mut self, id: u32) -> Result<Rc<Marks>, ApplyError> {
         let resolved = self.resolve(id).is_ok();
         let known = self.known.get_mut(&id).ok_or(ApplyError::UnknownTable(id))?;
@@ -265,13 +265,13 @@ impl Tables {
         Ok(Rc::clone(known.marks.get_or_insert_with(of_target)))
     }
 
-    /// How the provider described a table: as a frame of the stream, and as it was read.
+    /// The provider's description of a table, encoded and decoded.
     pub(crate) fn described(&self, id: u32) -> Result<(&[u8], &RemoteTable), ApplyError> {
         let known = self.known.get(&id).ok_or(ApplyError::UnknownTable(id))?;
         Ok((&known.description, &known.remote))
     }
 
-    /// Where what is applied to a table is counted, once it is resolved.
+    /// The table's shared counters, once it is resolved.
     pub(super) fn counters(&self, id: u32) -> Option<&'static TableCounters> {
         self.known.get(&id)?.counters
     }
@@ -298,7 +298,7 @@ impl Tables {
         self.forget_outdated();
     }
 
-    /// Forgets what the transaction opened, after its abort released it.
+    /// Abandons the open tables after an abort has released them.
     pub(super) fn forget_open(&mut self) {
         for (_, open) in self.open.drain(..) {
             open.abandon();
@@ -314,8 +314,8 @@ impl Tables {
         }
     }
 
-    /// Targets in use stay until they are closed: their tables are locked, so that nobody else changes what matters to
-    /// them before. (Rights and indexes can change under that lock.)
+    /// Drops invalidated targets. An open one stays until it is closed: its table is locked, so only privileges and
+    /// indexes can change meanwhile.
     fn forget_changed(&mut self) {
         let changed = inval::take();
         let is_changed = |target: &Target| match &changed {
@@ -344,7 +344,7 @@ impl Tables {
     }
 }
 
-/// What could be decoded can be encoded.
+/// Encodes a relation message. That cannot fail for one that was decoded.
 fn encoded(relation: &codec::Relation<'_>) -> Vec<u8> {
     let mut encoder = codec::Encoder::new();
     match encoder.relation(relation) {
@@ -354,7 +354,7 @@ fn encoded(relation: &codec::Relation<'_>) -> Vec<u8> {
 }
 
 fn shape(remote: &RemoteTable) -> Shape {
-    // Where whole rows are the identity there may be several alike.
+    // With REPLICA IDENTITY FULL, several rows may be equal.
     let columns = remote.columns.iter();
     let columns = columns.map(|column| (column.name.as_str(), column.key && !remote.full_identity));
     Shape::new(&remote.namespace, &remote.name, columns)

@@ -1,4 +1,4 @@
-//! Judging a change: what was found becomes versions, what the stream told becomes knowledge, and the rule decides.
+//! Conflict resolution in the applier: derives row versions and the writer's causal context, and calls the pure rules.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -23,7 +23,7 @@ use crate::logical::catalog::origins;
 use crate::pg::origin::{Origin, oldest_commit_time};
 use crate::shmem::{seen_history, tombstone_hints, watermarks};
 
-/// The nodes that the server's origin numbers stand for, as far as they were met.
+/// A cache of the nodes that the server's replication origin ids stand for.
 pub(crate) struct Origins {
     here: NodeId,
     known: HashMap<u16, NodeId>,
@@ -37,7 +37,7 @@ impl Origins {
         }
     }
 
-    /// What was written without an origin, or with one that is not ours, is the local group's.
+    /// A row written without an origin, or with one that is not pg_ha's, belongs to the local group.
     fn node(&mut self, origin: u16) -> NodeId {
         if origin == 0 {
             return self.here;
@@ -45,7 +45,7 @@ impl Origins {
         if let Some(node) = self.known.get(&origin) {
             return *node;
         }
-        // What is not ours now may be later: numbers of dropped origins are used again.
+        // Do not cache a miss: the ids of dropped origins are reused.
         match Origin(origin).name().as_deref().and_then(origins::node_of_name) {
             Some(node) => {
                 self.known.insert(origin, node);
@@ -57,7 +57,7 @@ impl Origins {
 }
 
 impl Origins {
-    /// The version of what a stamp is on; None: the open transaction's own.
+    /// The row version for this commit information; None for the open transaction's own rows.
     pub(crate) fn version(&mut self, stamp: Stamp) -> Option<RowVersion> {
         Some(match stamp {
             Stamp::Own => return None,
@@ -80,55 +80,54 @@ impl Origins {
     }
 }
 
-/// What the writer of a transaction had seen.
+/// The changes that the writer of a transaction had seen.
 pub(crate) enum Witness<'w> {
-    /// Everything that is here: it is a copy of the writer's table.
+    /// Everything in the local table, which is a copy of the writer's.
     Copy {
         /// And nothing else: its node has applied no changes of others since.
         complete: bool,
     },
-    /// What its node's stream told.
+    /// The state that its node's stream reported.
     Stream {
         seen: &'w SeenVersions,
-        /// The node that passed it on, where that is not its origin. What the writer had seen is not known then, but what
-        /// that node had.
+        /// The forwarding node, if it is not the origin. `seen` then describes that node, not the writer.
         forwarder: Option<NodeId>,
-        /// Whether all that it had seen is applied here, once that was asked.
+        /// Whether everything that it had seen is applied here. Computed on first use.
         complete: &'w OnceCell<bool>,
-        /// Its node has changes in quarantine, so that it may lack some of what it tells as seen.
+        /// Its node has quarantined changes, so it may lack some that it reports as seen.
         gaps: bool,
-        /// By what it had asked for it was ahead of what is here of all others.
+        /// Its node has fetched rows that are newer than what is applied here from the other providers.
         ahead: bool,
-        /// It had been set aside, here or on its way: later changes of its origin may have come before it.
+        /// It was quarantined here or upstream, so later changes of its origin may have been applied before it.
         out_of_turn: bool,
-        /// Up to when its node had everything of everybody.
+        /// The applied watermark of its node.
         settled: PgTimestamp,
-        /// The delete that the change tells of, if that is from before this node's time and never comes.
+        /// The tombstone in the change's pre-image, if it predates this node's subscriptions and will never arrive.
         bygone: Option<Death>,
-        /// It is retried, and what came before it in its transaction may have been committed without it, under this
-        /// origin. (What other ways have brought of the transaction may as well come after it.)
+        /// Set for a retry: earlier changes of its transaction may have been committed without it, under this origin.
+        /// (Changes of the transaction that other paths delivered may also be later ones.)
         resumes: Option<Origin>,
     },
 }
 
-/// What the provider said of a row that it was asked for.
+/// The result of fetching a row from the provider.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Answer {
     /// The row as it is there now, with its true version.
     Row(RowVersion),
-    /// There is none any more.
+    /// The row no longer exists.
     Gone,
 }
 
-/// A conflict that a change met.
+/// A conflict detected for a change.
 pub(super) struct Met {
     pub(crate) conflict: Conflict,
     pub(crate) rows: Option<Rows>,
-    /// The version of what was here, the row or its delete, as far as it is known.
+    /// The version of the local row or tombstone, if known.
     pub(crate) here: Option<Version>,
 }
 
-/// Judges one change.
+/// Resolves the conflicts of one change.
 pub(crate) struct Judging<'j> {
     /// The version of the change's transaction.
     own: Version,
@@ -141,16 +140,16 @@ pub(crate) struct Judging<'j> {
     prior: Option<Prior<'j>>,
     origins: &'j mut Origins,
     answer: Option<Answer>,
-    /// What was here: at the key, and at the one that a changed key leaves.
+    /// The local version at the key. `left` is the one at the old key of a key change.
     here: Option<Version>,
-    /// Which delete of its key in its transaction it is that was judged last.
+    /// The step of the last resolved delete: its number among the transaction's deletes of that key.
     step: u32,
-    /// See [`Judge::life`].
+    /// See [`ConflictResolver::generation_start`].
     life: Option<Death>,
     left: Option<Version>,
-    /// Whether what was at the key that a changed key leaves is older than the change's transaction.
+    /// Whether the local version at the old key of a key change is older than the change's transaction.
     left_older: bool,
-    /// Sessions of the provider do not see the transaction yet: no answer has shown anything of it.
+    /// The transaction is not visible on the provider yet, so no fetched row includes its changes.
     pub(super) unseen: bool,
     met: Vec<Met>,
 }
@@ -186,25 +185,25 @@ impl<'j> Judging<'j> {
         }
     }
 
-    /// Whether the change's transaction found the row that it gives another key at the old one, rather than having put it
-    /// there: what it puts there is here, unless something newer is.
+    /// For a key change: whether the row was at the old key before the transaction. A row that the transaction itself
+    /// put there is here, unless a newer one is.
     pub(super) fn moves_an_older_row(&self) -> bool {
         self.left_older
     }
 
-    /// What the writer told besides.
+    /// Adds the change's pre-image.
     pub(crate) fn knowing(mut self, prior: Option<Prior<'j>>) -> Judging<'j> {
         self.prior = prior;
         self
     }
 
-    /// What the provider said, which counts from now on.
+    /// Sets the fetched row, and discards the conflicts that were detected without it.
     pub(crate) fn answered(&mut self, answer: Answer) {
         self.answer = Some(answer);
         self.met.clear();
     }
 
-    /// The conflicts that were met.
+    /// The detected conflicts.
     pub(super) fn into_met(self) -> Vec<Met> {
         self.met
     }
@@ -213,19 +212,19 @@ impl<'j> Judging<'j> {
         self.verdict != dedup::Verdict::Apply
     }
 
-    /// Whether a stamp is of the way on which the rest of a retried transaction was committed.
+    /// Whether a commit has the origin under which the rest of a retried transaction was committed.
     fn resumes(&self, stamp: Stamp) -> bool {
         matches!((&self.witness, stamp), (Witness::Stream { resumes: Some(way), .. }, Stamp::Transaction { origin, .. })
             if way.0 == origin)
     }
 
-    /// The version of what a stamp is on.
+    /// The row version for this commit information.
     fn version(&mut self, stamp: Stamp) -> RowVersion {
         let Some(version) = self.origins.version(stamp) else {
             return RowVersion::Known(self.own);
         };
-        // Where it comes in the order of its origin and is the older all the same, the clock there stepped back, and it
-        // continues what it finds.
+        // A change that arrives in its origin's order but is older than that origin's row means that the clock there
+        // stepped back. It still supersedes the row.
         if let (Stamp::Transaction { .. }, RowVersion::Known(version)) = (stamp, version)
             && version.origin == self.own.origin
             && version > self.own
@@ -255,12 +254,12 @@ impl<'j> Judging<'j> {
         }
     }
 
-    /// Whether the writer of what is here had seen the change.
+    /// Whether the writer of this local version had seen the change.
     fn was_seen_by(&self, version: Version) -> bool {
         if version.origin == self.own.origin {
             return self.own.timestamp <= version.timestamp;
         }
-        // What is written here had not seen what arrives only now.
+        // A local writer cannot have seen a change that arrives only now.
         version.origin != self.origins.here
             && seen_history::saw(
                 version.origin,
@@ -300,7 +299,7 @@ impl<'j> Judging<'j> {
             return true;
         };
         let saw = match row {
-            // Its own node's changes have come in their order.
+            // The changes of its own node arrive in order.
             Some(RowVersion::Known(version)) => {
                 version.origin == self.own.origin || seen.surely_covers(version)
             }
@@ -341,12 +340,12 @@ impl<'j> Judging<'j> {
         }
     }
 
-    /// Up to when deletes were forgotten too early that matter for the change.
+    /// The time up to which tombstones that matter for the change were force-pruned.
     fn forgotten(&self) -> PgTimestamp {
         if !self.rules.merges {
             return watermarks::forgotten();
         }
-        // Here it matters whether the writer knew them, and beside what everybody had it told how far it was with each.
+        // For merge columns it matters only whether the writer knew them, which its version vector shows.
         watermarks::forgotten_unless(|origin, timestamp| {
             origin.is_some_and(|origin| match &self.witness {
                 Witness::Copy { .. } => true,
@@ -358,8 +357,8 @@ impl<'j> Judging<'j> {
         })
     }
 
-    /// The newest delete of the key that the writer knew. What its own node had deleted before, it knew without saying so,
-    /// and that has come before. `own`: the last one that came with its transaction.
+    /// The newest tombstone of the key that the writer knew. Earlier deletes of its own node are implied, and have
+    /// arrived before. `own`: the step of the last delete in its own transaction.
     fn after(&self, found: Found, death: Option<Death>, own: Option<u32>) -> Option<Death> {
         let told = self.prior.and_then(|prior| prior.after);
         let mine = match own {
@@ -369,19 +368,19 @@ impl<'j> Judging<'j> {
             }),
             None => death.filter(|death| death.version.origin == self.own.origin && death.version < self.own),
         };
-        // Until this stream has told up to when its node had everything, what it had applied, by its own word, counts: the
-        // node may tell no deletes any more which everybody had acknowledged, and this one counts them anew.
+        // Until this stream has reported its applied watermark, rely on its version vector. The node may omit
+        // tombstones below the cluster watermark, which this node is still recomputing.
         let untold = match &self.witness {
             Witness::Stream { settled, .. } => *settled == PgTimestamp::BEGIN,
-            // Those that came with the copy name their version.
+            // Tombstones that came with the copy have a recorded version.
             Witness::Copy { .. } => matches!(found, Found::Deleted(dead) | Found::Reborn(_, dead)
                 if matches!(dead.newest.0, Stamp::True { .. })),
         };
         let foreign = death.filter(|death| death.version.origin != self.own.origin);
         let applied = foreign.filter(|death| untold && self.saw(death.version));
         let after = told.max(mine).max(applied);
-        // One that was applied here and has been forgotten since is as if all were as old as what is remembered: what stands
-        // here came after it. So is one that the rows had behind them with which this node began.
+        // If that delete was applied here and its tombstone pruned, the local row is later than it, so use the local
+        // tombstone instead. The same holds for a delete that predates this node's initial rows.
         let bygone = matches!(self.witness, Witness::Stream { bygone, .. } if bygone == after);
         match after {
             Some(known) if after > death && (bygone || self.was_here(known.version)) => death,
@@ -389,8 +388,8 @@ impl<'j> Judging<'j> {
         }
     }
 
-    /// Whether a delete that is not remembered has been carried out here all the same. What is *acknowledged* does not tell:
-    /// that begins anew with a restart or a new subscription, and what was forgotten by it stays so.
+    /// Whether a delete without a tombstone was applied here. The cluster watermark cannot decide that: it starts again
+    /// after a restart or a new subscription, while pruned tombstones stay pruned.
     fn was_here(&self, Version { timestamp, origin }: Version) -> bool {
         // The rows of a copy are not as far as the streams are.
         let by_streams = matches!(self.witness, Witness::Stream { .. });
@@ -398,7 +397,7 @@ impl<'j> Judging<'j> {
             || watermarks::may_be_forgotten(origin, timestamp)
     }
 
-    /// Deletes up to here were known to the writer, or to who forwards the change: that tells its life as it was there.
+    /// The time up to which the writer knew all deletes; or the forwarder, which sends the row generation that it had.
     fn settled(&self) -> PgTimestamp {
         match &self.witness {
             Witness::Stream { settled, .. } => *settled,
@@ -443,7 +442,7 @@ impl Judge for Judging<'_> {
         let mut standing = self.standing(found);
         if let (Witness::Copy { .. }, Some(RowVersion::NotAfter(bound))) = (&self.witness, &mut standing.row)
         {
-            // It has won over that row where both come from, however old it is.
+            // The change has already won against that row on the provider, however old it is.
             *bound = PgTimestamp::BEGIN;
         }
         let here = match (standing.row, standing.death) {
@@ -462,7 +461,7 @@ impl Judge for Judging<'_> {
             return Outcome::Do(nothing(&standing, None));
         }
         if !self.keyed && !found.stands() && kind != Kind::Insert {
-            // Of rows without a key nobody can tell whether they are missing or changed.
+            // Without a key, a missing row cannot be distinguished from a changed one.
             let kind = if kind.deletes() {
                 ConflictType::DeleteMissing
             } else {
@@ -472,9 +471,9 @@ impl Judge for Judging<'_> {
         }
         let own = match found {
             Found::Deleted(dead) | Found::Reborn(_, dead) => match self.witness {
-                // One that a third node has told of has not been carried out yet.
+                // A tombstone known only from a third node's pre-image has not been applied yet.
                 Witness::Stream { .. } if !self.resumes(dead.newest.0) => dead.own,
-                // The open transaction is that of a part of its changes, or of all that a copy catches up with.
+                // The local transaction covers only a part of the remote one, or all that a table copy catches up on.
                 _ => standing
                     .death
                     .filter(|death| death.version == self.own)
@@ -510,7 +509,7 @@ impl Judge for Judging<'_> {
                 .filter(|death| death.version != self.own);
         }
         match (outcome, self.verdict) {
-            // It was judged, and told of, when it first came.
+            // The conflict was reported at the first delivery.
             (Outcome::Do(plan), dedup::Verdict::Again | dedup::Verdict::Remains | dedup::Verdict::Skip) => {
                 Outcome::Do(Plan {
                     conflict: None,
@@ -529,9 +528,9 @@ impl Judge for Judging<'_> {
     fn same_before(&mut self, found: Found) -> bool {
         let standing = self.standing(found);
         match standing.row {
-            // An answer may have brought what the transaction leaves at this key in the end, which is another row.
+            // A fetch may have returned the transaction's final row at this key, which is a different row.
             Some(RowVersion::Known(version)) if version == self.own => self.unseen,
-            // Of a life that is over changes are left out here and there, see `Change::gone`.
+            // Changes of an ended row generation may have been skipped on either node; see `Change::gone`.
             Some(RowVersion::Known(_)) => !self.rules.merges && self.knowledge(&standing, true).certain,
             _ => false,
         }
@@ -544,7 +543,7 @@ impl Judge for Judging<'_> {
             version: self.here,
         };
         let remote = Side {
-            // Of a delete there is the key.
+            // A delete has only the key.
             row: Some(text(rows.remote.unwrap_or(rows.key))),
             version: Some(self.own),
         };
@@ -574,7 +573,7 @@ impl Judge for Judging<'_> {
     }
 
     fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
-        // Of one that is remembered twice, the entry that a copy has brought; or that of the transaction which is resumed.
+        // Of two entries for one delete, prefer that of the resumed transaction, then the one from a table copy.
         let mut rank = |entry: (Stamp, u32)| {
             (
                 self.death(entry),
@@ -598,7 +597,7 @@ impl Judge for Judging<'_> {
     }
 
     fn version_of(&mut self, stamp: Stamp) -> RowVersion {
-        // Of another key, which may well have been changed by the same origin while this waited in quarantine.
+        // This is a row with another key, which the same origin may have changed while this change was quarantined.
         self.origins.version(stamp).unwrap_or(RowVersion::Known(self.own))
     }
 
@@ -608,7 +607,7 @@ impl Judge for Judging<'_> {
         (version, key): (RowVersion, &[u8]),
         rivals: &[Rival],
     ) -> (Placement, Option<Conflict>) {
-        // What its own transaction wrote before is on its way to something else.
+        // Rows that its own transaction wrote are in an intermediate state.
         let others = rivals.iter().filter(|rival| !rival.own);
         let ranks = others
             .clone()

@@ -26,7 +26,7 @@ use crate::pg::{bgworker, latch, xact};
 /// Longest time between checks for signals while waiting for the next attempt.
 const LOOK_AROUND: Duration = Duration::from_millis(200);
 
-/// A transaction in one frame (or what there is of it in there).
+/// A transaction, or a part of one, in a single frame.
 pub(super) struct OneFrame<'f>(pub(super) &'f [u8]);
 
 impl Replay for OneFrame<'_> {
@@ -39,19 +39,19 @@ impl Replay for OneFrame<'_> {
     }
 }
 
-/// A transaction that came in frames, whole.
+/// A transaction that arrived at its commit in several frames, and was spooled.
 impl Replay for Held {
     fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
         Held::each(self, |frame| OneFrame(frame).each(show))
     }
 }
 
-/// A transaction that came in chunks, and how it ended.
+/// A transaction that was streamed while in progress, with its commit.
 pub(super) struct Streamed<'s, H> {
     pub(super) begin: &'s Begin<'s>,
     pub(super) wal_end: Lsn,
     pub(super) aborted: &'s HashSet<u32>,
-    /// Shows the chunks.
+    /// Visits the chunks.
     pub(super) chunks: H,
 }
 
@@ -198,7 +198,7 @@ fn quarantine(
     })
 }
 
-/// Waits, while what was done before becomes known.
+/// Waits, and meanwhile reports the progress of earlier transactions.
 fn pause(wait: Duration, positions: &mut Positions) -> Result<(), Report> {
     let until = Instant::now() + wait;
     loop {
@@ -241,8 +241,8 @@ fn with_context(report: Report, apply: &Apply) -> Report {
     apply.add_transaction(report)
 }
 
-/// Whether the commit of the transaction with this end is among the messages: the first of several frames begins outside of
-/// a transaction too, and is not all of it.
+/// Whether the messages include the commit of the transaction that ends at `end`. The first of several frames also
+/// starts outside a transaction, but is not all of it.
 fn ends(replay: &dyn Replay, end: u64) -> Result<bool, Failure> {
     let (mut within, mut ended) = (false, false);
     replay.each(&mut |message| {

@@ -1,7 +1,7 @@
-//! `ha.sub_skip_lsn`: passing over the one transaction that was named.
+//! The applier's side of `ha.sub_skip_lsn`: skips one remote transaction.
 //!
-//! The wish stands in the catalog. It is taken out in the transaction that moves the progress past the one that is passed
-//! over, so that after any crash either both have happened or neither.
+//! The skip LSN is stored in the catalog. The local transaction that advances the progress past the skipped one also
+//! clears it, so after a crash either both have happened or neither.
 
 use pg_ha_model::Lsn;
 use pg_ha_model::text::count;
@@ -16,14 +16,14 @@ use crate::pg::error::Report;
 use crate::pg::{bgworker, spi};
 use crate::shmem;
 
-/// What is to be passed over by one subscription.
+/// The skip request of one subscription.
 pub(super) struct Skip {
     subscription_id: i32,
     subscription: String,
     wanted: Option<Lsn>,
 }
 
-/// A transaction that is being passed over.
+/// A transaction that is being skipped.
 pub(super) struct Passed {
     pub(super) xid: u32,
     pub(super) end_lsn: u64,
@@ -50,8 +50,8 @@ impl Skip {
         }
     }
 
-    /// Before the transaction, between two others: a wish may have been taken back since this process began, which is
-    /// looked for only when it would be carried out.
+    /// Decides whether to skip a transaction. The request may have been withdrawn since this process started, so the
+    /// catalog is read again before skipping. Call between transactions.
     pub(super) fn judge(&mut self, begin: &Begin<'_>) -> Result<Verdict, Report> {
         let verdict = skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn);
         if verdict == Verdict::PassOver {
@@ -64,7 +64,7 @@ impl Skip {
         Ok(verdict)
     }
 
-    /// For messages: what somebody may do who does not want a transaction.
+    /// A hint on how to skip the transaction.
     pub(super) fn advice(&self, end_lsn: u64) -> String {
         format!(
             "Run SELECT ha.sub_skip_lsn({}, '{}') to skip the transaction.",
@@ -73,20 +73,20 @@ impl Skip {
         )
     }
 
-    /// At the end of the transaction that is passed over: starts the local one that stands for it.
+    /// Starts the local transaction that replaces the skipped one, at that one's commit.
     pub(super) fn begin_in_its_place(&self) -> Result<(), spi::Error> {
         exec::begin();
         self.forget()
     }
 
-    /// Takes the wish out of the catalog, in the current transaction. [`Skip::done`] or [`Skip::outrun`] follow its
-    /// commit.
+    /// Clears the skip LSN in the current transaction. Call [`SkipRequest::report_skipped`] or
+    /// [`SkipRequest::report_missed`] after its commit.
     pub(super) fn forget(&self) -> Result<(), spi::Error> {
         let Some(wanted) = self.wanted else { return Ok(()) };
         bgworker::with_latest_snapshot(|| subscriptions::forget_skip(self.subscription_id, wanted.0))
     }
 
-    /// The transaction was passed over, durably as soon as any other would be.
+    /// Reports the skipped transaction. The skip becomes durable like any other commit.
     pub(super) fn done(&mut self, passed: &Passed) {
         self.wanted = None;
         let what = format!(
@@ -109,7 +109,7 @@ impl Skip {
         shmem::catalog_changed();
     }
 
-    /// The stream went past the position without a transaction that ended there.
+    /// Reports that the stream passed the skip LSN, and no transaction ended there.
     pub(super) fn outrun(&mut self) {
         let Some(wanted) = self.wanted.take() else { return };
         let what = format!(

@@ -1,9 +1,7 @@
-//! Transactions that come while they are in progress: kept, in memory and on disk, until the provider says how they
-//! ended, and then applied as if they had come whole, or forgotten.
+//! The spool: buffers streamed transactions in memory and on disk, and applies or discards them when they end.
 //!
-//! A chunk is kept as it came, and looked into only when its transaction has committed. What was rolled back of it is
-//! passed over then. Nothing here survives the applier: a stream that starts over brings unfinished transactions again
-//! from their beginning.
+//! Chunks are stored as received and decoded only at commit, when aborted subtransactions are skipped. The spool does
+//! not survive the applier: a restarted stream sends unfinished transactions again from their beginning.
 
 mod file;
 
@@ -26,16 +24,16 @@ use crate::pg::error::{Report, sentence};
 use crate::shmem::layout;
 use file::SpoolFile;
 
-/// What has come of one transaction.
+/// The spooled frames of one transaction.
 #[derive(Default)]
 pub(super) struct Held {
-    /// On disk, in the order in which it came.
+    /// The frames on disk, in order of arrival.
     file: Option<SpoolFile>,
-    /// What came after that; empty where there is a file.
+    /// The frames in memory; empty if there is a file.
     frames: Vec<Box<[u8]>>,
 }
 
-/// By this number, which no transaction has, one is counted that came whole and is gathered.
+/// The invalid xid under which a failed, unstreamed transaction is spooled.
 const GATHERED: u32 = 0;
 
 fn limits() -> Limits {
@@ -51,7 +49,7 @@ pub(super) struct Spool {
     pub(super) subscription_id: i32,
     ledger: Ledger,
     held: HashMap<u32, Held>,
-    /// One that came whole, in many frames, and could not be applied: its end, and what has come of it.
+    /// An unstreamed transaction of several frames that failed before: its end LSN and its frames so far.
     gathering: Option<(u64, Held)>,
 }
 
@@ -68,7 +66,7 @@ impl Spool {
         spool
     }
 
-    /// Takes one frame about transactions in progress.
+    /// Handles a frame of a streamed or prepared transaction.
     pub(super) fn frame(
         &mut self,
         frame: &[u8],
@@ -112,7 +110,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Keeps a chunk, in memory or on disk.
+    /// Stores a chunk in memory or on disk.
     fn keep(&mut self, xid: u32, frame: &[u8]) -> Result<(), Report> {
         let bytes = frame.len() as u64;
         loop {
@@ -151,7 +149,7 @@ impl Spool {
         Ok(())
     }
 
-    /// The transaction counts: applies it. After a passing error from its beginning.
+    /// Applies a streamed transaction that has committed. A retry starts from its beginning.
     fn committed(
         &mut self,
         commit: &StreamCommit<'_>,
@@ -189,12 +187,12 @@ impl Spool {
         outcome
     }
 
-    /// Whether a transaction is being gathered.
+    /// Whether a failed transaction is being spooled.
     pub(super) fn is_gathering(&self) -> bool {
         self.gathering.is_some()
     }
 
-    /// Whether a frame belongs to the transaction that could not be applied and has to be gathered first.
+    /// Whether a frame belongs to the failed transaction that must be spooled before its next attempt.
     pub(super) fn gathers(&mut self, frame: &[u8]) -> Result<bool, Report> {
         let wanted = self.place.to_gather.load(Acquire);
         if self.gathering.is_some() || wanted == 0 {
@@ -214,7 +212,7 @@ impl Spool {
         Ok(true)
     }
 
-    /// Takes another frame of it, and applies it once it is complete.
+    /// Spools a frame of that transaction, and applies it after the last one.
     pub(super) fn gathered(
         &mut self,
         frame: &[u8],
@@ -265,13 +263,13 @@ impl Spool {
         Ok(())
     }
 
-    /// What has come of a transaction, which is forgotten here, and which of its subtransactions were rolled back.
+    /// Removes a transaction from the spool. Returns its frames and its aborted subtransactions.
     pub(super) fn take(&mut self, xid: u32) -> Option<(Held, HashSet<u32>)> {
         let aborted = self.ledger.ended(xid).ok()?;
         Some((self.held.remove(&xid).unwrap_or_default(), aborted))
     }
 
-    /// For `ha.status_subscriptions`.
+    /// Publishes the spool's size for `ha.status_subscriptions`.
     fn show(&self) {
         self.place.spool_memory.store(self.ledger.memory(), Relaxed);
         self.place.spool_disk.store(self.ledger.disk(), Relaxed);
@@ -293,7 +291,7 @@ impl Held {
         self.each(|frame| {
             chunk(frame, aborted, apply, positions)?;
             bgworker::heed_signals(0);
-            // What was committed before becomes durable meanwhile.
+            // Earlier commits become durable meanwhile.
             if looked.elapsed() >= positions.look() {
                 looked = Instant::now();
                 positions.publish(false).map_err(Failure::Bookkeeping)?;
@@ -302,12 +300,12 @@ impl Held {
         })
     }
 
-    /// Whether nothing has come.
+    /// Whether there are no frames.
     pub(super) fn is_empty(&self) -> bool {
         self.file.is_none() && self.frames.is_empty()
     }
 
-    /// Shows all frames, in the order in which they came.
+    /// Visits all frames in order of arrival.
     pub(super) fn each(&self, mut show: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
         if let Some(file) = &self.file {
             let (mut place, mut frame) = (0, Vec::new());
@@ -319,7 +317,7 @@ impl Held {
     }
 }
 
-/// Applies what counts of a chunk.
+/// Applies a chunk, except for aborted subtransactions.
 pub(super) fn chunk(
     frame: &[u8],
     aborted: &HashSet<u32>,
@@ -329,7 +327,7 @@ pub(super) fn chunk(
     each_of_chunk(frame, aborted, &mut |message| apply.next(message, positions))
 }
 
-/// Shows what counts of a chunk.
+/// Visits the messages of a chunk, except for those of aborted subtransactions.
 pub(super) fn each_of_chunk(
     frame: &[u8],
     aborted: &HashSet<u32>,
@@ -340,7 +338,7 @@ pub(super) fn each_of_chunk(
     while let Some(message) = decoder.next()? {
         match message {
             Message::StreamStart(start) => counts = aborted.is_empty() || !aborted.contains(&start.subxid),
-            // What is described counts for what follows it, whatever became of the subtransaction.
+            // Later changes need the table description even if its subtransaction aborted.
             Message::Relation(_) => show(&message)?,
             _ if counts => show(&message)?,
             _ => {}
@@ -349,7 +347,7 @@ pub(super) fn each_of_chunk(
     Ok(())
 }
 
-/// The end of the transaction that begins in a frame, and whether one is complete with it.
+/// The end LSN of the transaction that begins in a frame, and whether the frame completes a transaction.
 fn ends(frame: &[u8]) -> Result<(Option<u64>, bool), CodecError> {
     let (mut begun, mut ended) = (None, false);
     let mut decoder = Decoder::new(frame);

@@ -1,4 +1,4 @@
-//! What a transaction changed, counted once it is committed: an attempt that failed and is repeated counts nothing.
+//! Row counters of a transaction. They are published at commit, so a failed attempt counts nothing.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,7 +9,7 @@ use crate::shmem::layout::{self, TableCounters};
 /// The changes of the open transaction.
 #[derive(Default)]
 pub(super) struct Counts {
-    /// One entry for each table and operation, as they were met.
+    /// One entry for each table and operation, in order of first use.
     of: Vec<Entry>,
     skipped: u64,
 }
@@ -38,12 +38,12 @@ impl Counts {
         }
     }
 
-    /// A row lost, or found nothing to change.
+    /// A change lost its conflict, or found no row.
     pub(super) fn skipped(&mut self) {
         self.skipped += 1;
     }
 
-    /// The transaction did not happen.
+    /// Resets the counters after an abort.
     pub(super) fn forget(&mut self) {
         self.of.clear();
         self.skipped = 0;

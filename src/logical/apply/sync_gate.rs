@@ -1,5 +1,5 @@
-//! Which tables the stream leaves alone because a copier is at work on them, and the meeting with the copiers (see
-//! [`tablesync`]). All of it happens between two transactions.
+//! The applier's side of table synchronization: tracks the tables that the stream must skip, and performs the
+//! rendezvous with tablesync workers (see [`tablesync`]). All of it runs between transactions.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
@@ -14,19 +14,19 @@ use crate::pg::{bgworker, latch};
 use crate::shmem::tablesync::{self, Phase};
 use crate::shmem::{self, layout};
 
-/// What the applier knows of the tables that are being copied.
+/// The applier's view of the tables that are being copied.
 pub(super) struct Gates {
     place: &'static layout::Subscription,
     subscription_id: i32,
-    /// As of which generation of the catalogs.
+    /// The catalog generation of this view.
     generation: Option<u64>,
-    /// Copied tables and the positions from which on they are like any other.
+    /// Copied tables, each with the LSN from which the stream applies its changes.
     copied: Vec<(i32, String, u64)>,
 }
 
 impl Gates {
     pub(super) fn new(place: &'static layout::Subscription, subscription_id: i32) -> Gates {
-        // A copier may be waiting for the position of the applier that was here before.
+        // A tablesync worker may still be waiting for the previous applier's position.
         place.handover.store(1, Release);
         Gates {
             place,
@@ -36,7 +36,7 @@ impl Gates {
         }
     }
 
-    /// Does what copiers wait for, and learns what has changed. Two loads where there is nothing to do.
+    /// Answers tablesync workers and reloads changed table states. Two atomic loads if there is nothing to do.
     pub(super) fn attend(&mut self, positions: &mut Positions, tables: &mut Tables) -> Result<(), Report> {
         let position = positions.applied();
         let Some(area) = shmem::area() else {
@@ -55,14 +55,14 @@ impl Gates {
             }
         }
         if self.copied.iter().any(|(_, _, from)| *from <= position) {
-            // First: what was passed over for their sake must not come again once nothing keeps it out.
+            // Record the position first: the skipped changes must not be resent once the filter is gone.
             positions.record()?;
             self.open(position)?;
         }
         Ok(())
     }
 
-    /// Tells the copiers that wait where this process stands, and stays there until they have finished.
+    /// Sends this applier's position to the waiting tablesync workers, and waits until they have finished.
     fn hand_over(&self, position: u64) {
         for copy in tablesync::of(self.subscription_id) {
             if copy.hand_over_at(position) {
@@ -96,7 +96,7 @@ impl Gates {
         Ok(())
     }
 
-    /// The stream has passed the positions of some copied tables: from here on they are like any other.
+    /// Marks the copied tables as ready whose LSNs the stream has reached.
     fn open(&mut self, position: u64) -> Result<(), Report> {
         let passed: Vec<(i32, String)> = self
             .copied
@@ -108,7 +108,7 @@ impl Gates {
         bgworker::read(|| catalog::set_ready(&ids))?;
         self.copied.retain(|(_, _, from)| *from > position);
         let subscription = self.place.text.read(|text| text.name.as_str().to_owned());
-        // One event for all that came together: each is a write to the disk that the stream waits for.
+        // One event for all of them, since the stream waits for each event's disk write.
         let tables: Vec<String> = passed.into_iter().map(|(_, table)| table).collect();
         let what = match tables.as_slice() {
             [table] => format!("table {table} of subscription \"{subscription}\" is copied and replicates"),

@@ -1,14 +1,15 @@
-//! Rows of which the stream left something out: a value stored out of line that an update did not change is not in the
-//! provider's WAL. It does no harm while the row that the writer had stands here. Where that is not certain, or the row
-//! has to be inserted (it entered a row filter, or is missing here), the value is taken from the old row where that came
-//! along, and otherwise the provider is asked for the row, by its key.
+//! The TOAST fetcher: completes rows whose unchanged TOAST values are not in the provider's WAL.
 //!
-//! What the provider answers is newer than the place of the stream: so all of the row is taken, with its true version. A
-//! row that is not there any more was deleted, or got another key: `Change::gone` tells what follows.
+//! A missing value is harmless while the local row is the one that the writer had. If that is not certain, or the row
+//! must be inserted (it entered a row filter, or is missing here), the value is taken from the old row if that was
+//! sent. Otherwise the row is fetched from the provider by its key.
 //!
-//! Newer it is only once sessions of the provider see the change's own transaction. Until then that transaction holds the
-//! row, and what is seen is the row as it found it: with the very values that it left alone, which are taken from there.
-//! Its commit may be waiting for this subscription, so that it must not be waited for.
+//! The fetched row may be newer than the stream position, so all of it is used, with its true version. If it no longer
+//! exists, it was deleted or its key changed; see `Change::gone`.
+//!
+//! Until the change's own transaction is visible on the provider, a fetch returns the row as that transaction found it.
+//! That row has exactly the unchanged values, which are used. The fetcher must not wait for the commit, which may be
+//! waiting for this subscription.
 
 use std::time::{Duration, Instant};
 
@@ -58,31 +59,31 @@ pub(crate) enum CompleteError {
     },
 }
 
-/// Between two questions for a row that is not finished.
+/// The pause between fetches while the change's transaction is not visible on the provider.
 const UNFINISHED_PAUSE: Duration = Duration::from_millis(20);
 
 /// The columns of a row as text.
 type Values = Vec<Option<Vec<u8>>>;
 
-/// What the provider has of a row.
+/// The result of fetching a row.
 enum Fetched {
     /// The row as it is now, and its true version.
     Now(Values, RowVersion),
     /// The row as the change's transaction found it.
     Before(Values),
-    /// None any more.
+    /// The row no longer exists.
     Gone,
-    /// It does not show the change's transaction yet, nor anything else that helps.
+    /// The change's transaction is not visible yet, and the earlier row does not help.
     Unseen,
 }
 
-/// Asks the provider of one subscription.
+/// Fetches rows from the provider of one subscription.
 pub(crate) struct Completer {
     dsn: String,
     provider: NodeId,
-    /// The open transaction's number on the provider.
+    /// The open transaction's xid on the provider.
     xid: u32,
-    /// The newest version that answers brought in the open transaction, where that is newer than the transaction.
+    /// The newest commit time that the open transaction has fetched, if that is newer than the transaction.
     learned: Option<PgTimestamp>,
     connection: Option<Peer>,
 }
@@ -98,34 +99,34 @@ impl Completer {
         }
     }
 
-    /// A transaction begins that has this number on the provider.
+    /// Starts a transaction with this remote xid.
     pub(crate) fn begin(&mut self, xid: u32) {
         self.xid = xid;
     }
 
-    /// Lets go of the connection, at the end of a transaction.
+    /// Closes the connection at the end of a transaction.
     pub(crate) fn rest(&mut self) {
         self.connection = None;
     }
 
-    /// The open transaction has rows that are as new as this, ahead of the streams.
+    /// Records that the open transaction has rows of this time, ahead of the streams.
     pub(crate) fn learn(&mut self, time: PgTimestamp) {
         self.learned = self.learned.max(Some(time));
     }
 
-    /// Before the commit: tells those to whom this node's changes go that they may rest on what was asked for.
+    /// Informs this node's subscribers that its later changes may depend on fetched rows. Call before the commit.
     pub(crate) fn tell_learned(&mut self) -> Result<(), spi::Error> {
         if let Some(learned) = self.learned.take() {
-            // What sees it has to be newer.
+            // A reader of the fetched row must count as having seen this time.
             watermarks::learn(learned);
-            // Whoever changes the row here has met it.
+            // A local change of the row must be newer than the fetched version.
             clock::raise(learned.0);
             origin::as_local(|| messages::tell_ahead(learned.0));
         }
         Ok(())
     }
 
-    /// The transaction did not happen.
+    /// Resets the transaction's state after an abort.
     pub(crate) fn forget(&mut self) {
         self.learned = None;
     }
@@ -152,7 +153,7 @@ impl Completer {
         if let Some((kind, old)) = old {
             take_from(&mut row, kind, old, &target.key_columns);
         }
-        // What is merged is merged by the change's own values, and one that was left alone adds nothing.
+        // Merge columns use the change's own values, and an unchanged one contributes nothing.
         let lacking = (0..row.len())
             .find(|place| matches!(row[*place], Column::Unchanged) && !target.is_merged(*place));
         let fetched;
@@ -162,7 +163,7 @@ impl Completer {
                 Fetched::Now(values, version) => (values, Some(version)),
                 Fetched::Before(values) => (values, None),
                 Fetched::Unseen => {
-                    // Which may be all that had to be known.
+                    // That fact alone may be enough to resolve the change.
                     judging.unseen = true;
                     return self.apply(target, table, relation, change, judging);
                 }
@@ -199,8 +200,8 @@ impl Completer {
         Ok(table.apply(target, &whole, judging)?)
     }
 
-    /// What the provider has of a row. `before`: the row with the key by which the change's transaction found it, where
-    /// that tells what it left alone.
+    /// Fetches a row. `before`: the row with the key that it had before the change's transaction, if that row has the
+    /// unchanged values.
     fn fetch(
         &mut self,
         target: &Target,
@@ -258,7 +259,7 @@ impl Completer {
             return Err(unreadable());
         };
         let version = match time {
-            // It is at least as new as the change, which can be seen there, and too old for anybody to know more.
+            // Its commit time is no longer known, but it is at least as new as the change, which is visible there.
             None => own,
             Some(time) => Version {
                 timestamp: PgTimestamp(time.parse().map_err(|_| unreadable())?),
@@ -274,7 +275,7 @@ impl Completer {
         Ok(Fetched::Now(as_here(found), RowVersion::Known(version.max(own))))
     }
 
-    /// Asks, and tells whether the answer has seen the open transaction.
+    /// Runs the query. Also returns whether its snapshot includes the open transaction.
     fn look(
         &mut self,
         target: &Target,
@@ -307,13 +308,13 @@ impl Completer {
     }
 }
 
-/// What a clock of another node shows at most.
+/// The latest time that another node's clock can show.
 fn latest_anywhere() -> PgTimestamp {
     let skew = i64::try_from(guc::max_clock_skew().as_micros()).unwrap_or(0);
     PgTimestamp(now().max(clock::floor()).saturating_add(skew))
 }
 
-/// Values of an answer in the server's encoding.
+/// Converts fetched values to the server's encoding.
 fn as_here(values: Vec<Option<String>>) -> Values {
     values
         .into_iter()
@@ -321,9 +322,9 @@ fn as_here(values: Vec<Option<String>>) -> Values {
         .collect()
 }
 
-/// The row with the key that it had before the change, if the row that the provider had there before the transaction is
-/// the one that the change left values of alone. What an insert brings (it entered a row filter) may have been changed by
-/// the transaction before, unseen by this subscription.
+/// The row with its old key, if the provider's row from before the transaction has the change's unchanged values.
+/// None for an insert (the row entered a row filter): the transaction may have changed it before, unseen by this
+/// subscription.
 fn before<'a>(
     target: &Target,
     change: &RowChange<'_, 'a>,
@@ -349,7 +350,7 @@ fn before<'a>(
     Some(before)
 }
 
-/// The values of an old row, and where they belong.
+/// The values of an old row, with their column indexes.
 fn places<'a>(
     kind: OldKind,
     old: &Tuple<'a>,
@@ -391,9 +392,9 @@ fn frame(relation: u32, row: Vec<Column<'_>>) -> Result<Vec<u8>, EncodeError> {
     Ok(encoder.as_bytes().to_vec())
 }
 
-/// Asks for the row with this key: its columns, when it was committed (microseconds since 2000; NULL where the provider
-/// does not know any more), the number of the node that did (NULL: the provider), a mark that there is one, and the
-/// snapshot that this is seen by, which comes without a row too. None: it has no key to be found by.
+/// The query for the row with this key; None if there is no key. It returns the columns, the commit time (microseconds
+/// since 2000; NULL if no longer known), the origin node (NULL: the provider), a marker that the row exists, and the
+/// query's snapshot, which is returned even without a row.
 ///
 /// `ha.asked_row` reads the table, as its owner: the role of the link needs no rights on it.
 fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, CompleteError> {
@@ -418,7 +419,7 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, Complete
         .iter()
         .map(|column| literal(&column.name))
         .collect();
-    // As the server would send it, or from the row that waits for a unique value.
+    // The value as the server would send it, or that of the parked row.
     let (mut shown, mut columns) = (Vec::new(), Vec::new());
     for (place, (column, text)) in target.columns.iter().zip(&names).enumerate() {
         let name = pgrx::spi::quote_identifier(&column.name);

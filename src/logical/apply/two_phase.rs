@@ -1,9 +1,9 @@
-//! Transactions that are prepared on the provider.
+//! Two-phase commit: applies transactions that are prepared on the provider.
 //!
-//! One is prepared here too, under a name made of the subscription's number, its number on the provider and its name
-//! there. But who wins a conflict depends on when it commits, which nobody knows yet. So nothing is prepared that meets
-//! a row which it would have to be compared with, or a table that is being copied: its changes are kept in the
-//! catalog, durably, and applied when it commits. Either way the provider need not send them again.
+//! Such a transaction is prepared here too, under a GID made of the subscription id, the remote xid and the remote GID.
+//! But conflicts are resolved by commit timestamp, which is not known yet. So a transaction that has a conflict or
+//! changes a table being copied is deferred: its changes are stored durably in the catalog and applied when it commits.
+//! In both cases the provider need not send them again.
 
 pub(crate) mod commit;
 
@@ -32,7 +32,7 @@ use commit::gid_prefix;
 const MAX_GID: usize = 199;
 
 impl Spool {
-    /// The name here.
+    /// The local GID.
     fn local_gid(&self, xid: u32, gid: &str) -> String {
         let mut name = format!("{}{xid}_", gid_prefix(self.subscription_id));
         // Other characters may not exist in this database's encoding.
@@ -55,13 +55,13 @@ impl Spool {
         let local_gid = self.local_gid(xid, prepare.gid);
         let (held, aborted) = self.take(xid).unwrap_or_default();
         if read(|| catalog::find(id, xid, &local_gid))? != Found::Nothing {
-            // Before a restart. It is durable already.
+            // It was prepared or deferred before a restart, and is durable already.
             return attempt(apply, positions, leaps, |apply, _, _, positions| {
                 apply.instead_of(&prepare.begin, positions, || Ok(()))
             });
         }
         if apply.passes_over(&prepare.begin)? {
-            // Nothing of it is to come when it commits.
+            // Store it without changes, so that its commit applies nothing.
             return attempt(apply, positions, leaps, |apply, _, _, positions| {
                 apply.pass_over(&prepare.begin, positions, || {
                     let (nothing, none) = (Held::default(), HashSet::new());
@@ -78,8 +78,9 @@ impl Spool {
         let reason = if held.is_empty() {
             Some("it has no replicated changes".to_owned())
         } else if apply.has_others() {
-            // They may bring it as well, or changes of rows that it would hold: those would wait for it, and it for them, since
-            // its end may come behind what waits for theirs. The server sees no deadlock with what is prepared.
+            // They may deliver it too, or changes of rows that it would lock. Those would wait for it, while its commit
+            // may be queued behind a change that waits for them. The server detects no deadlocks with prepared
+            // transactions.
             Some("this node has other subscriptions".to_owned())
         } else {
             tentatively(prepare, &local_gid, &held, &aborted, apply, positions, leaps)?
@@ -138,7 +139,7 @@ impl Spool {
                     },
                 )
             }
-            // Before a restart.
+            // It was committed before a restart.
             Found::Nothing if apply.is_behind(&commit.begin) => Ok(()),
             Found::Nothing => Err(Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
@@ -176,13 +177,13 @@ impl Spool {
         attempt(apply, positions, leaps, |apply, _, _, positions| match found {
             Found::Prepared => apply.finish(&local_gid, &end, false, positions),
             Found::Kept(_) => apply.instead_of(&end, positions, || forget(id, xid)),
-            // It was never sent, or that was before a restart.
+            // It was never sent, or was rolled back before a restart.
             Found::Nothing => apply.instead_of(&end, positions, || Ok(())),
         })
     }
 }
 
-/// Prepares it here; or says why it cannot be before it commits, with nothing done.
+/// Prepares the transaction here. Returns the reason, with nothing done, if it must be deferred.
 fn tentatively(
     prepare: &Prepare<'_>,
     local_gid: &str,
@@ -208,7 +209,7 @@ fn tentatively(
     });
     match outcome {
         Ok(()) => Ok(refused),
-        // It may be rolled back yet. What cannot be applied then is dealt with when it commits.
+        // It may still be rolled back. If it commits, the error is handled then.
         Err(trouble) if trouble.cause == Some(Cause::Lasting) => {
             apply.give_up();
             Ok(Some(trouble.report.to_string()))
@@ -217,7 +218,7 @@ fn tentatively(
     }
 }
 
-/// Writes it to the catalog, in the open transaction.
+/// Stores a deferred transaction in the catalog, in the open transaction.
 fn keep(
     subscription_id: i32,
     prepare: &Prepare<'_>,
@@ -246,14 +247,14 @@ fn keep(
     })
 }
 
-/// Takes it out of the catalog, in the open transaction.
+/// Removes a deferred transaction from the catalog, in the open transaction.
 fn forget(subscription_id: i32, xid: u32) -> Result<(), Failure> {
     Ok(bgworker::with_latest_snapshot(|| {
         catalog::forget(subscription_id, xid)
     })?)
 }
 
-/// Applies what was kept, in the open transaction.
+/// Applies a deferred transaction, in the open transaction.
 fn play_kept(
     subscription_id: i32,
     xid: u32,
@@ -268,7 +269,7 @@ fn play_kept(
     })
 }
 
-/// Shows what was kept, in a transaction of its own where none is open.
+/// Visits the frames of a deferred transaction. Uses its own transactions if none is open.
 fn each_kept(
     subscription_id: i32,
     xid: u32,
@@ -287,7 +288,7 @@ fn each_kept(
     }
 }
 
-/// A transaction that is kept, and has committed.
+/// A deferred transaction that has committed on the provider.
 struct Kept<'k> {
     subscription_id: i32,
     commit: &'k CommitPrepared<'k>,
@@ -309,7 +310,7 @@ impl Replay for Kept<'_> {
     }
 }
 
-/// Applies what cannot be set aside.
+/// Runs work that must not be quarantined.
 fn attempt(
     apply: &mut Apply,
     positions: &mut Positions,

@@ -1,9 +1,9 @@
-//! The returner: there while rows wait for a unique value that a newer row has (`ha.waiting_rows`), started by the
-//! supervisor. It puts them back once their values are free, and may make older ones wait for them.
+//! The unpark worker: reinserts parked rows (`ha.waiting_rows`) once their unique values are free, which may park older
+//! rows in turn. The supervisor runs it while there are parked rows.
 //!
-//! It is woken by whoever changes rows of such a table, and looks at all that wait, from the newest to the oldest, each in a
-//! transaction of its own: what fails for one holds up no other. What it writes is sent to nobody, since every node finds
-//! out by itself, and rows keep their versions.
+//! Any change to a table with parked rows wakes it. It checks all of them from newest to oldest, each in its own
+//! transaction, so that one failure does not block the others. Its writes are not replicated, because every node
+//! reaches the same result by itself, and rows keep their versions.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -29,10 +29,10 @@ use crate::pg::xact;
 use crate::pg::{bgworker, latch, origin, run_as, server, spi};
 use crate::shmem::{self, tombstone_hints};
 
-/// Time between two looks at all that wait, where nobody said that anything changed.
+/// Time between scans if the worker is not woken.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// A look takes at most this part of the time.
+/// After a scan, the worker pauses for this multiple of its duration.
 const SHARE: u32 = 10;
 
 /// How long to wait for a lock.
@@ -78,7 +78,7 @@ pub(crate) fn run() {
             bgworker::exit(0);
         }
         latch::wait(LOOK);
-        // Where many wait, much may change between two looks.
+        // With many parked rows, let many changes accumulate between scans.
         let until = Instant::now() + took * SHARE;
         while Instant::now() < until {
             bgworker::heed_signals(0);
@@ -87,12 +87,12 @@ pub(crate) fn run() {
     }
 }
 
-/// Whether no row waits, and none is about to.
+/// Whether no row is parked, and no transaction is parking one.
 fn nobody_waits() -> Result<bool, spi::Error> {
     if !server::try_lock_against_writers(parked_rows::table()?) {
         return Ok(false);
     }
-    // Somebody may have let one wait since this transaction took its snapshot, and before the lock.
+    // A row may have been parked between this transaction's snapshot and the lock.
     if bgworker::with_latest_snapshot(parked_rows::any)? {
         return Ok(false);
     }
@@ -100,7 +100,7 @@ fn nobody_waits() -> Result<bool, spi::Error> {
     Ok(true)
 }
 
-/// Looks at all rows that wait: whether any returned, and what went wrong with the first that could not be looked at.
+/// Checks all parked rows. Returns whether any was reinserted, and the first error.
 fn look(here: NodeId) -> Result<(bool, Option<Report>), Report> {
     let subscriptions = bgworker::read(|| worker_config::subscriptions(None))?;
     let trusts_owners = |run_as| run_as == RunAs::SubscriptionOwner;
@@ -132,7 +132,7 @@ fn look(here: NodeId) -> Result<(bool, Option<Report>), Report> {
     Ok((progress, error))
 }
 
-/// The table as if a provider had told of its key alone.
+/// A remote table description that has only the key columns.
 fn described(table: &WaitingTable) -> RemoteTable {
     RemoteTable {
         namespace: table.namespace.clone(),
@@ -153,7 +153,7 @@ fn described(table: &WaitingTable) -> RemoteTable {
     }
 }
 
-/// Puts one row back if it may stand; whether it does.
+/// Reinserts one row if possible, and returns whether it did.
 fn one(
     remote: &Rc<RemoteTable>,
     key: &[Vec<u8>],
@@ -197,7 +197,7 @@ fn one(
     Ok(judge.stands)
 }
 
-/// Lets the row that waits stand as it is, if it may.
+/// The resolver that reinserts a parked row unchanged.
 struct Returning<'o> {
     here: NodeId,
     origins: &'o mut Origins,
@@ -210,7 +210,7 @@ impl Judge for Returning<'_> {
             Found::Row(stamp) | Found::Reborn(stamp, _) => Some(stamp),
             Found::Missing | Found::Deleted(_) => None,
         };
-        // Unless somebody is in its way.
+        // Unless a conflicting row wins in `resolve_unique`.
         self.stands = stamp.is_some();
         Outcome::Do(Plan {
             write: if stamp.is_some() {
@@ -251,7 +251,7 @@ impl Judge for Returning<'_> {
         0
     }
 
-    /// No row has it: all that is written keeps another one.
+    /// No row gets this version: every written row keeps its own.
     fn own(&self) -> Version {
         Version {
             timestamp: PgTimestamp(i64::MAX),
@@ -276,7 +276,7 @@ impl Judge for Returning<'_> {
             .map(|rival| (ranked(rival.version), rival.key.exact.as_slice()));
         let placement = place(&(ranked(version), key), others);
         self.stands = placement == Placement::Stands;
-        // It was told of when it met the other one.
+        // The conflict was reported when the row was parked.
         (placement, None)
     }
 

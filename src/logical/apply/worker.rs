@@ -1,14 +1,13 @@
-//! The applier: fed by its subscription's receiver through a queue, started by it, ending with it.
+//! The applier process. Its subscription's receiver starts it and feeds it through a queue; they end together.
 //!
-//! One remote transaction is one local transaction, committed under the origin it came from, with the origin's
-//! position and time: the server keeps that progress atomically with the data, so that after any crash the stream goes
-//! on exactly where the data ends. Commits do not wait for the disk; what is reported as flushed does.
+//! Each remote transaction becomes one local transaction, committed with its origin's id, LSN and timestamp. The server
+//! stores that progress atomically with the data, so after a crash the stream resumes exactly where the data ends.
+//! Commits are asynchronous, but only durable positions are reported as flushed.
 //!
-//! It may block on rows, tables and unique keys that local transactions have locked, and on nothing else but its
-//! latch. A small transaction comes in one message and is retried from it after a deadlock or another passing error,
-//! and so is a large one that came while it was in progress, from the spool. After a lasting error it is set aside
-//! ([`super::quarantine`]), or the applier ends, and the supervisor starts the stream over from the last commit: so for one that
-//! came whole in many messages, which is gathered when it comes again.
+//! The applier blocks only on its latch and on locks of local transactions. After a transient error it retries a small
+//! transaction from its frame, and a streamed one from the spool. After a permanent error it quarantines the
+//! transaction ([`super::quarantine`]) or exits, and the supervisor restarts the stream from the last commit. An
+//! unstreamed transaction of several frames needs such a restart, and is spooled when it arrives again.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
@@ -38,13 +37,13 @@ use crate::pg::shm_mq::{Receiver, Taken};
 use crate::pg::{self, bgworker, latch};
 use crate::shmem::{self, Status, layout, seen_history, watermarks};
 
-/// Shortest time between two writings of what the provider had seen.
+/// Shortest time between saves of the provider's version vector.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Shortest time between two looks for what need not be remembered any more.
+/// Shortest time between prunings of deduplication digests.
 const FORGET_PAUSE: Duration = Duration::from_secs(10);
 
-/// The same where the last look left some.
+/// The same if the last pruning left some.
 const FORGET_ON: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(index: usize, queue: u32) {
@@ -63,7 +62,7 @@ pub(crate) fn run(index: usize, queue: u32) {
     }
     bgworker::at_exit(forget, index);
     fatal_error::on_exit(move |fatal| report_fatal(place, &fatal));
-    // The number of a queue whose maker is gone cannot be attached to; then there is nothing to do here.
+    // Attaching fails if the receiver has exited already.
     let Some(queue) = Receiver::attach(queue) else {
         bgworker::exit(0)
     };
@@ -80,7 +79,7 @@ pub(crate) fn run(index: usize, queue: u32) {
 fn fail(place: &layout::Subscription, error: &Report) {
     let name = place.text.read(|text| text.name.as_str().to_owned());
     place.failed_in_applier.store(1, Release);
-    // Whoever sees the status finds its reason.
+    // Set the error first, so that a reader of the status finds it.
     let other = place.set_error(&error.to_string());
     place.set_action("waiting to try again");
     if place.set_status(Status::Failed) || other {
@@ -94,7 +93,7 @@ fn fail(place: &layout::Subscription, error: &Report) {
     }
 }
 
-/// A termination between transactions, or together with the receiver, says nothing against the next attempt.
+/// Reports a FATAL error. A termination between transactions, or together with the receiver, is not a failure.
 fn report_fatal(place: &layout::Subscription, fatal: &FatalError) {
     if !place.is_wanted() || place.receiver_pid.load(Acquire) == 0 {
         return;
@@ -120,15 +119,15 @@ pub(crate) fn forget(index: usize) {
     }
 }
 
-/// What workers that apply changes set in addition to the pinned settings.
+/// Sets the parameters that all applying workers need in addition to the pinned settings.
 pub(crate) fn settle() {
     // Triggers and rules fire as on a replica: only those enabled as REPLICA or ALWAYS.
     bgworker::set(c"session_replication_role", c"replica");
-    // A lost tail of commits comes again from the provider, which keeps it until it is flushed here.
+    // Commits lost in a crash are sent again: the provider keeps them until they are flushed here.
     bgworker::set(c"synchronous_commit", c"off");
 }
 
-/// Applies what comes until the receiver is gone.
+/// Applies messages until the receiver exits.
 fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<(), Report> {
     let id = place.id.load(Acquire);
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
@@ -140,10 +139,10 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
     let origin: Origin = bgworker::read(|| origins::ensure(provider, &subscription.provider_uid))?
         .ok_or_else(origin_not_created)?;
     bgworker::in_transaction(|| origin.use_in_session())?;
-    // What is started from counts as flushed, so it has to be.
+    // The start position is reported as flushed, so it must be durable.
     let start = subscription.start_after(origin.durable_progress());
     let mut seen = SeenVersions::new(PgTimestamp(subscription.created_at));
-    // The table is a little behind, and outlives the server.
+    // The table lags behind shared memory, but survives a restart.
     let (known, settled) = bgworker::read(|| seen_origins::load(id))?;
     watermarks::tell_settled(provider, settled);
     for (node, timestamp) in known.into_iter().chain(seen_history::last(provider)) {
@@ -166,7 +165,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
         bgworker::heed_signals(0);
         if !apply.in_transaction() {
             gates.attend(&mut positions, apply.tables())?;
-            // Now, rather than with the next transaction: whoever locks the catalogs then does not hold it up.
+            // Refresh now, so that a later lock on the catalogs does not delay the next transaction.
             apply.attend_ways()?;
             apply.attend_quarantine()?;
             if clock.since(forgot) >= forget_pause {
@@ -185,7 +184,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                         let next = positions.publish(true)?;
                         latch::wait(left.min(next));
                         bgworker::heed_signals(0);
-                        // The queue cannot be asked while its message is held.
+                        // The queue cannot be polled while its message is borrowed.
                         if place.receiver_pid.load(Acquire) == 0 {
                             return Ok(());
                         }
@@ -196,7 +195,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                 if !apply.in_transaction()
                     && let Some(frame) = frame(message)
                 {
-                    // Who has the origin may wait for a copier, and that one for this process.
+                    // The holder of the origin lock may wait for a tablesync worker that waits for this process.
                     while !apply.claim(frame)? {
                         positions.publish(true)?;
                         bgworker::heed_signals(0);
@@ -208,7 +207,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                 }
                 take(&mut apply, &mut spool, &mut positions, &mut leaps, message)?;
                 apply.release_claim();
-                // While there is always something to do, the provider must still hear of what is done.
+                // Send feedback even if the applier is never idle.
                 clock.look(apply.in_transaction());
                 if clock.since(published) >= positions.look() {
                     published = clock.now;
@@ -227,7 +226,7 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                     && let Some((seen, settled)) = apply.take_changed_seen()
                 {
                     saved = Instant::now();
-                    // Without it a stream that starts again reports more than it should; nothing is lost.
+                    // If this fails, a restarted stream reports too many conflicts; no data is lost.
                     let _ = bgworker::read(|| seen_origins::save(id, seen.iter(), settled));
                 }
                 if !apply.in_transaction()
@@ -243,10 +242,10 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
     }
 }
 
-/// The time, looked at no more often than needed: each commit looks at it anyway.
+/// The current time, taken from the last commit where possible to save a clock read.
 struct Clock {
     now: i64,
-    /// The end of the transaction that ended last.
+    /// When the last transaction ended.
     ended: i64,
 }
 
@@ -258,7 +257,7 @@ impl Clock {
         }
     }
 
-    /// After a message.
+    /// Updates the time after a message.
     pub(crate) fn look(&mut self, in_transaction: bool) {
         if !in_transaction {
             let ended = pg::xact::ended_at();
@@ -270,7 +269,7 @@ impl Clock {
         self.now = pg::now();
     }
 
-    /// How long ago that was; a clock that was set back has gone on too.
+    /// The time since `then`. A backward step of the clock counts as elapsed time too.
     pub(crate) fn since(&self, then: i64) -> Duration {
         Duration::from_micros(self.now.abs_diff(then))
     }
@@ -281,13 +280,13 @@ fn due(delay: &Delay, message: &[u8]) -> Option<i64> {
     delay.due(frame(message)?)
 }
 
-/// The frame in a message of the queue; None if it brings none.
+/// The frame in a queue message, if it has one.
 pub(crate) fn frame(message: &[u8]) -> Option<&[u8]> {
     let (head, payload) = message.split_at_checked(HEADER)?;
     (head[0] == KIND_DATA).then_some(payload)
 }
 
-/// One message of the queue.
+/// Handles one queue message.
 fn take(
     apply: &mut Apply,
     spool: &mut Spool,
@@ -329,15 +328,15 @@ fn take(
     )
 }
 
-/// Inserts without a look, as long as that goes well.
+/// Back-off for optimistic inserts, which skip the index lookup.
 #[derive(Default)]
 pub(crate) struct Leaps {
-    /// So many transactions look first.
+    /// The number of transactions that must still use the lookup.
     careful: u32,
 }
 
 impl Leaps {
-    /// Where one insert found its row to be there, others will: each costs an aborted transaction.
+    /// If one insert found an existing row, others probably will, and each costs an aborted transaction.
     const CAREFUL: u32 = 1000;
 
     pub(crate) fn next(&mut self) -> Look {

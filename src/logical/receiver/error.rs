@@ -78,7 +78,7 @@ impl Ended {
         }
     }
 
-    /// What the subscription shows.
+    /// The subscription's new status; None leaves it unchanged.
     pub(super) fn status(&self, place: &layout::Subscription) -> Option<Status> {
         match self {
             Ended::Unreachable(_)
@@ -94,7 +94,7 @@ impl Ended {
             | Ended::LostSlot(_)
             | Ended::Parted { .. }
             | Ended::Catalog(_) => Some(Status::Failed),
-            // The applier has said why, if it could.
+            // An applier that failed has set the status itself.
             Ended::ApplierGone => (place.failed_in_applier.load(Acquire) == 0).then_some(Status::Down),
         }
     }

@@ -1,9 +1,9 @@
-//! Who the provider is now: the member of its group that accepts writes, and whether its WAL is what was applied here.
+//! Provider discovery: finds the primary of the provider's group and checks that its WAL continues what is applied
+//! here.
 //!
-//! A subscription is to a group. Its stream goes on where it was, from whichever member is primary, in the slot of the same
-//! name there. What the subscriber knows of the group (members, reign, history of the WAL) it takes from every primary that
-//! it connects to, so that it finds the next one. It never goes on behind a gap: a primary that parted from what was applied
-//! here is refused with the positions.
+//! A subscription is to a group. Its stream resumes from whichever member is primary, in the slot of the same name. On
+//! each connection the subscriber stores the group's members, epoch and timeline history, so that it can find the next
+//! primary. It never continues across a gap: a primary whose timeline forked before the applied position is rejected.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -29,9 +29,9 @@ use crate::shmem::{self, layout};
 
 /// How long one member may take to answer while others may be primary.
 const MEMBER: Duration = Duration::from_secs(2);
-/// A group that has no primary is about to choose one: so long it is asked again and again,
+/// How long to keep searching a group without a primary, which is probably electing one.
 const CHANGE: Duration = Duration::from_secs(10);
-/// with so much time in between.
+/// The pause between searches.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Connects to the primary of the provider's group, for a stream that starts at `start`.
@@ -55,7 +55,7 @@ pub(super) fn connect(
     };
     check(subscription, &answer, start)?;
     if read(|| note(subscription, &dsn, &answer)).map_err(Ended::Catalog)? {
-        // Copiers and retries read it when they start; and they see it now.
+        // Tablesync and retry workers read the provider's address when they start.
         shmem::catalog_changed();
     }
     if let Some(node) = &answer.node {
@@ -76,7 +76,7 @@ pub(super) fn has_others(subscription: &PlannedSubscription) -> bool {
     read(|| members(subscription)).is_ok_and(|members| members.len() > 1)
 }
 
-/// Whether another member than the one that changes come from accepts writes now.
+/// Whether a member other than the current provider accepts writes now.
 pub(super) fn has_moved(subscription: &PlannedSubscription) -> bool {
     let (Ok(members), Ok(Some(now))) = (
         read(|| members(subscription)),
@@ -116,7 +116,7 @@ fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String,
     }
 }
 
-/// Who is at the other end of a replication connection.
+/// Asks the server at the other end of a replication connection for its identity and state.
 fn ask(dsn: &str, connection: &mut Connection) -> Result<Response, Ended> {
     let question = handshake::question();
     let rows = bgworker::in_transaction(|| connection.query(&question, 1))
@@ -126,7 +126,7 @@ fn ask(dsn: &str, connection: &mut Connection) -> Result<Response, Ended> {
     handshake::read_answer(&text).map_err(Ended::Refused)
 }
 
-/// Refuses who is no primary, and one whose WAL is not what was applied here.
+/// Rejects a server that is not primary, or whose WAL lacks changes that are applied here.
 fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> Result<(), Ended> {
     let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
         return Ok(());
@@ -146,7 +146,7 @@ fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> R
     }
 }
 
-/// The history of the WAL that was applied here, and where that of `theirs` parted from it.
+/// The timeline history of the WAL applied here, and the LSN at which `theirs` forked from it.
 fn parting(subscription: &PlannedSubscription, theirs: &str) -> Option<(Lineage, Lsn)> {
     let parse = |text: &str| text.parse::<Lineage>().ok();
     let known = subscription.lineage.as_deref().and_then(parse)?;
@@ -154,8 +154,8 @@ fn parting(subscription: &PlannedSubscription, theirs: &str) -> Option<(Lineage,
     Some((known, fork))
 }
 
-/// Writes down where the changes come from, before the first of them is applied, and who else is in that group. Whether others
-/// have to know.
+/// Records the current provider and its group's members, before the first change is applied. Returns true if other
+/// workers must reload the catalogs.
 fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Result<bool, Report> {
     let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
         return Ok(false);
@@ -200,12 +200,14 @@ fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Res
         let (name, node) = (&subscription.name, &present.node);
         if !again.is_empty() {
             log!(
-                "pg_ha subscription \"{name}\" resynchronizes tables that were copied from beyond the fork point of new primary \"{node}\": {again}"
+                "pg_ha subscription \"{name}\" resynchronizes tables that were copied from beyond the fork \
+                 point of new primary \"{node}\": {again}"
             );
         }
         if !kept.is_empty() {
             let message = format!(
-                "rows that new primary \"{node}\" lacks may remain in tables that were copied without truncation: {kept}"
+                "rows that new primary \"{node}\" lacks may remain in tables that were copied without \
+                 truncation: {kept}"
             );
             log!("pg_ha subscription \"{name}\": {message}");
             events::record(

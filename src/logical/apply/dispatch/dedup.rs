@@ -1,6 +1,6 @@
-//! What is left of a change that other ways may have brought, see [`pg_ha_replication::origin::dedup`].
+//! Deduplication of changes that arrive by several replication paths; see [`pg_ha_replication::origin::dedup`].
 //!
-//! What one way has set aside counts as brought: it waits once, and a retry need not ask who else has come meanwhile.
+//! A quarantined change counts as delivered. It is quarantined only once, and its retry needs no duplicate check.
 
 use pg_ha_replication::origin::dedup::{Change, Doubt, Kind, Left, Part, Passage, Row, Verdict};
 use pg_ha_replication::protocol::codec::{Delete, Insert, List, Message, Truncate};
@@ -9,12 +9,12 @@ use super::{Apply, Failure, Open};
 use crate::logical::apply::exec::table::{Look, RowChange};
 use crate::logical::catalog::applied_changes::TransactionId;
 
-/// What is to be applied of a change, unless the verdict is that nothing is.
+/// The part of a change that remains to be applied, unless all of it is skipped.
 pub(super) fn rest<'t, 'a>(left: Left, change: RowChange<'t, 'a>) -> RowChange<'t, 'a> {
     match (left.part, change) {
         (Part::Arrival, RowChange::Update(_, new)) => RowChange::Insert(new, Look::First),
         (Part::Departure, RowChange::Update(Some((kind, old)), _)) => RowChange::Delete(kind, old),
-        // What has come before is there: an insert would fail.
+        // The row may exist from an earlier delivery, so an optimistic insert would fail.
         (_, RowChange::Insert(new, _)) if left.verdict != Verdict::Apply => {
             RowChange::Insert(new, Look::First)
         }
@@ -22,7 +22,7 @@ pub(super) fn rest<'t, 'a>(left: Left, change: RowChange<'t, 'a>) -> RowChange<'
     }
 }
 
-/// The table and the change that a message is, if it is one of a row.
+/// The table and row change in a message, if it has one.
 pub(super) fn row_change<'t, 'a>(message: &'t Message<'a>, look: Look) -> Option<(u32, RowChange<'t, 'a>)> {
     Some(match message {
         Message::Insert(insert) => (insert.relation, RowChange::Insert(&insert.new, look)),
@@ -36,7 +36,7 @@ pub(super) fn row_change<'t, 'a>(message: &'t Message<'a>, look: Look) -> Option
 }
 
 impl Open {
-    /// As all ways know it.
+    /// The transaction's identity, which is the same on all paths.
     pub(super) fn id(&self) -> TransactionId {
         TransactionId {
             origin: self.version.origin,
@@ -45,7 +45,7 @@ impl Open {
         }
     }
 
-    /// Of one of its changes. `told`: its writer told what it knew.
+    /// How one of its changes arrived.
     pub(super) fn passage(&self, told: bool) -> Passage {
         Passage {
             forwarded: self.lane_number != 0,
@@ -56,9 +56,9 @@ impl Open {
 }
 
 impl Apply {
-    /// Looks what other ways have brought of the open transaction, if there are any. Before its first change.
+    /// Loads the digests that other paths have recorded for the open transaction. Call before its first change.
     pub(super) fn meet_others(&mut self) -> Result<(), Failure> {
-        // What is retried was noted when it was set aside.
+        // A retried change was recorded when it was quarantined.
         let shared = |open: &&mut Open| {
             !open.skip && self.stream.retry.is_none() && self.stream.rivals.share(open.version.origin)
         };
@@ -71,7 +71,7 @@ impl Apply {
         Ok(())
     }
 
-    /// What was found of the present message and this table before: a change that fails is met again to be set aside.
+    /// The earlier result for the current message and this table. A failed change is checked again for quarantine.
     fn met_before(&self, relation: u32) -> Option<Left> {
         let open = self.transaction.open.as_ref()?;
         match open.arrival {
@@ -84,7 +84,7 @@ impl Apply {
         }
     }
 
-    /// Looks whether a change of a row has come by another way, and notes it if not. `told`: its writer told what it knew.
+    /// Checks whether another path has delivered a row change, and records it if not.
     pub(super) fn meet_row(
         &mut self,
         relation: u32,
@@ -115,7 +115,7 @@ impl Apply {
         Ok(left)
     }
 
-    /// The same for the emptying of a table.
+    /// The same for the TRUNCATE of one table.
     pub(super) fn meet_truncate(&mut self, relation: u32) -> Result<Verdict, Failure> {
         if let Some(left) = self.met_before(relation) {
             return Ok(left.verdict);
@@ -139,7 +139,7 @@ impl Apply {
         Ok(verdict)
     }
 
-    /// Why a change of this table is refused.
+    /// The error for a change of this table that has a merge hazard.
     pub(crate) fn refusal(&self, relation: u32, doubt: Doubt) -> Failure {
         match (self.tables.described(relation), doubt) {
             (Ok((_, table)), Doubt::MayCountTwice) => Failure::may_count_twice(&table.qualified_name()),
@@ -150,8 +150,8 @@ impl Apply {
         }
     }
 
-    /// What has to be set aside of a change that cannot be applied now, with its refusal if there is a [`Doubt`]. None: another way
-    /// has brought it. `told`: as for [`Self::meet_row`]; `emptied`: room for the tables of a TRUNCATE.
+    /// The part of a change to quarantine, with its error if it has a [`MergeHazard`]. None if another path has
+    /// delivered it. `truncated` is a buffer for the tables of a TRUNCATE.
     pub(super) fn left_to_set_aside<'a>(
         &mut self,
         message: &Message<'a>,
@@ -181,7 +181,7 @@ impl Apply {
             return Ok(Some((*message, None)));
         };
         let left = self.meet_row(relation, change, told)?;
-        // A retry could not tell a delete that has come from one that has not; and this one is remembered.
+        // A retry could not recognize a duplicate delete, and this one already has a tombstone.
         if matches!(left.verdict, Verdict::Skip | Verdict::Remains) {
             return Ok(None);
         }

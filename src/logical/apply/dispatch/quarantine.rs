@@ -1,4 +1,4 @@
-//! Changes that are set aside, as far as the state of the stream is concerned; see [`crate::logical::apply::quarantine`].
+//! Quarantine in the dispatcher: decides which changes go to [`crate::logical::apply::quarantine`].
 
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::apply::quarantine::{Behaviour, Cause};
@@ -21,8 +21,8 @@ use crate::pg::origin::Origin;
 use crate::pg::subxact;
 
 impl Apply {
-    /// Makes it one that retries what was set aside, under this origin; `resumes`: see the field; `seen`,
-    /// `settled`: what the writer had seen, and up to when its node had everything of everybody.
+    /// Sets the dispatcher up to retry a quarantined transaction under `origin`. The other arguments replace the fields
+    /// of [`super::state::StreamState`] with their values for that transaction.
     pub(crate) fn retries(
         &mut self,
         origin: Origin,
@@ -37,38 +37,38 @@ impl Apply {
         self.stream.check = pg_ha_replication::protocol::validate::StreamCheck::greeted();
     }
 
-    /// The end of the transaction that is being applied, or was until an error ended it.
+    /// The end LSN of the transaction that is being applied or has just failed.
     pub(crate) fn under_way(&self) -> Option<u64> {
         self.transaction.under_way
     }
 
-    /// How many messages of the transaction have come in this attempt: the last one is what failed.
+    /// The number of messages seen in this attempt. After an error, the last of them is the one that failed.
     pub(crate) fn number(&self) -> u64 {
         self.attempt.number
     }
 
-    /// See [`crate::logical::apply::quarantine::Ward::attend`].
+    /// See [`crate::logical::apply::quarantine::QuarantineState::refresh`].
     pub(crate) fn attend_quarantine(&mut self) -> Result<(), Report> {
         self.ward.attend(self.stream.rivals.beside())
     }
 
-    /// The other subscriptions whose quarantine holds changes of this one. Between two transactions.
+    /// The other subscriptions whose quarantine can block changes of this one. Call between transactions.
     pub(crate) fn beside(&mut self) -> Result<&[i32], Report> {
         self.stream.rivals.attend()?;
         Ok(self.stream.rivals.beside())
     }
 
-    /// See [`crate::logical::apply::quarantine::Ward::tidy`].
+    /// See [`crate::logical::apply::quarantine::QuarantineState::remove_orphan_files`].
     pub(crate) fn tidy(&self) -> Result<(), Report> {
         self.ward.tidy()
     }
 
-    /// Changes are applied one by one from here on, and those that fail are set aside.
+    /// Sets whether changes are applied one by one, and quarantined if they fail.
     pub(crate) fn set_by_rows(&mut self, by_rows: bool) {
         self.attempt.by_rows = by_rows;
     }
 
-    /// A change while others are in quarantine, or while each is to stand for itself.
+    /// Applies a change that may have to be quarantined: it is hazardous, is blocked, or fails in row-by-row mode.
     pub(super) fn carefully(
         &mut self,
         message: &Message<'_>,
@@ -78,7 +78,7 @@ impl Apply {
             return self.act(message, progress);
         };
         let tentative = open.tentative;
-        // By itself, since the rest of its transaction must not be discarded with it.
+        // Quarantine it alone, so that discarding it does not discard the rest of its transaction.
         if open.arrival.is_some()
             && let Some((relation, change)) = row_change(message, self.attempt.look)
             && !self.is_gated(message)
@@ -105,7 +105,7 @@ impl Apply {
                     None => return self.act(message, progress),
                 }
             }
-            // What a copy brings does not wait.
+            // A change that a table copy covers is skipped, not quarantined.
             if self.is_gated(message) {
                 return self.act(message, progress);
             }
@@ -127,9 +127,9 @@ impl Apply {
             .is_some_and(|(relation, _)| !self.tables.may_change(relation, open.end_lsn))
     }
 
-    /// Applies one change so that it may fail, and is set aside then.
+    /// Applies one change in a subtransaction, and quarantines it after a permanent error.
     fn by_itself(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
-        // Nothing that is open may outlive the subtransaction that opened it.
+        // An open table must not outlive the subtransaction that opened it.
         self.tables.close();
         let told = self.transaction.prior.clone();
         let outcome = subxact::run(|| {
@@ -160,8 +160,8 @@ impl Apply {
         self.put_aside(message, Some(fault), None, told.as_ref(), None)
     }
 
-    /// Sets one change of the open transaction aside, as far as no other way has brought it. `whole`: so it is with all of them,
-    /// which have this many bytes and were tried so often.
+    /// Quarantines one change of the open transaction, unless another path has delivered it. `whole` is the size and
+    /// number of attempts of the transaction, if all of it is quarantined.
     fn put_aside(
         &mut self,
         message: &Message<'_>,
@@ -190,7 +190,7 @@ impl Apply {
             .set_aside(&self.tables, (&message, told), fault, waits_for, &why)
     }
 
-    /// Sets the whole transaction aside that has failed at a message of this number, and counts as applied from then on.
+    /// Quarantines the whole transaction, which failed at message number `failed`. It then counts as applied.
     pub(crate) fn set_transaction_aside(
         &mut self,
         replay: &dyn Replay,
@@ -201,7 +201,7 @@ impl Apply {
     ) -> Result<(), Failure> {
         let end = self.transaction.under_way;
         self.forget_open_transaction();
-        // First its size, and which change it is that failed; an error at the commit stands with the last one.
+        // First find its size and the failed change. An error at commit is attributed to the last change.
         let (mut number, mut bytes, mut last, mut at) = (0u64, 0u64, 0u64, 0u64);
         let mut within = false;
         replay.each(&mut |message| {
@@ -225,7 +225,7 @@ impl Apply {
         self.attempt.number = 0;
         replay.each(&mut |message| {
             self.attempt.number += 1;
-            // What followed the failure has not been looked at yet.
+            // The messages after the failure have not been checked yet.
             if self.attempt.number > self.attempt.checked {
                 self.stream.check.observe(message)?;
                 self.attempt.checked = self.attempt.number;
@@ -266,7 +266,7 @@ impl Apply {
         })
     }
 
-    /// The table of the message of this number, by its name on the provider.
+    /// The provider's schema and name of the table in the message with this number.
     pub(crate) fn table_of(
         &self,
         replay: &dyn Replay,
@@ -322,7 +322,7 @@ fn head<'h>(open: &'h Open, seen: &'h [Seen], settled: PgTimestamp) -> Head<'h> 
     }
 }
 
-/// What a change takes, about.
+/// The approximate size of a change.
 fn size(message: &Message<'_>) -> u64 {
     let bytes = match message {
         Message::Insert(insert) => insert.new.encoded_len(),

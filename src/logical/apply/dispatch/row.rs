@@ -1,4 +1,4 @@
-//! One row: let through, judged, carried out and told of.
+//! Row changes in the dispatcher: filters a change, resolves its conflicts, applies it and records the outcome.
 
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::conflict::types::Operation;
@@ -50,7 +50,7 @@ impl Apply {
             self.counts.skipped();
             return Ok(());
         }
-        // Also where this is the only way, and nothing was met.
+        // Also if this is the only path, so that there was no duplicate check.
         if passage.hides_count(operation) && !target.merges.is_empty() {
             return Err(Failure::not_merged(&target.name, self.stream.provider));
         }
@@ -65,7 +65,7 @@ impl Apply {
             seen: &self.stream.seen,
             forwarder: passage.forwarded.then_some(self.stream.provider),
             complete: &open.complete,
-            // With changes in quarantine there, nothing tells what it has.
+            // While the provider has quarantined changes, its version vector overstates what it has.
             gaps: self.stream.provider_settled < watermarks::told_gap(self.stream.provider),
             ahead: match watermarks::told_ahead(self.stream.provider) {
                 PgTimestamp::BEGIN => false,
@@ -81,7 +81,7 @@ impl Apply {
         let mut judging =
             Judging::new(remote, verdict, target, witness, &mut self.stream.origins).knowing(prior);
         let outcome = if tentative {
-            // Nothing is asked for: the provider does not show what has not committed.
+            // Do not fetch TOAST values: uncommitted rows are not visible on the provider.
             judging.unseen = true;
             table.apply(target, change, &mut judging)?
         } else {
@@ -132,8 +132,8 @@ impl Apply {
         Ok(())
     }
 
-    /// A change is left out that a copy of its table brings, or has brought. What is retried waits while the copy is
-    /// due: it would be gone if that were given up.
+    /// Skips a change that a table copy covers. A retried change stays in quarantine while the copy is pending, because
+    /// it would be lost if the copy were canceled.
     pub(super) fn leave_to_copy(&self, relation: u32) -> Result<(), Failure> {
         if self.stream.retry.is_none() || !self.tables.awaits_copy(relation) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Emptied tables.
+//! TRUNCATE in the dispatcher: decides for each table whether to truncate it or to delete only its older rows.
 
 use std::collections::HashSet;
 
@@ -22,7 +22,7 @@ use crate::logical::catalog::{parked_rows, tombstones};
 use crate::pg::bgworker;
 use crate::shmem::tombstone_hints;
 
-/// The true versions of a table's rows that matter for what is to be emptied.
+/// The recorded row versions that matter for a TRUNCATE with this version.
 fn noted(target: &Target, version: Version) -> Result<Noted, EmptyError> {
     let key = row_versions::key_expression(target);
     Ok(delete_rows::noted(&target.name, key.as_ref(), version)?)
@@ -34,8 +34,8 @@ impl Apply {
         let Some(open) = self.transaction.open.as_ref().filter(|open| !open.skip) else {
             return Ok(());
         };
-        // Without the tables that are being copied, or were, with what followed this: these keep their rows, and the server would
-        // refuse to truncate what they refer to.
+        // Tables whose copy covers this TRUNCATE keep their rows. The server would then refuse to truncate the tables
+        // that they reference.
         let all = truncate.relations.iter().count();
         let (end_lsn, tentative, time) = (open.end_lsn, open.tentative, open.version.timestamp);
         let position = Lsn(open.origin_lsn);
@@ -48,23 +48,23 @@ impl Apply {
                 let merges = !self.tables.target(id)?.merges.is_empty();
                 match self.meet_truncate(id)? {
                     Verdict::Skip => {}
-                    // What another way brought of later transactions is not to be lost: it does not come again. What
-                    // follows in this one does, where rows have keys.
+                    // Keep the rows of later transactions that another path delivered: they are not applied again. The
+                    // later changes of this transaction are, if the table has a key.
                     Verdict::Late | Verdict::Again | Verdict::Remains if !merges => late.push(id),
                     verdict => {
                         let target = self.tables.target(id)?;
                         exec::lock_to_truncate(target);
-                        // Who had the lock may have copied the table.
+                        // The previous holder of the lock may have copied the table.
                         self.tables.resolve(id)?;
                         let target = self.tables.target(id)?;
                         if target.came.has(version.origin, position) {
                             continue;
                         }
                         if merges {
-                            // It ends the lives of rows that it had not seen end, however new they are.
+                            // It ends every row generation whose end its writer had not seen, however new the row is.
                             let root =
                                 row_versions::key_expression(target).map_or(target.oid, |key| key.relation);
-                            // A way that brings no TRUNCATE has counted steps otherwise.
+                            // A path that filters out TRUNCATE has numbered the steps differently.
                             let step = match verdict {
                                 Verdict::Apply => exec::step_of_truncate(target.oid),
                                 _ => 0,
@@ -74,7 +74,7 @@ impl Apply {
                             })?;
                             let keys: HashSet<Vec<u8>> = later.keys.iter().cloned().collect();
                             self.note_emptied(id, |row, here| {
-                                // What its writer wrote after it has come by a way that brings no TRUNCATE.
+                                // Its writer's later change has arrived by a path that filters out TRUNCATE.
                                 if verdict != Verdict::Apply && matches!(here, RowVersion::Known(here) if here.origin == version.origin && here > version) {
                                     later.keys.extend(row.key().map(|key| key.exact));
                                     return true;
@@ -98,7 +98,7 @@ impl Apply {
                             id,
                             |_, row| matches!(row, RowVersion::Known(row) if row > version),
                         )?;
-                        // A delete of each key at its time: what is newer stays.
+                        // It acts as a delete of every key at its commit time, so newer rows stay.
                         match newer {
                             true => late.push(id),
                             false => ids.push(id),
@@ -117,7 +117,7 @@ impl Apply {
             let target = self.tables.target(*id)?;
             bgworker::with_latest_snapshot(|| exec::remember_truncated(target));
             if tombstone_hints::any_waiting() {
-                // Rows that wait are emptied like those that stand.
+                // Parked rows are removed like the rows in the table.
                 let later = lives.iter().find(|(other, _)| other == id);
                 let later = later.map(|(_, later)| later);
                 let before = target.merges.is_empty().then_some(time.0);
@@ -172,7 +172,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Tells of each row that goes although the writer did not know of it, as for its delete. True if one `stays`.
+    /// Reports a conflict for each removed row that the writer had not seen. Returns true if any row `stays`.
     fn note_emptied(
         &mut self,
         relation: u32,
@@ -184,7 +184,7 @@ impl Apply {
         let (remote, origin_lsn, forwarded) = (open.version, open.origin_lsn, open.lane_number != 0);
         let (target, counters) = (self.tables.target(relation)?, self.tables.counters(relation));
         let mut any_stays = false;
-        // More would only push each other out of the history.
+        // More entries would only evict each other from the history.
         let mut room = 0..guc::max_conflicts();
         scan::each_row(target, |row| -> Result<(), Failure> {
             let Some(version) = self.stream.origins.version(row.stamp()) else {

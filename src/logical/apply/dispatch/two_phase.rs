@@ -1,5 +1,4 @@
-//! What becomes of transactions that are prepared on the provider, as far as the state of the stream is concerned; see
-//! [`crate::logical::apply::two_phase`].
+//! Two-phase commit in the dispatcher: the local transactions for [`crate::logical::apply::two_phase`].
 
 use std::cell::OnceCell;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,7 +21,7 @@ use crate::pg::xact;
 use crate::pg::{bgworker, run_as};
 
 impl Apply {
-    /// The node whose transactions come.
+    /// The provider of this stream.
     pub(crate) fn provider(&self) -> NodeId {
         self.stream.provider
     }
@@ -37,12 +36,12 @@ impl Apply {
         self.stream.rivals.has_others()
     }
 
-    /// Whether somebody wants this transaction passed over.
+    /// Whether `ha.sub_skip_lsn` names this transaction.
     pub(crate) fn passes_over(&mut self, begin: &Begin<'_>) -> Result<bool, Report> {
         Ok(self.stream.skip.judge(begin)? == Verdict::PassOver)
     }
 
-    /// Begins a prepared transaction, which does not commit yet. `again`: it has been begun before and failed.
+    /// Begins a transaction that will be prepared. `again`: an earlier attempt at it failed.
     pub(crate) fn begin_tentative(
         &mut self,
         begin: &Begin<'_>,
@@ -64,15 +63,15 @@ impl Apply {
         Ok(())
     }
 
-    /// Gives the transaction up that was begun so.
+    /// Aborts a transaction that was to be prepared.
     pub(crate) fn give_up(&mut self) {
         xact::abort();
         self.forget_open_transaction();
         self.stream.check.give_up();
     }
 
-    /// Prepares it under this name; or says why the server cannot, with nothing done: triggers may have made temporary
-    /// tables, or too many others are prepared, whose ends come behind this in the stream.
+    /// Prepares the open transaction, or returns `NotBeforeCommit` if the server cannot: triggers may have used
+    /// temporary tables, or too many transactions are prepared whose commits follow this one in the stream.
     pub(crate) fn prepare(&mut self, gid: &str, progress: &mut dyn Progress) -> Result<(), Failure> {
         let Some(open) = &self.transaction.open else {
             return Ok(());
@@ -80,8 +79,8 @@ impl Apply {
         let stamp = open.lane.origin;
         let (end_lsn, origin_lsn, time) = (open.end_lsn, open.origin_lsn, open.version.timestamp.0);
         self.tables.close();
-        // What triggers raise may not come again with another attempt. While this can fail the transaction is there to
-        // be told of.
+        // An error in a deferred trigger may be transient. The transaction stays open while this can fail, so that the
+        // error can name it.
         run_as::fire_deferred();
         bgworker::catch(|| commit::prepare(stamp, origin_lsn, time, gid)).map_err(|caught| {
             match caught.sqlstate {
@@ -101,7 +100,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Runs work in a local transaction, which commits with everything up to the end of a remote one counted as done.
+    /// Runs `work` in a local transaction whose commit advances the progress to the end of a remote one.
     pub(crate) fn instead_of(
         &mut self,
         begin: &Begin<'_>,
@@ -122,7 +121,7 @@ impl Apply {
         Ok(())
     }
 
-    /// The same for a transaction that is passed over, with the wish for that taken out of the catalog.
+    /// The same for a skipped transaction; also clears the skip LSN.
     pub(crate) fn pass_over(
         &mut self,
         begin: &Begin<'_>,
@@ -144,7 +143,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Commits or rolls back what was prepared under this name; `begin` has the positions and the time of that.
+    /// Commits or rolls back a prepared transaction. `begin` has the LSNs and time of the remote COMMIT or ROLLBACK.
     pub(crate) fn finish(
         &mut self,
         gid: &str,
@@ -168,21 +167,21 @@ impl Apply {
         Ok(())
     }
 
-    /// Prepared transactions are the provider's own: what it prepared for others comes when it commits.
+    /// Prepared transactions are always the provider's own: it forwards those of other nodes only at their commit.
     fn advance(&mut self, origin_lsn: u64) {
         let own = &mut self.stream.lanes.own;
         own.progress = own.progress.max(origin_lsn);
     }
 
-    /// Everything up to the end of this transaction is done, durably.
+    /// Reports everything up to the end of this transaction as durable.
     fn done(&mut self, end_lsn: u64, origin_lsn: u64, progress: &mut dyn Progress) {
         self.advance(origin_lsn);
-        // Durable here: the server flushes each of these steps. It counts once the standbys that have to have it do.
+        // The server has flushed this step. It is reported once the required standbys have it too.
         progress.committed(end_lsn, crate::pg::flushed_wal());
     }
 }
 
-/// An open transaction, not to be passed over.
+/// A new open transaction that is not skipped.
 pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
     Open {
         xid: begin.xid,
@@ -209,10 +208,11 @@ pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
     }
 }
 
-/// Whether rows of the table may be held until their transaction commits. Not where rows are told apart by all of their
-/// values: of several that are equal, the one that is held here is not the one that is held on the provider. The next
-/// change of another would wait for it, and its end comes behind that change. Nor where triggers run, which may write rows
-/// that are not held there, as the sums of others.
+/// Checks that a prepared transaction may hold row locks in this table until it commits.
+///
+/// Without a key, the row locked here may be another of several equal rows than on the provider. A later change
+/// could wait for it, while its commit comes after that change. Triggers may likewise write rows that are not locked
+/// on the provider, such as totals.
 pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
     let runs = match target.runs_triggers.get() {
         Some(runs) => *runs,
@@ -236,7 +236,7 @@ pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Why a transaction is not prepared of which a value has to be asked for.
+/// The reason for deferring a transaction that needs a TOAST value from the provider.
 pub(super) fn not_shown(target: &Target) -> Failure {
     Failure::NotBeforeCommit(format!(
         "a row of table \"{}\" must be fetched from the provider, where it is not visible yet",
@@ -244,7 +244,7 @@ pub(super) fn not_shown(target: &Target) -> Failure {
     ))
 }
 
-/// Why a transaction is not prepared that a copy is in the way of.
+/// The reason for deferring a transaction that changes a table being copied.
 pub(super) fn being_copied() -> Failure {
     Failure::NotBeforeCommit("one of its tables is being copied".to_owned())
 }

@@ -1,4 +1,4 @@
-//! What is kept of a change beside its frame: digests of what it touches, and what people are shown.
+//! The metadata of a quarantined change: digests of its tables and rows, and the columns that `ha.exceptions` shows.
 
 use pg_ha_replication::apply::quarantine;
 use pg_ha_replication::origin::dedup::Shape;
@@ -57,7 +57,7 @@ pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched,
     };
     let mut digests: Vec<u64> = shapes.iter().map(|shape| shape.table()).collect();
     if let Message::Truncate(truncate) = message {
-        // A partition is emptied under its own name, while its rows come under that of a table above it.
+        // A TRUNCATE names the partition, while its row changes name an ancestor.
         for relation in truncate.relations.iter() {
             let above = tables.above(relation)?;
             digests.extend(
@@ -73,7 +73,7 @@ pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched,
     })
 }
 
-/// What people are shown of a change.
+/// The columns of a change that `ha.exceptions` shows.
 pub(super) fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> Result<NewChange, Failure> {
     let operation = match message {
         Message::Insert(_) => "INSERT",

@@ -1,7 +1,7 @@
-//! Files that hold the changes of large transactions that were set aside; see `ha.exception_max_size`.
+//! Quarantine files, which hold the changes of large quarantined transactions; see `ha.exception_max_size`.
 //!
-//! A file is complete and on disk before the transaction that refers to it commits, and is never changed after that.
-//! It is a row of records, one for each change.
+//! A file is complete and flushed before the transaction that refers to it commits, and is never changed afterwards.
+//! It is a sequence of records, one for each change.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -53,7 +53,7 @@ impl Writer {
             .map_err(Error::io("write", &self.path))
     }
 
-    /// It is complete: from here on it survives a crash.
+    /// Flushes the complete file, so that it survives a crash.
     pub(crate) fn finish(self) -> Result<(), Error> {
         let failed = Error::io("write", &self.path);
         let file = match self.file.into_inner() {
@@ -65,7 +65,7 @@ impl Writer {
     }
 }
 
-/// Shows all changes in a file, in order.
+/// Visits all changes in a file, in order.
 pub(crate) fn each<E: From<Error>>(
     subscription_id: i32,
     transaction_id: i64,
@@ -101,7 +101,7 @@ pub(crate) fn forget(subscription_id: i32, transaction_id: i64) -> Result<(), Er
     remove(&path(subscription_id, transaction_id))
 }
 
-/// Removes all files of a subscription but those of these transactions: what a crash left.
+/// Removes a subscription's files except those of these transactions. A crash may have left others.
 pub(crate) fn keep_only(subscription_id: i32, transactions: &[i64]) -> Result<(), Error> {
     let directory = directory();
     let prefix = format!("exception-{subscription_id}-");

@@ -1,4 +1,4 @@
-//! A row of the stream as JSON, without a local table: there may be none for what could not be applied.
+//! JSON for a quarantined row, built without the local table, which may not exist.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::protocol::codec::{Column as Value, Tuple};
@@ -12,7 +12,7 @@ use crate::pg::subxact;
 /// Columns that a row lacks, and why.
 pub(crate) type Omitted = Vec<(String, &'static str)>;
 
-/// What is shown of a row, and what the row has.
+/// The columns that a tuple has, and those that are shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     /// All of a whole row.
@@ -114,7 +114,7 @@ unsafe fn received(type_oid: pg_sys::Oid, bytes: &[u8]) -> Option<pg_sys::Datum>
     }
 }
 
-/// Whether the server takes it as jsonb: a json of the provider may have numbers or characters that jsonb has not.
+/// Whether the text is valid jsonb. A json value may have numbers or characters that jsonb rejects.
 pub(crate) fn is_accepted(text: &[u8]) -> bool {
     let read = || -> Result<(), ()> {
         // SAFETY: in a transaction; the input function gets nul-terminated text of its own.

@@ -1,5 +1,5 @@
-//! What waits in the quarantine of other subscriptions that bring the same origins. A change waits with the way that brought it
-//! first, and the later ones of its row may come first by any other.
+//! The quarantine of other subscriptions that deliver the same origins. A change is quarantined by the path that
+//! delivered it first, but later changes of its row may arrive first by any other path.
 
 use std::sync::atomic::Ordering::Acquire;
 
@@ -11,13 +11,13 @@ use crate::shmem::subscription;
 
 #[derive(Default)]
 pub(super) struct Beside {
-    /// Each subscription, and the number of its last change that is known.
+    /// Each subscription, with the id of its last loaded change.
     others: Vec<(i32, i64)>,
     waiting: Quarantine,
 }
 
 impl Beside {
-    /// Sets which subscriptions they are; true if those are others than before.
+    /// Sets the subscriptions. Returns true if they changed.
     pub(super) fn set(&mut self, ids: &[i32]) -> bool {
         let others = !self.ids().eq(ids.iter().copied());
         if others {
@@ -34,7 +34,7 @@ impl Beside {
         &self.waiting
     }
 
-    /// Grows when anything of theirs is retried or discarded.
+    /// Increases when one of their changes is retried or discarded.
     pub(super) fn generation(&self) -> u64 {
         let places = self.ids().filter_map(subscription::find);
         places.fold(0, |sum, place| {
@@ -42,14 +42,14 @@ impl Beside {
         })
     }
 
-    /// Reads all that waits. With a snapshot.
+    /// Reloads all pending changes. Needs a snapshot.
     pub(super) fn learn_anew(&mut self) -> Result<(), spi::Error> {
         self.waiting = Quarantine::new();
         self.others.iter_mut().for_each(|(_, last)| *last = 0);
         self.learn_more()
     }
 
-    /// Reads what was set aside since. With a snapshot.
+    /// Loads the changes quarantined since the last load. Needs a snapshot.
     pub(super) fn learn_more(&mut self) -> Result<(), spi::Error> {
         for (id, last) in &mut self.others {
             for change in exceptions::pending_changes(*id, *last)? {

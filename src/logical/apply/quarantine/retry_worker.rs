@@ -1,10 +1,10 @@
-//! The retrier: started by `ha.exception_retry`, applies what was set aside, transaction by transaction, and ends.
+//! The quarantine retry worker: started by `ha.exception_retry`, applies quarantined transactions one by one and exits.
 //!
-//! It is a process of its own, since a transaction commits under its origin, which a session cannot do for its own
-//! transaction, and so that appliers need not wait for it. Its commits bear the true origin and time, under a replication
-//! origin of their own (of the same node): they come out of the order in which the origin's positions grow.
+//! It is a separate process because a session cannot commit its own transaction under a remote origin, and so that
+//! appliers need not wait for it. Its commits carry the true origin node and time. They use a separate replication
+//! origin, because they are out of LSN order.
 //!
-//! Its answer is in the catalog: what became of each transaction.
+//! It writes each transaction's outcome to the catalog.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
@@ -33,13 +33,13 @@ use crate::pg::xact;
 use crate::pg::{bgworker, latch, run_as};
 use crate::shmem::{self, layout, subscription};
 
-/// Times a transaction is tried again after a passing error, such as a deadlock.
+/// The most attempts at a transaction that fails with a transient error, such as a deadlock.
 const ATTEMPTS: u32 = 5;
 
-/// How long to wait for a lock: whoever waits for this process may hold it.
+/// How long to wait for a lock. The session that waits for this worker may hold it.
 const LOCK_TIMEOUT: &core::ffi::CStr = c"5s";
 
-/// Positions are not this process's concern.
+/// Ignores progress: this worker sends no feedback.
 struct Nobody;
 
 impl Progress for Nobody {
@@ -49,7 +49,7 @@ impl Progress for Nobody {
     fn synchronous(&mut self, _: bool) {}
 }
 
-/// What is known of a subscription.
+/// The worker's state for one subscription.
 struct Known {
     place: &'static layout::Subscription,
     run_as: RunAs,
@@ -76,7 +76,7 @@ pub(crate) fn run(database: u32, transaction_id: i64) {
         bgworker::exit(0);
     }
     bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
-    // Whoever asked wants to find it durable.
+    // The caller expects the result to be durable.
     bgworker::set(c"synchronous_commit", c"on");
     let wanted = (transaction_id != 0).then_some(transaction_id);
     if let Err(error) = retry(wanted) {
@@ -99,7 +99,7 @@ fn retry(wanted: Option<i64>) -> Result<(), Report> {
             bgworker::heed_signals(0);
             match one(id, &mut known)? {
                 Tried::Behind => behind.push(id),
-                // What came by another way may have waited for it, though that was committed earlier.
+                // A transaction from another path may have waited for it, although it committed earlier.
                 Tried::Applied => behind.drain(..).for_each(|id| _ = attempted.remove(&id)),
                 Tried::Other => {}
             }
@@ -107,7 +107,7 @@ fn retry(wanted: Option<i64>) -> Result<(), Report> {
     }
 }
 
-/// What became of a transaction.
+/// The outcome of a retry.
 enum Tried {
     Applied,
     /// It must not overtake another one.
@@ -115,7 +115,7 @@ enum Tried {
     Other,
 }
 
-/// Retries one transaction, and writes down what became of it.
+/// Retries one transaction and records the outcome.
 fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, Report> {
     let Some(pending) = bgworker::read(|| catalog::find(id))? else {
         return Ok(Tried::Other);
@@ -139,7 +139,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, Report> {
     let Some(known) = all.get_mut(&subscription_id) else {
         return Ok(Tried::Other);
     };
-    // Copies end, and are asked for, while others are retried.
+    // Table copies start and finish while this worker runs.
     known.apply.tables().set_gates(gates(subscription_id)?);
     known.learn(id, subscription_id)?;
     if let Some(earlier) = known.ahead_of(id) {
@@ -165,7 +165,7 @@ fn one(id: i64, all: &mut HashMap<i32, Known>) -> Result<Tried, Report> {
     }
     all.values_mut().for_each(|known| known.finished(id));
     if pending.spooled {
-        // What cannot be removed now is when the applier starts again.
+        // If this fails, the next applier removes the file.
         let _ = files::forget(subscription_id, id);
     }
     Ok(Tried::Applied)
@@ -195,7 +195,7 @@ impl Known {
         }))
     }
 
-    /// Learns what waits, also of other subscriptions that bring the same origins, if this transaction is not known to.
+    /// Loads the pending changes of this and overlapping subscriptions, unless transaction `id` is loaded already.
     fn learn(&mut self, id: i64, subscription_id: i32) -> Result<(), Report> {
         if self.changes.contains_key(&id) {
             return Ok(());
@@ -216,8 +216,8 @@ impl Known {
         Ok(())
     }
 
-    /// The first change of another transaction that this one must not overtake. Those of one transaction have numbers
-    /// that follow each other.
+    /// The first change of another transaction that this one must not overtake. The changes of one transaction have
+    /// consecutive ids.
     fn ahead_of(&self, id: i64) -> Option<i64> {
         let changes = self.changes.get(&id)?;
         let first = changes.first()?.id;
@@ -237,8 +237,8 @@ impl Known {
         latch::wake(self.place.applier_pid.load(Acquire));
     }
 
-    /// Applies a transaction; false if somebody else has finished it meanwhile. What went wrong comes with the number of
-    /// the change that it happened at.
+    /// Applies a transaction; false if another process has finished it meanwhile. An error comes with the number of the
+    /// failed change.
     fn try_out(&mut self, pending: &catalog::Pending) -> Result<bool, (Option<i32>, Trouble)> {
         let mut at = None;
         run_as::run_as(self.run_as);
@@ -312,8 +312,8 @@ impl Known {
             }
         }
         bgworker::with_latest_snapshot(|| catalog::set_applied(id))?;
-        // Before its locks are given back: an applier that waits for them must learn of it, or what it has would wait for
-        // what is over.
+        // Before the locks are released: an applier that waits for them must see the new generation, or it would queue
+        // its changes behind a transaction that is already applied.
         let place = self.place;
         crate::pg::xact::after_commit(move || {
             place.exceptions_generation.fetch_add(1, AcqRel);
@@ -323,7 +323,7 @@ impl Known {
         Ok(true)
     }
 
-    /// The replication origin of a lane of the way on which a transaction came: its own, or that of what is retried of it.
+    /// The replication origin with this path id on the transaction's path: the path's own, or the one for its retries.
     fn origin(&self, begin: &Begin<'_>, lane: i32) -> Result<Origin, Failure> {
         let mut path: Vec<NodeId> = begin.via.iter().collect();
         if begin.lane != 0 {
@@ -341,7 +341,7 @@ impl Known {
     }
 }
 
-/// Tables that are to be copied, or were: what came before their copies is in them.
+/// The sync states of tables that were or will be copied. A copy includes all earlier changes.
 fn gates(subscription_id: i32) -> Result<HashMap<(String, String), Gate>, Report> {
     let tables = bgworker::read(|| subscription_tables::copied_until(subscription_id))?;
     Ok(tables

@@ -1,8 +1,7 @@
-//! Files in which transactions that are in progress on a provider wait for their commit.
+//! Spool files, which hold streamed transactions until they commit.
 //!
-//! They need not outlive the process that writes them: after a crash the provider sends those transactions again. So
-//! a file loses its name as soon as it is open, and the system gives its room back whenever and however that process
-//! ends.
+//! After a crash the provider sends those transactions again, so a file need not outlive its process. It is unlinked
+//! as soon as it is open, and the operating system frees its space however the process ends.
 
 use std::fs::{self, File};
 use std::io::{self, IoSlice, Write};
@@ -15,7 +14,7 @@ use crate::pg::external_fd::FileSlot;
 /// The frames of one transaction, each with its length before it.
 pub(crate) struct SpoolFile {
     file: File,
-    /// What its name was, for messages.
+    /// The former path, for messages.
     path: PathBuf,
     _slot: FileSlot,
 }
@@ -60,7 +59,7 @@ impl SpoolFile {
         rest.map_err(Error::io("write", &self.path))
     }
 
-    /// Reads the frame at a place, and moves on to the next; false at the end.
+    /// Reads the frame at `offset` and advances it to the next one; false at the end.
     pub(crate) fn read(&self, place: &mut u64, frame: &mut Vec<u8>) -> Result<bool, Error> {
         let mut length = [0; 4];
         match self.file.read_exact_at(&mut length, *place) {

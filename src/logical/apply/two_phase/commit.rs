@@ -1,4 +1,4 @@
-//! Preparing transactions, and ending prepared ones, under an origin.
+//! PREPARE, COMMIT PREPARED and ROLLBACK PREPARED under a replication origin.
 #![allow(unsafe_code)]
 
 use core::ffi::c_char;
@@ -15,7 +15,7 @@ unsafe extern "C-unwind" {
     fn FinishPreparedTransaction(gid: *const c_char, is_commit: bool);
 }
 
-/// How those of one subscription begin.
+/// The prefix of the GIDs of one subscription.
 pub(crate) fn gid_prefix(subscription_id: i32) -> String {
     format!("{GID_PREFIX}{subscription_id}_")
 }
@@ -54,15 +54,15 @@ pub(crate) fn prepare(origin: Origin, origin_lsn: u64, timestamp: i64, gid: &str
 /// origin's progress.
 ///
 /// # Errors
-/// PostgreSQL's own, as panics: there is no such transaction, or somebody else is ending it.
+/// PostgreSQL's own, as panics: there is no such transaction, or another process is finishing it.
 pub(crate) fn finish(origin: Origin, origin_lsn: u64, timestamp: i64, gid: &str, commits: bool) {
     let gid = CString::new(gid).unwrap_or_default();
     crate::group::fence::require_open();
     if commits {
         crate::logical::clock::raise(timestamp);
     }
-    // SAFETY: outside a transaction, with the origin set up in this session; the transaction around it writes nothing,
-    // so that the stamp is the prepared one's alone.
+    // SAFETY: outside a transaction, with the origin set up in this session. The surrounding transaction writes
+    // nothing, so the origin LSN and timestamp apply only to the prepared one.
     unsafe {
         pg_sys::SetCurrentStatementStartTimestamp();
         pg_sys::StartTransactionCommand();
