@@ -1,4 +1,4 @@
-//! Background workers: how they are registered, started, connected, told to end, and how errors in them are caught.
+//! Background workers: registration, start, database connection, termination and error handling.
 
 use std::cell::RefCell;
 use std::ffi::CStr;
@@ -74,7 +74,7 @@ pub(crate) fn register_controller() {
         .load();
 }
 
-/// Starts a receiver for the subscription at this place; this process is told when it starts and ends.
+/// Starts a receiver for the subscription at this index. This process is notified when it starts and exits.
 pub(crate) fn start_receiver(place: usize) -> Option<DynamicBackgroundWorker> {
     start("pg_ha receiver", "pg_ha_receiver_main", place, 0)
 }
@@ -84,7 +84,7 @@ pub(crate) fn start_applier(place: usize, queue: u32) -> Option<DynamicBackgroun
     start("pg_ha applier", "pg_ha_applier_main", place, queue)
 }
 
-/// Starts a copier for the table whose copy has this place.
+/// Starts a tablesync worker for the copy at this index.
 pub(crate) fn start_copier(place: usize) -> Option<DynamicBackgroundWorker> {
     start("pg_ha copier", "pg_ha_copier_main", place, 0)
 }
@@ -94,12 +94,12 @@ pub(crate) fn start_cleaner() -> Option<DynamicBackgroundWorker> {
     start("pg_ha cleaner", "pg_ha_cleaner_main", 0, 0)
 }
 
-/// Starts a worker that puts rows back which wait for a unique value, while there are any.
+/// Starts a worker that reinserts parked rows, and runs while there are any.
 pub(crate) fn start_returner() -> Option<DynamicBackgroundWorker> {
     start("pg_ha returner", "pg_ha_returner_main", 0, 0)
 }
 
-/// Starts a worker that retries a transaction that was set aside, or all with 0, and ends.
+/// Starts a worker that retries one quarantined transaction, or all with 0, and exits.
 pub(crate) fn start_retrier(transaction_id: i64) -> Option<Running> {
     // The database of this session: what shared memory knows of the node may be older than what it has committed.
     // SAFETY: a variable of this process.
@@ -136,7 +136,7 @@ impl Drop for Running {
 }
 
 fn start(kind: &str, function: &str, place: usize, queue: u32) -> Option<DynamicBackgroundWorker> {
-    // The argument packs both numbers: the place is far below 2^16.
+    // The argument packs both numbers: the index is far below 2^16.
     let argument = ((u64::from(queue)) << 16) | place as u64;
     prepared(kind, function, pg_sys::Datum::from(argument))
         .load_dynamic()
@@ -174,8 +174,8 @@ pub(crate) fn process_id() -> i32 {
     unsafe { pg_sys::MyProcPid }
 }
 
-/// Ends this worker if it was told to (with `code`, see [`exit`]), reads changed configuration files, and raises
-/// pending interrupts.
+/// Exits with `code` (see [`exit`]) if termination was requested, reloads the configuration, and raises pending
+/// interrupts.
 pub(crate) fn heed_signals(code: i32) {
     // SAFETY: flags of this process; proc_exit runs the exit callbacks.
     unsafe {
@@ -200,11 +200,11 @@ pub(crate) fn exit(code: i32) -> ! {
 /// last runs first.
 pub(crate) fn at_exit(callback: fn(usize), argument: usize) {
     AT_EXIT.with_borrow_mut(|callbacks| callbacks.push((callback, argument)));
-    // SAFETY: one registration per callback; the thunk needs no argument.
+    // SAFETY: one registration per callback; the entry point needs no argument.
     unsafe { pg_sys::before_shmem_exit(Some(run_at_exit), pg_sys::Datum::from(0)) };
 }
 
-/// What to do at the end of this process, and with what.
+/// An exit callback and its argument.
 type ExitCallback = (fn(usize), usize);
 
 thread_local! {
@@ -227,9 +227,9 @@ pub(crate) fn catch<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     outcome
 }
 
-/// The same, leaving the transaction as the error left it: the caller gives it, or the subtransaction, up.
+/// As [`catch`], but the caller must abort the transaction or subtransaction.
 pub(crate) fn catch_within<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
-    // pgrx's builder is for what went wrong: what it takes to build one, each transaction that an applier applies would pay.
+    // pgrx's builder is used only after an error: building one for every applied transaction would be too costly.
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).or_else(|payload| {
         let payload = std::panic::AssertUnwindSafe(payload);
         PgTryBuilder::new(move || std::panic::resume_unwind({ payload }.0))
@@ -322,7 +322,7 @@ pub(crate) fn with_setting<R>(name: &CStr, value: &CStr, work: impl FnOnce() -> 
     result
 }
 
-/// What this process counts for pg_stat_user_tables and the like.
+/// Flushes this process's cumulative statistics (pg_stat_user_tables and the like).
 pub(crate) struct Statistics {
     written: Instant,
 }
@@ -337,9 +337,9 @@ impl Statistics {
         }
     }
 
-    /// Writes what has gathered, if it is time to; otherwise returns how long it may wait. To be called outside a
-    /// transaction, also where nothing happens any more: the server's own clock for this is the end of the last
-    /// transaction, which stands still in an idle process.
+    /// Flushes pending statistics if it is time; otherwise returns how long they may wait. Call it outside a
+    /// transaction, also when idle: the server's own timer uses the end of the last transaction, which does not advance
+    /// in an idle process.
     pub(crate) fn write(&mut self) -> Option<Duration> {
         let left = Self::PAUSE.saturating_sub(self.written.elapsed());
         // SAFETY: outside a transaction. What comes back is 0 if nothing is left to write.

@@ -1,15 +1,14 @@
-//! The copier: brings one table of a subscription from its provider, or several small ones, and ends. Started by the
-//! supervisor, up to `ha.sync_workers` at once for each subscription.
+//! The tablesync worker: copies one table of a subscription, or several small ones, and exits. The supervisor starts up
+//! to `ha.sync_workers` of them per subscription.
 //!
-//! Everything happens in one local transaction: the rows that were here go, those of the provider come, as of the
-//! snapshot of a temporary slot, the indexes of a larger table are built once its rows are there, then come the changes
-//! of these tables that the provider committed since, up to where the applier is; and the catalog notes the position. So
-//! a crash of any process on either side, at any moment, leaves the tables as they were and their copy still due. How
-//! the applier takes over is told in [`tablesync`].
+//! One local transaction does everything. It removes the existing rows, copies the provider's rows as of a temporary
+//! slot's snapshot, builds the indexes of larger tables, applies later changes up to the applier's position, and
+//! records that position in the catalog. So a crash on either side leaves the tables unchanged and the copy pending.
+//! [`tablesync`] describes how the applier takes over.
 //!
-//! The rows bear the replication origin of copies from that provider, and the time of the conflict horizon as of the
-//! snapshot. The true versions of younger rows come along, into `ha.row_versions`: a change that the provider had, and
-//! overwritten, before the copy does not win here when it arrives late from a third node.
+//! Copied rows have the provider's tablesync origin, and the snapshot's conflict horizon as their commit time. The true
+//! versions of newer rows are copied into `ha.row_versions`. So a change that the provider had already overwritten does
+//! not win when it arrives late from a third node.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -117,7 +116,7 @@ pub(crate) enum Failure {
     Raised(Report),
     #[error("{0}")]
     Catalog(Report),
-    /// The subscription was disabled or dropped, or nobody wants the copy any more.
+    /// The subscription was disabled or dropped, or the copy was canceled.
     #[error("the copy is not wanted any more")]
     Unwanted,
 }
@@ -167,7 +166,7 @@ impl Failure {
                 | Failure::Unwanted
         ) || matches!(
             self,
-            // Somebody there has the table locked for long.
+            // A session on the provider holds a lock on the table for long.
             Failure::Refused(StreamError::Provider { sqlstate, .. })
                 if *sqlstate == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE as i32
         )
@@ -177,18 +176,18 @@ impl Failure {
 /// Indexes of a table with at least this many bytes are built after its rows have come.
 const WORTH_DEFERRING: i64 = 1 << 20;
 
-/// What a copier works on.
+/// The tables and subscription of one tablesync worker.
 pub(crate) struct Work {
     pub(super) place: &'static layout::Subscription,
     pub(super) subscription: PlannedSubscription,
     /// At least one.
     pub(super) pieces: Vec<Piece>,
-    /// The one that is being worked on, while it is one alone.
+    /// The index of the table being processed, or None while all are.
     pub(super) at: Cell<Option<usize>>,
     pub(super) here: NodeId,
     pub(super) provider: NodeId,
     origin: Origin,
-    /// This node knows of others beside the provider.
+    /// This node knows nodes other than the provider.
     others: bool,
 }
 
@@ -196,9 +195,10 @@ pub(crate) struct Work {
 pub(crate) struct Piece {
     copy: &'static layout::RunningCopy,
     pub(super) table: PendingTable,
-    /// What the snapshot shows no rows of any more, by qualified name: right if the stream brings a TRUNCATE, which it was then.
+    /// Qualified names of tables rewritten since the snapshot, which shows none of their rows. The copy is correct if
+    /// the stream delivers a TRUNCATE for each.
     pub(super) rewritten: RefCell<HashSet<String>>,
-    /// That comes before this position of the provider, if it comes.
+    /// Such a TRUNCATE precedes this LSN of the provider.
     pub(super) rewritten_before: Cell<u64>,
 }
 
@@ -266,7 +266,7 @@ pub(crate) fn forget(index: usize) {
         let place = subscription::find(area.copies[index].subscription_id());
         // Whatever was committed, the applier looks at it before it goes on.
         area.catalog_generation.fetch_add(1, AcqRel);
-        // That for which this process was started last, since the applier waits for that one.
+        // Release the leading entry last, since the applier waits for it.
         for copy in tablesync::led_by(index).iter().rev() {
             copy.release();
         }
@@ -300,7 +300,7 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
             })
         })
         .collect();
-    // The applier is met in the place of the table that this process was started for.
+    // The rendezvous with the applier uses the entry of the table that this process was started for.
     let (Some(subscription), true) = (
         subscription,
         pieces.first().is_some_and(|piece| piece.copy.leads()),
@@ -331,8 +331,8 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
     }))
 }
 
-/// Waits until an applier runs that knows that these tables are to be left alone: from now on it applies no change of
-/// them, so that none can come both by the stream and by the copy.
+/// Waits until a running applier knows that it must skip these tables, so that no change is applied both by the stream
+/// and by the copy.
 fn wait_for_applier(place: &layout::Subscription) {
     let Some(area) = shmem::area() else { return };
     // What was read of the catalog just now is older than this.
@@ -408,7 +408,7 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
     let end = CatchUp::new(work, &moment, &mut progress).run(connection, &slot)?;
     // What is written here from now on has seen these rows, and has to be newer.
     clock::raise(moment.now);
-    // The applier waits from here on: rather start over than wait for a session that holds on to the catalog's row.
+    // The applier is waiting now: restart rather than wait for a session that has locked the catalog row.
     bgworker::set(c"lock_timeout", c"2s");
     for piece in &work.pieces {
         let (rows, bytes) = (piece.copy.rows.load(Relaxed), piece.copy.bytes.load(Relaxed));
@@ -452,9 +452,9 @@ fn bring_rows(
     }
     let target = Target::resolve(&described.table)?;
     if moment.others && (row_versions::key_expression(&target).is_none() || !target.merges.is_empty()) {
-        // What is written meanwhile may be in the copy too, and nobody could tell.
+        // A concurrent write could also be in the copy, and the duplicate would be undetectable.
         bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
-        // Who waits for this table now has to look what came with it.
+        // Processes that wait for this table must reload its conflict metadata.
         server::invalidate_relation(target.oid);
     }
     prepare_table(&piece.table)?;
@@ -466,7 +466,7 @@ fn bring_rows(
     let mut unchecked = bgworker::with_latest_snapshot(|| deferred_indexes::unchecked(target.oid))?;
     unchecked.retain(|(index, _)| !deferred.contains(index));
     if !unchecked.is_empty() {
-        // Others must not write until they are checked: before there is anything that those could wait for.
+        // Block writers until the constraints are checked. Lock before inserting rows that they could wait for.
         bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
     }
     piece.copy.set_phase(Phase::Copying);
@@ -511,7 +511,7 @@ fn bring_rows(
     Ok(())
 }
 
-/// Sees to the rows that the table holds already.
+/// Handles the rows that the table already has.
 fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
     let name = table.qualified_name();
     bgworker::with_latest_snapshot(|| match table.existing_rows {
@@ -524,9 +524,8 @@ fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
     })
 }
 
-/// Commits under the origin of copies from this provider, as of the conflict horizon: rows whose version is not noted are
-/// older. Copiers take turns, since a replication origin can be set up
-/// by one process at a time.
+/// Commits under the provider's tablesync origin with the conflict horizon as commit time: rows without a recorded
+/// version are older. Workers serialize here, since only one process at a time can set up a replication origin.
 pub(crate) fn commit(work: &Work, horizon: i64) -> Result<(), Failure> {
     for piece in &work.pieces {
         origin::unmarked(|| bgworker::with_latest_snapshot(|| catalog::tell_of_copy(&piece.table)))?;
@@ -538,7 +537,7 @@ pub(crate) fn commit(work: &Work, horizon: i64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Notes and logs why the copy did not work out: for the table that was worked on, or for all of them.
+/// Records and logs why the copy failed, for the current table or for all of them.
 pub(crate) fn complain(work: &Work, failure: &Failure) {
     if matches!(failure, Failure::Unwanted) {
         return;
@@ -619,7 +618,7 @@ impl Work {
         }
     }
 
-    /// The place in which the applier is met.
+    /// The shared entry for the rendezvous with the applier.
     pub(crate) fn meeting(&self) -> &'static layout::RunningCopy {
         self.pieces[0].copy
     }
