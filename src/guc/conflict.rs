@@ -50,8 +50,9 @@ enum ConflictResolution {
 pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.conflict_horizon",
-        c"How long after its commit a change may still meet a concurrent one.",
-        c"A copy brings the exact versions of rows changed within it; older rows share one version. 0: none is exact.",
+        c"Sets how long after its commit a change may conflict with a concurrent one.",
+        c"A table copy keeps the exact versions of rows changed within this time; older rows share one version. 0 \
+          keeps no exact versions.",
         &CONFLICT_HORIZON,
         0,
         2_592_000,
@@ -60,8 +61,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_row_versions",
-        c"Of how many rows of a table a copy brings the exact versions.",
-        c"The youngest rows are taken; the others count as older than ha.conflict_horizon.",
+        c"Sets the maximum number of exact row versions copied with a table.",
+        c"The newest rows are chosen. The others count as older than ha.conflict_horizon.",
         &MAX_ROW_VERSIONS,
         0,
         100_000_000,
@@ -70,16 +71,16 @@ pub(super) fn define() {
     );
     GucRegistry::define_enum_guc(
         c"ha.conflict_resolution",
-        c"Who decides conflicts of tables that have no resolver of their own.",
-        c"Nodes end alike in every case with last_update_wins alone, and all nodes need the same.",
+        c"Sets the conflict resolver for tables that have none of their own.",
+        c"Only last_update_wins guarantees that nodes converge. All nodes need the same value.",
         &CONFLICT_RESOLUTION,
         GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
         c"ha.dead_row_retention",
-        c"How long a delete is remembered at most while older changes of its row may still arrive.",
-        c"Changes older than what was forgotten so are refused where they would make a row.",
+        c"Sets the maximum time to keep a tombstone while older changes of its row may still arrive.",
+        c"Changes older than a removed tombstone are rejected if they would create a row.",
         &DEAD_ROW_RETENTION,
         1,
         i32::MAX,
@@ -88,8 +89,9 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_dead_rows",
-        c"How many deletes are remembered at most; the oldest make way.",
-        c"Changes older than what was forgotten so are refused where they would make a row.",
+        c"Sets the maximum number of tombstones.",
+        c"The oldest are removed first. Changes older than a removed tombstone are rejected if they would create a \
+          row.",
         &MAX_DEAD_ROWS,
         1000,
         1_000_000_000,
@@ -98,8 +100,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_waiting_rows",
-        c"How many rows wait at most for a unique value that a newer row has.",
-        c"Beyond it a transaction that would let another one wait is set aside in ha.exceptions.",
+        c"Sets the maximum number of rows parked by unique conflicts.",
+        c"A transaction that would exceed the limit is quarantined in ha.exceptions.",
         &MAX_WAITING_ROWS,
         0,
         10_000_000,
@@ -108,8 +110,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.settle_interval",
-        c"How often this node tells its subscribers up to when all of its changes have come.",
-        c"Until they know they remember deletes. An idle node tells once a minute.",
+        c"Sets the interval at which this node sends its watermark to subscribers.",
+        c"Subscribers keep tombstones until the watermark passes them. An idle node sends it once a minute.",
         &SETTLE_INTERVAL,
         100,
         3_600_000,
@@ -118,7 +120,7 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.conflict_retention",
-        c"How long a conflict stays in ha.conflicts.",
+        c"Sets how long a conflict stays in ha.conflicts.",
         c"",
         &CONFLICT_RETENTION,
         60,
@@ -128,8 +130,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_conflicts",
-        c"How many conflicts ha.conflicts holds at most; the oldest make way.",
-        c"0: none are written there.",
+        c"Sets the maximum number of entries in ha.conflicts.",
+        c"The oldest are removed first. 0 disables recording.",
         &MAX_CONFLICTS,
         0,
         1_000_000_000,
@@ -138,8 +140,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.conflict_max_row_size",
-        c"How large a row may be, as JSON, that is kept in ha.conflicts.",
-        c"Values for which there is no room are left out and named in the column omitted.",
+        c"Sets the maximum size of a row, as JSON, in ha.conflicts.",
+        c"Values that do not fit are left out and listed in the column \"omitted\".",
         &CONFLICT_MAX_ROW_SIZE,
         1,
         128 * 1024,
@@ -148,8 +150,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_clock_skew",
-        c"How long a commit may wait for the clock to pass the newest commit that this node has.",
-        c"0: one that would have to wait is refused at once, see ha.clock_skew_action.",
+        c"Sets the maximum time that a commit waits for the clock to pass the newest commit on this node.",
+        c"ha.clock_skew_action applies to a commit that would wait longer. 0 disables waiting.",
         &MAX_CLOCK_SKEW,
         0,
         3_600_000,
@@ -158,8 +160,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_enum_guc(
         c"ha.clock_skew_action",
-        c"What becomes of a commit that would have to wait for longer than ha.max_clock_skew.",
-        c"refuse: it fails; warn: it goes through with a warning, and the nodes may end with different rows.",
+        c"Sets the action for a commit that would wait longer than ha.max_clock_skew.",
+        c"With refuse, the commit fails. With warn, it proceeds with a warning, and nodes may diverge.",
         &CLOCK_SKEW_ACTION,
         GucContext::Suset,
         GucFlags::default(),

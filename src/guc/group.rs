@@ -26,32 +26,32 @@ enum RestartMethod {
 pub(super) fn define() {
     GucRegistry::define_bool_guc(
         c"ha.fence_reads",
-        c"Whether a primary that reaches no quorum of its group refuses to read users' tables, too.",
-        c"Another member may be primary by then, and have newer rows. Standbys can be read in any case.",
+        c"Rejects reads of user tables on a primary that cannot reach a quorum of its group.",
+        c"Another member may have become primary and have newer rows. Standbys are always readable.",
         &FENCE_READS,
         GucContext::Suset,
         GucFlags::default(),
     );
     GucRegistry::define_enum_guc(
         c"ha.restart_method",
-        c"How a server restarts that has to become a standby.",
-        c"exec: from inside, with the same process id; command: by ha.restart_command.",
+        c"Sets how a server restarts to become a standby.",
+        c"With exec, it restarts in place and keeps its process ID. With command, it runs ha.restart_command.",
         &RESTART_METHOD,
         GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_string_guc(
         c"ha.restart_command",
-        c"The shell command that restarts this server, where ha.restart_method is command.",
-        c"It is run as the server's user, and has to stop the server and start it again.",
+        c"Sets the shell command that restarts this server if ha.restart_method is command.",
+        c"The command runs as the server's user. It must stop the server and start it again.",
         &RESTART_COMMAND,
         GucContext::Sighup,
         GucFlags::SUPERUSER_ONLY,
     );
     GucRegistry::define_int_guc(
         c"ha.stop_timeout",
-        c"How long a server that restarts from inside may take to stop before it is ended at once.",
-        c"0: as long as it takes.",
+        c"Sets the time allowed for the shutdown of an in-place restart.",
+        c"After this time the shutdown becomes immediate. 0 disables the timeout.",
         &STOP_TIMEOUT,
         0,
         i32::MAX,
@@ -60,15 +60,15 @@ pub(super) fn define() {
     );
     GucRegistry::define_bool_guc(
         c"ha.hold_back_subscribers",
-        c"Logical subscribers get only what the standbys have that may be promoted automatically.",
-        c"Off: they get it at once, and may be ahead of the next primary.",
+        c"Makes logical subscribers wait for the standbys that can be promoted automatically.",
+        c"If off, subscribers receive changes at once and may be ahead of the next primary.",
         &HOLD_BACK_SUBSCRIBERS,
         GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
         c"ha.max_archive_retained",
-        c"How much WAL a standby retains while the primary has not archived it.",
+        c"Sets the maximum amount of WAL that a standby retains until the primary has archived it.",
         c"Beyond this amount, or max_slot_wal_keep_size, a promotion leaves a gap in the archive.",
         &MAX_ARCHIVE_RETAINED,
         0,
@@ -78,8 +78,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.discarded_wal_max_size",
-        c"How much WAL is kept that this server gave up when it came back to its group.",
-        c"It lies in the state directory; the oldest makes way. 0: none is kept.",
+        c"Sets the maximum amount of diverged WAL that this server saves when it rejoins its group.",
+        c"The WAL is saved in the state directory, and the oldest is removed first. 0 saves none.",
         &DISCARDED_WAL_MAX_SIZE,
         0,
         i32::MAX,

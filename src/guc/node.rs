@@ -19,32 +19,32 @@ static EVENTS_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 pub(super) fn define() {
     GucRegistry::define_string_guc(
         c"ha.node_name",
-        c"The name of the node that this server is.",
-        c"On a member of a group it says which one; elsewhere it is optional, and ha.node_create checks against it.",
+        c"Sets the node name of this server.",
+        c"Members of a group need it. Otherwise it is optional, and ha.node_create() checks its argument against it.",
         &NODE_NAME,
         GucContext::Postmaster,
         GucFlags::default(),
     );
     GucRegistry::define_string_guc(
         c"ha.database",
-        c"The database that replicates.",
-        c"Empty: the one in which the node was created.",
+        c"Sets the database to replicate.",
+        c"An empty string means the database in which the node was created.",
         &DATABASE,
         GucContext::Postmaster,
         GucFlags::default(),
     );
     GucRegistry::define_string_guc(
         c"ha.state_directory",
-        c"Where the node's identity and events are kept.",
-        c"Must lie outside the data directory, so that copying or rewinding that does not carry them along. \
-          Empty: the data directory's path with .ha appended.",
+        c"Sets the directory for the node's identity and events.",
+        c"It must be outside the data directory, so that base backups and pg_rewind do not copy it. An empty string \
+          means the data directory's path with .ha appended.",
         &STATE_DIRECTORY,
         GucContext::Postmaster,
         GucFlags::SUPERUSER_ONLY,
     );
     GucRegistry::define_int_guc(
         c"ha.connect_timeout",
-        c"How long to wait for another node to connect or to answer.",
+        c"Sets the maximum time to wait for a connection to another node or for its response.",
         c"",
         &CONNECT_TIMEOUT,
         100,
@@ -54,7 +54,7 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_nodes",
-        c"How many nodes this one can know, itself included.",
+        c"Sets the maximum number of known nodes, including this one.",
         c"",
         &MAX_NODES,
         1,
@@ -64,8 +64,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.events_max_size",
-        c"How large the file behind ha.events may grow before it is rotated.",
-        c"One older file is kept beside it.",
+        c"Sets the size at which the file behind ha.events is rotated.",
+        c"One older file is kept.",
         &EVENTS_MAX_SIZE,
         16,
         1_048_576,

@@ -29,17 +29,17 @@ enum ExceptionBehaviour {
 pub(super) fn define() {
     GucRegistry::define_enum_guc(
         c"ha.exception_behaviour",
-        c"What becomes of a transaction that cannot be applied.",
-        c"quarantine_transaction: all of it is set aside in ha.exceptions; quarantine_row: those of its changes that fail; \
-          stop: the subscription stops and goes on trying.",
+        c"Sets the action for a transaction that cannot be applied.",
+        c"quarantine_transaction moves the whole transaction to ha.exceptions, and quarantine_row only the failing \
+          changes. With stop, the subscription stops at the transaction and keeps retrying it.",
         &EXCEPTION_BEHAVIOUR,
         GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
         c"ha.exception_attempts",
-        c"How often a transaction that cannot be applied is tried before it is set aside.",
-        c"Once is enough where another one was set aside for the same reason just now. Errors that pass by themselves, \
+        c"Sets the number of attempts to apply a transaction before it is quarantined.",
+        c"One attempt is enough if another transaction was just quarantined for the same reason. Transient errors, \
           such as deadlocks, are not counted.",
         &EXCEPTION_ATTEMPTS,
         1,
@@ -49,16 +49,16 @@ pub(super) fn define() {
     );
     GucRegistry::define_bool_guc(
         c"ha.exception_auto_retry",
-        c"Whether what was set aside is retried when a table that it failed at is changed here.",
-        c"Off: it waits for ha.exception_retry().",
+        c"Retries quarantined transactions when the definition of a table that they failed on changes.",
+        c"If off, they wait for ha.exception_retry().",
         &EXCEPTION_AUTO_RETRY,
         GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
         c"ha.exception_retry_delay",
-        c"How long to wait before a transaction that cannot be applied is tried again.",
-        c"It doubles with each attempt, up to a minute.",
+        c"Sets the time to wait before retrying a transaction that could not be applied.",
+        c"The delay doubles with each attempt, up to one minute.",
         &EXCEPTION_RETRY_DELAY,
         1,
         60_000,
@@ -67,8 +67,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.exception_max_size",
-        c"How large a transaction may be that is set aside in the database.",
-        c"A larger one is kept in a file of the state directory.",
+        c"Sets the maximum size of a quarantined transaction that is stored in the database.",
+        c"Larger transactions are stored in files in the state directory.",
         &EXCEPTION_MAX_SIZE,
         0,
         i32::MAX,
@@ -77,8 +77,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.exception_retention",
-        c"How long an exception stays in ha.exceptions after it was applied or discarded.",
-        c"Pending ones stay.",
+        c"Sets how long an applied or discarded exception stays in ha.exceptions.",
+        c"Pending exceptions never expire.",
         &EXCEPTION_RETENTION,
         60,
         i32::MAX,
@@ -87,8 +87,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_exceptions",
-        c"How many changes of a subscription may be pending in ha.exceptions.",
-        c"A subscription that would need more stops.",
+        c"Sets the maximum number of pending changes per subscription in ha.exceptions.",
+        c"A subscription that would exceed the limit stops.",
         &MAX_EXCEPTIONS,
         1,
         100_000_000,
@@ -97,8 +97,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.exceptions_max_size",
-        c"How large all pending exceptions of a subscription may be together, files included.",
-        c"A subscription that would need more stops.",
+        c"Sets the maximum total size of a subscription's pending exceptions, including files.",
+        c"A subscription that would exceed the limit stops.",
         &EXCEPTIONS_MAX_SIZE,
         1,
         i32::MAX,

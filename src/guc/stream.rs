@@ -11,8 +11,8 @@ static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
 pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.commit_time_cache",
-        c"How much memory a subscription may take to know who wrote old rows without reading pg_commit_ts.",
-        c"A megabyte serves for two million transactions. Counts from the next start of the stream.",
+        c"Sets the maximum memory that a subscription uses to cache pg_commit_ts.",
+        c"One megabyte covers two million transactions. Takes effect when the stream next starts.",
         &COMMIT_TIME_CACHE,
         0,
         1024 * 1024,
@@ -21,8 +21,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.receiver_queue_size",
-        c"How much of its stream a subscription holds in memory between its receiver and its applier.",
-        c"While it is full nothing more is read from the provider. Counts from the next start of the stream.",
+        c"Sets the size of the queue between a subscription's receiver and its applier.",
+        c"Nothing is read from the provider while the queue is full. Takes effect when the stream next starts.",
         &RECEIVER_QUEUE_SIZE,
         64,
         1024 * 1024,
@@ -31,8 +31,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.spool_mem",
-        c"How much memory a subscription may take for transactions that are in progress on the provider.",
-        c"Above it, the largest are kept in files of the state directory until they commit.",
+        c"Sets the maximum memory that a subscription uses for transactions in progress on the provider.",
+        c"Above this amount, the largest are spooled to files in the state directory until they commit.",
         &SPOOL_MEM,
         64,
         i32::MAX,
@@ -41,8 +41,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.spool_max_size",
-        c"How much disk a subscription may take for transactions that are in progress on the provider.",
-        c"A subscription that needs more fails, and goes on once it may have more or its option streaming is off.",
+        c"Sets the maximum disk space that a subscription uses for transactions in progress on the provider.",
+        c"A subscription that needs more fails until the limit is raised or its option streaming is turned off.",
         &SPOOL_MAX_SIZE,
         0,
         i32::MAX,

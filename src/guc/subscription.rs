@@ -26,8 +26,8 @@ static MAX_SLOT_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(0);
 pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.slot_timeout",
-        c"How long ha.sub_create waits for the provider to make a slot.",
-        c"The provider first waits for the transactions that are running on it.",
+        c"Sets the maximum time that ha.sub_create() waits for the provider to create a slot.",
+        c"The provider first waits for its running transactions.",
         &SLOT_TIMEOUT,
         1_000,
         i32::MAX,
@@ -36,7 +36,7 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_subscriptions",
-        c"How many subscriptions this node can have.",
+        c"Sets the maximum number of subscriptions on this node.",
         c"",
         &SUBSCRIPTION_LIMIT,
         1,
@@ -46,8 +46,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_tracked_tables",
-        c"For how many tables counters are kept in shared memory.",
-        c"Further tables replicate as well; only their counters are missing.",
+        c"Sets the maximum number of tables with counters in shared memory.",
+        c"Further tables are still replicated, without counters.",
         &MAX_TRACKED_TABLES,
         16,
         MAX_TABLES as i32,
@@ -56,8 +56,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.retry_min",
-        c"How long a worker waits before its first retry.",
-        c"The wait doubles with every failure in a row, up to ha.retry_max.",
+        c"Sets the time that a worker waits before its first retry.",
+        c"The delay doubles with each consecutive failure, up to ha.retry_max.",
         &RETRY_MIN,
         10,
         3_600_000,
@@ -66,7 +66,7 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.retry_max",
-        c"The longest wait between two retries.",
+        c"Sets the maximum time between two retries.",
         c"",
         &RETRY_MAX,
         10,
@@ -76,8 +76,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.sync_workers",
-        c"How many tables of a subscription are copied at once.",
-        c"Each takes a background worker here, and a replication connection and a slot on the provider, while it runs.",
+        c"Sets the maximum number of table copy workers per subscription.",
+        c"Each uses a background worker on this node, and a replication connection and a slot on the provider.",
         &SYNC_WORKERS,
         1,
         64,
@@ -86,8 +86,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.duplicate_retention",
-        c"How long it is remembered which changes were applied that may come again by another subscription.",
-        c"They are forgotten earlier once every subscription that can bring them has passed them.",
+        c"Sets the maximum time to record applied changes that another subscription may deliver again.",
+        c"Records are removed earlier once every subscription that can deliver them has passed them.",
         &DUPLICATE_RETENTION,
         1,
         525_600,
@@ -96,8 +96,9 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.sequence_buffer",
-        c"How many values of a sequence subscribers are told ahead.",
-        c"It grows by itself for a sequence that uses it up between two looks, which are five seconds apart.",
+        c"Sets how many values ahead the sequences of subscribers are set.",
+        c"The buffer grows automatically for a sequence that exhausts it between two checks, which are five seconds \
+          apart.",
         &SEQUENCE_BUFFER,
         1,
         1_000_000,
@@ -106,8 +107,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.max_slot_retained",
-        c"How much WAL the slot of a subscriber may hold back on this server before it is ended.",
-        c"0: without limit. A subscriber whose slot was ended has to be made again.",
+        c"Sets the maximum amount of WAL that a subscriber's slot may retain before it is invalidated.",
+        c"A subscription whose slot was invalidated must be re-created. 0 disables the limit.",
         &MAX_SLOT_RETAINED,
         0,
         i32::MAX,
