@@ -18,9 +18,9 @@ extern "C-unwind" fn _PG_init() {
     if !server::is_preloading() {
         Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "pg_ha must be loaded when the server starts",
+            "pg_ha must be loaded via \"shared_preload_libraries\"",
         )
-        .detail("The library is not in shared_preload_libraries.")
+        .detail("The library was not loaded at server start.")
         .hint(format!(
             "Add this line to postgresql.conf and restart the server: shared_preload_libraries = '{}'",
             server::preload_list_with("pg_ha")

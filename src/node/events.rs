@@ -81,9 +81,12 @@ pub(crate) fn record_for(
     if let Err(error) = append(&event) {
         Report::new(
             PgSqlErrorCode::ERRCODE_IO_ERROR,
-            format!("pg_ha: event {} was not recorded: {}", event.kind, event.message),
+            format!(
+                "pg_ha could not record event \"{}\": {}",
+                event.kind, event.message
+            ),
         )
-        .detail(error.to_string())
+        .detail(crate::pg::error::sentence(&error.to_string()))
         .log();
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn on_disk() -> Result<Option<Identity>, Error> {
         Ok(identity) if identity.format == FORMAT => Ok(Some(identity)),
         Ok(identity) => Err(Error::Damaged {
             path,
-            reason: format!("its format {} is not {FORMAT}", identity.format),
+            reason: format!("format version is {}, expected {FORMAT}", identity.format),
         }),
         Err(error) => Err(Error::Damaged {
             path,
@@ -122,7 +122,7 @@ pub(crate) fn drop_at_commit(lock: Lock) {
         set_pending(None);
         if let Err(error) = remove(&path()) {
             Report::from(error)
-                .hint("The node is dropped. Remove the file, or the next ha.node_create replaces it.")
+                .hint("The node was dropped. Remove the file, or let the next ha.node_create() replace it.")
                 .warn();
         }
         drop(lock);

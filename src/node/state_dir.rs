@@ -24,7 +24,7 @@ pub(crate) enum Error {
     },
     #[error("file \"{}\" is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
-    #[error("another session holds \"{}\"", path.display())]
+    #[error("file \"{}\" is locked by another session", path.display())]
     Locked { path: PathBuf },
 }
 

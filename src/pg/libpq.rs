@@ -42,9 +42,9 @@ pub(crate) enum Error {
         sqlstate: Option<String>,
         message: String,
     },
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Timeout(Duration),
-    #[error("the connection broke: {0}")]
+    #[error("connection lost: {0}")]
     Lost(String),
     #[error("{}", .0.message)]
     Server(ServerError),
@@ -52,7 +52,7 @@ pub(crate) enum Error {
     Interrupted,
     #[error("too many open files in this session")]
     NoFile,
-    #[error("a text has a zero byte in it")]
+    #[error("string contains a zero byte")]
     ZeroByte,
 }
 
@@ -187,7 +187,7 @@ impl Connection {
                 PGRES_TUPLES_OK => rows = result.rows(),
                 PGRES_COMMAND_OK | PGRES_EMPTY_QUERY => {}
                 PGRES_COPY_IN | PGRES_COPY_OUT | PGRES_COPY_BOTH => {
-                    return Err(Error::Lost("the server started a copy".to_owned()));
+                    return Err(Error::Lost("unexpected COPY response from the server".to_owned()));
                 }
                 _ => failure = Some(result.error(|| self.message())),
             }
@@ -328,7 +328,7 @@ impl QueryResult {
             PGRES_TUPLES_OK => Ok(self.rows()),
             PGRES_COMMAND_OK | PGRES_EMPTY_QUERY => Ok(Rows::new()),
             PGRES_COPY_IN | PGRES_COPY_OUT | PGRES_COPY_BOTH => {
-                Err(Error::Lost("the server started a copy".to_owned()))
+                Err(Error::Lost("unexpected COPY response from the server".to_owned()))
             }
             _ => Err(self.error(connection_message)),
         }

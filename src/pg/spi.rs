@@ -20,13 +20,13 @@ use super::{encoding, server};
 /// A failed catalog query. Most failures raise inside SPI instead.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("query on the catalog failed: {0}")]
+    #[error("catalog query failed: {0}")]
     Spi(#[from] spi::Error),
     #[error("column {column} of a catalog query is null")]
     Null { column: usize },
-    #[error("a statement has a zero byte in it")]
+    #[error("statement contains a zero byte")]
     ZeroByte,
-    #[error("unexpected content in {table}: {reason}")]
+    #[error("unexpected content in \"{table}\": {reason}")]
     Content { table: &'static str, reason: String },
 }
 

@@ -34,7 +34,7 @@ fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<
         // There can be only one service, and the program would show them to all.
         let keywords: Vec<&str> = others.iter().map(|(keyword, _)| keyword.as_str()).collect();
         return Err(io::Error::other(format!(
-            "a connection string that names a service cannot have {} as well: it belongs into the service file",
+            "cannot use {} in a connection string that names a service; set it in the service file",
             keywords.join(", ")
         )));
     }

@@ -105,7 +105,7 @@ impl Json {
                 PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
                 "cannot read JSON value",
             )
-            .detail(format!("The parser says: {error}."))
+            .detail(super::error::sentence(&error.to_string()))
             .hint("Use less deeply nested values, and numbers within the range of double precision.")
             .raise(),
         }

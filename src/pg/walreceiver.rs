@@ -39,7 +39,7 @@ pub(crate) enum StreamError {
     Connect(String),
     #[error("{message}")]
     Provider { sqlstate: i32, message: String },
-    #[error("the provider sent a message of the replication protocol that is not known here: {0:#04x}")]
+    #[error("invalid replication protocol message of type {0:#04x} from the provider")]
     Protocol(u8),
 }
 
@@ -92,7 +92,7 @@ impl Connection {
         let functions = functions()?;
         let text = |text: &str| {
             CString::new(pg_ha_model::raw_text::encode(text))
-                .map_err(|_| StreamError::Connect("the connection string holds a zero byte".to_owned()))
+                .map_err(|_| StreamError::Connect("the connection string contains a zero byte".to_owned()))
         };
         let dsn =
             completed(dsn, application_name).map_err(|error| StreamError::Connect(error.to_string()))?;
@@ -181,7 +181,7 @@ impl Connection {
         read: impl FnOnce(&pg_sys::WalRcvExecResult) -> R,
     ) -> Result<R, StreamError> {
         let command = encoding::c_string(command)
-            .map_err(|_| StreamError::Connect("a command holds a zero byte".to_owned()))?;
+            .map_err(|_| StreamError::Connect("command contains a zero byte".to_owned()))?;
         let Some(exec) = self.link.functions.walrcv_exec else {
             return Err(missing("walrcv_exec"));
         };
@@ -352,7 +352,7 @@ fn functions() -> Result<&'static pg_sys::WalReceiverFunctionsType, StreamError>
 }
 
 fn missing(what: &str) -> StreamError {
-    StreamError::Connect(format!("the server's libpqwalreceiver does not offer {what}"))
+    StreamError::Connect(format!("the server's libpqwalreceiver does not provide {what}"))
 }
 
 /// All rows of an answer whose columns are text.

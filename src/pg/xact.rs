@@ -124,7 +124,7 @@ pub(crate) fn run_closures(event: pg_sys::XactEvent::Type) {
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
             "cannot PREPARE a transaction that has changed nodes or subscriptions",
         )
-        .detail("What must follow the commit can only run in this session.")
+        .detail("The actions that follow the commit can only run in this session.")
         .hint("Use COMMIT.")
         .raise(),
         pg_sys::XactEvent::XACT_EVENT_COMMIT => {
@@ -209,7 +209,7 @@ fn contained(closure: Closure) {
 fn pg_log(what: &str) {
     Report::new(
         PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-        format!("pg_ha: {what} while a transaction ended was contained"),
+        format!("pg_ha ignored {what} in an end-of-transaction callback"),
     )
     .log();
 }

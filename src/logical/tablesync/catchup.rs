@@ -135,7 +135,9 @@ impl<'w> CatchUp<'w> {
                 Received::Nothing => {
                     reporter.report(self.position, false)?;
                     if heard.elapsed() > server::replication_timeout() {
-                        return Err(Failure::Lost("the provider has fallen silent".to_owned()));
+                        return Err(Failure::Lost(
+                            "no response within wal_receiver_timeout".to_owned(),
+                        ));
                     }
                     if self.work.meeting().phase() == Phase::Waiting
                         && looked_for_locks.elapsed() >= LOOK_FOR_LOCKS
@@ -235,7 +237,7 @@ impl<'w> CatchUp<'w> {
         match message {
             Message::Hello(hello) if hello.node_id != self.work.provider => {
                 return Err(Failure::Answer(format!(
-                    "it is node {}, not {}, which this subscription was made for",
+                    "the provider is node {}, but the subscription was created for node {}",
                     hello.node_id, self.work.provider
                 )));
             }

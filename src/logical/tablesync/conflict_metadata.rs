@@ -12,6 +12,7 @@ use crate::logical::apply::exec::target::Target;
 use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows};
 use crate::logical::catalog::{parked_rows, row_versions, tombstones};
 use crate::pg::bgworker;
+use crate::pg::error::Report;
 use crate::pg::walreceiver::Connection;
 use crate::shmem::tombstone_hints;
 
@@ -53,11 +54,16 @@ pub(super) fn bring_versions(
         sync_versions::count_versions(target);
     }
     if brought >= most.unsigned_abs().into() {
-        log!(
-            "pg_ha copied only {brought} versions of rows of table {}, as ha.max_row_versions says; its other rows count as \
-             older than ha.conflict_horizon",
-            piece.table.qualified_name()
-        );
+        let name = piece.table.qualified_name();
+        Report::new(
+            PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
+            format!("pg_ha did not copy all row versions of table \"{name}\""),
+        )
+        .detail(format!(
+            "The limit \"ha.max_row_versions\" ({most}) has been reached. The other rows count as older than \
+             \"ha.conflict_horizon\"."
+        ))
+        .log();
     }
     Ok(())
 }

@@ -133,7 +133,7 @@ pub(crate) fn build(index: Oid) -> Result<(), Error> {
         Some(true) => Ok(()),
         _ => Err(Error::Content {
             table: "pg_index",
-            reason: format!("index {name} was not built"),
+            reason: format!("index \"{name}\" is not valid after REINDEX"),
         }),
     }
 }

@@ -554,13 +554,13 @@ type Row = Vec<Option<String>>;
 fn one(rows: Vec<Row>) -> Result<Row, Failure> {
     rows.into_iter()
         .next()
-        .ok_or_else(|| Failure::Answer("no row".to_owned()))
+        .ok_or_else(|| Failure::Answer("the query returned no rows".to_owned()))
 }
 
 fn text(row: &Row, column: usize) -> Result<&str, Failure> {
     row.get(column)
         .and_then(Option::as_deref)
-        .ok_or_else(|| Failure::Answer(format!("nothing in column {column}")))
+        .ok_or_else(|| Failure::Answer(format!("column {column} is null or missing")))
 }
 
 /// A position in the WAL.
@@ -574,5 +574,5 @@ fn position(row: &Row, column: usize) -> Result<u64, Failure> {
 fn number<T: std::str::FromStr>(row: &Row, column: usize) -> Result<T, Failure> {
     let text = text(row, column)?;
     text.parse()
-        .map_err(|_| Failure::Answer(format!("\"{text}\" is no number")))
+        .map_err(|_| Failure::Answer(format!("\"{text}\" is not a number")))
 }

@@ -25,7 +25,7 @@ pub(crate) enum DumpError {
     Program { program: PathBuf, source: io::Error },
     #[error("pg_dump failed: {0}")]
     Failed(String),
-    #[error("could not read what pg_dump wrote: {0}")]
+    #[error("could not read output of pg_dump: {0}")]
     Output(io::Error),
 }
 

@@ -185,8 +185,8 @@ fn slots_of_provider(work: &Work) -> Result<Vec<view::Confirmed>, Failure> {
 
 fn warn(work: &Work, behind: &str) {
     let message = format!(
-        "{} of subscription \"{}\" is copied anew although its provider has not applied all that {behind} has changed here; \
-         what comes to the provider later is missing here: copy again once it is there",
+        "{} of subscription \"{}\" is being resynchronized before the provider has applied all changes of \
+         {behind}; changes that reach the provider later will be missing here, so resynchronize again afterwards",
         work.describe(),
         work.subscription.name
     );

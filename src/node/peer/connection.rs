@@ -33,17 +33,17 @@ pub(crate) enum PeerError {
         sqlstate: Option<String>,
         message: String,
     },
-    #[error("could not connect to {peer}: no answer within {seconds} s")]
+    #[error("could not connect to {peer}: no response within {seconds} s")]
     ConnectTimeout { peer: String, seconds: f64 },
-    #[error("no answer from {peer} within {seconds} s")]
+    #[error("no response from {peer} within {seconds} s")]
     Timeout { peer: String, seconds: f64 },
     #[error("lost the connection to {peer}: {message}")]
     Lost { peer: String, message: String },
-    #[error("{peer} refused: {}", .error.message)]
+    #[error("request to {peer} failed: {}", .error.message)]
     Server { peer: String, error: ServerError },
     #[error("interrupted while waiting for {peer}")]
     Interrupted { peer: String },
-    #[error("cannot ask {peer}: {message}")]
+    #[error("could not send request to {peer}: {message}")]
     Local { peer: String, message: String },
 }
 

@@ -75,7 +75,7 @@ fn look_up(host: &str) -> Result<Vec<String>, String> {
         Ok(addresses) => {
             let addresses: Vec<String> = addresses.map(|address| address.ip().to_string()).collect();
             match addresses.is_empty() {
-                true => Err(format!("no address is known for host \"{host}\"")),
+                true => Err(format!("host \"{host}\" has no addresses")),
                 false => Ok(addresses),
             }
         }

@@ -30,7 +30,7 @@ pub(crate) struct Found {
 pub(crate) enum NotFound {
     #[error("{0}")]
     Unreachable(String),
-    #[error("no member of its group accepts writes now (asked: {0})")]
+    #[error("no member of the group accepts writes (checked: {0})")]
     NoPrimary(String),
 }
 

@@ -124,7 +124,7 @@ pub(crate) fn question() -> String {
 
 /// Parses the function's result.
 pub(crate) fn read_answer(text: &str) -> Answer<Response> {
-    serde_json::from_str(text).map_err(|error| invalid("answer", &error))
+    serde_json::from_str(text).map_err(|error| invalid("response", &error))
 }
 
 fn written(request: &Request) -> Answer<String> {
@@ -143,7 +143,7 @@ pub(crate) fn invalid(what: &str, error: &serde_json::Error) -> Report {
         format!("invalid node exchange {what}"),
     )
     .detail(sentence(&error.to_string()))
-    .hint("This function is called by other nodes; install the same version of pg_ha on all of them.")
+    .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
 }
 
 /// The catalog changes that merge another node's list of nodes.
@@ -225,17 +225,17 @@ fn duplicate(here: &Node, there: &Node, what: &str, value: &str, theirs: &str) -
     };
     Report::new(
         Code::ERRCODE_DUPLICATE_OBJECT,
-        format!("{what} {value} is taken by two nodes"),
+        format!("{what} {value} is used by two nodes"),
     )
     .detail(format!(
-        "Known here is {}, known to {theirs} is {}.",
+        "This node knows {}, but {theirs} knows {}.",
         describe(here),
         describe(there)
     ))
     .hint(
-        "Ids and names must be unique among all nodes that know one another: drop one of the two with \
-         ha.node_drop and create it again with another name (a standby) or with node_id => <a free number>. \
-         If one of them no longer exists, ha.node_drop makes the nodes that still know it forget it.",
+        "IDs and names must be unique among all nodes that know one another. Drop one of the two with \
+         ha.node_drop() and create it again with another name (a standby) or with node_id => <a free number>. \
+         If one of them no longer exists, run ha.node_drop() on the nodes that still know it.",
     )
 }
 
@@ -258,10 +258,10 @@ pub(crate) fn merge(
             format!("too many nodes for node \"{}\"", local.node_name),
         )
         .detail(format!(
-            "There would be {total}, ha.max_nodes is {}.",
+            "The node would know {total} nodes, but \"ha.max_nodes\" is {}.",
             guc::max_nodes()
         ))
-        .hint("Raise ha.max_nodes in postgresql.conf there and restart the server."));
+        .hint("Increase \"ha.max_nodes\" on that node and restart it."));
     }
     // An id or a name that was given up may have been given again.
     for node in &plan.gone {
@@ -300,7 +300,7 @@ fn announce(node: &Node) {
         events::record(
             "node_known",
             Severity::Info,
-            &format!("node \"{name}\" became known"),
+            &format!("node \"{name}\" was added to the node catalog"),
             json!({"node_id": id, "node_name": name}),
         );
     });

@@ -162,7 +162,7 @@ fn current_users_path() -> Rc<CStr> {
     let unsafe_schemas = list(left_out);
     if !unsafe_schemas.is_empty() && known.is_none_or(|known| *known.unsafe_schemas != unsafe_schemas) {
         pgrx::log!(
-            "pg_ha leaves {unsafe_schemas} out of the search_path of functions that run as role \"{}\", because less \
+            "pg_ha omits {unsafe_schemas} from the search_path of functions that run as role \"{}\", because less \
              privileged roles can create objects there",
             super::role_name(user)
         );

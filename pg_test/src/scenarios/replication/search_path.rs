@@ -115,7 +115,7 @@ fn run(stage: &Stage) -> Result<()> {
         "app, \"Lib\", pg_temp",
     )?;
     ensure!(
-        two.log_since(0)?.contains("leaves open out of the search_path"),
+        two.log_since(0)?.contains("omits open from the search_path"),
         "the log does not name the schema that was left out"
     );
     compare::identical(&cluster, &["places"])
