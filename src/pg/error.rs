@@ -11,8 +11,8 @@ use pgrx::pg_sys::panic::{CaughtError, ErrorReport};
 
 use super::{encoding, message_encoding};
 
-/// What the user is told. Build it with [`Report::new`], then return it as the error of a `Result`; the thunk that
-/// PostgreSQL called raises it once every destructor on the way has run.
+/// A message for the user. Build it with [`Report::new`] and return it as the error of a `Result`. The entry point
+/// that PostgreSQL called raises it after all destructors have run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Report {
     code: PgSqlErrorCode,
@@ -21,7 +21,7 @@ pub(crate) struct Report {
     hint: Option<String>,
 }
 
-/// The result of everything that may refuse.
+/// The result of an operation that may fail with a user-facing error.
 pub(crate) type Answer<T> = Result<T, Report>;
 
 impl Report {
@@ -34,13 +34,13 @@ impl Report {
         }
     }
 
-    /// What was found.
+    /// Sets the DETAIL.
     pub(crate) fn detail(mut self, detail: impl Into<String>) -> Report {
         self.detail = Some(detail.into());
         self
     }
 
-    /// What to do.
+    /// Sets the HINT.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Report {
         self.hint = Some(hint.into());
         self
@@ -107,17 +107,17 @@ impl Report {
         unreachable!("an ERROR never returns")
     }
 
-    /// Tells the client, and goes on.
+    /// Emits a WARNING.
     pub(crate) fn warn(self) {
         self.report(PgLogLevel::WARNING);
     }
 
-    /// Tells the client, and goes on.
+    /// Emits a NOTICE.
     pub(crate) fn notice(self) {
         self.report(PgLogLevel::NOTICE);
     }
 
-    /// Tells the server's log alone.
+    /// Writes to the server log.
     pub(crate) fn log(self) {
         self.report(PgLogLevel::LOG);
     }
@@ -206,8 +206,8 @@ pub(crate) fn sqlstate_text(code: PgSqlErrorCode) -> String {
     }
 }
 
-/// What pgrx does for errors, with a guard: where the client's encoding lacks a character, or somebody cancels the statement, an
-/// ERROR comes out of this, and would jump over all that has to be dropped; after a commit it would end the server.
+/// Emits a message below ERROR, under a guard that pgrx lacks here. Emitting can raise an ERROR (a character that the
+/// client's encoding lacks, a cancel request), which would skip destructors, and crash the server after a commit.
 fn tell(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&str>, hint: Option<&str>) {
     unsafe extern "C-unwind" {
         fn errstart(level: c_int, domain: *const c_char) -> bool;
@@ -241,7 +241,7 @@ fn tell(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&
     }
 }
 
-/// The value, or an ERROR. For thunks only: call it with nothing left on the stack that must be dropped.
+/// The value, or an ERROR. For entry points only: call it with nothing left on the stack that must be dropped.
 pub(crate) fn answer<T>(result: Answer<T>) -> T {
     match result {
         Ok(value) => value,
@@ -260,8 +260,8 @@ pub(crate) fn rephrasing<T>(code: PgSqlErrorCode, instead: &Report, work: impl F
     .execute()
 }
 
-/// Runs `work`; what it raises becomes a refusal, made from the error's code and its words. The transaction must still
-/// be given up afterwards: answer the user with the refusal.
+/// Runs `work`; an error that it raises becomes a report, made from its code and message. The transaction must
+/// still be aborted, so raise that report.
 pub(crate) fn explaining<T>(
     refusal: impl Fn(PgSqlErrorCode, String) -> Report,
     work: impl FnOnce() -> T,

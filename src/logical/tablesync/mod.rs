@@ -1,5 +1,6 @@
 //! Table sync: the initial copy of a table and its catch-up with the change stream.
 
+mod advice;
 mod catchup;
 mod conflict_metadata;
 mod copy;

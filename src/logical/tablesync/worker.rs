@@ -50,39 +50,29 @@ use crate::shmem::{self, layout, subscription};
 pub(crate) enum Failure {
     #[error("could not connect to the provider: {0}")]
     Unreachable(StreamError),
-    #[error("the connection to the provider was lost: {0}")]
+    #[error("lost the connection to the provider: {0}")]
     Lost(String),
-    #[error("the provider refused: {0}")]
+    #[error("request to the provider failed: {0}")]
     Refused(StreamError),
-    #[error("the provider has no table of that name")]
+    #[error("table does not exist on the provider")]
     NotThere,
-    #[error("the provider publishes it in none of the subscription's replication sets")]
+    #[error("table is not in any of the subscription's replication sets on the provider")]
     NotPublished,
-    #[error("on the provider it is neither a table nor a partitioned table")]
+    #[error("relation is not a table or partitioned table on the provider")]
     NoTable,
-    #[error("the provider sends it as part of {0}")]
+    #[error("the provider publishes the table as a partition of \"{0}\"")]
     PartOf(String),
-    #[error(
-        "changes of it by node \"{origin}\" are in quarantine on the provider, from exception {exception} on, and would be missing \
-         here for good: retry or discard them there first, with ha.exception_retry() or ha.exception_discard()"
-    )]
+    #[error("the provider has quarantined changes to the table from node \"{origin}\"")]
     InQuarantine { origin: String, exception: String },
-    #[error(
-        "the provider has not applied the changes of node \"{node}\" up to {position}, from where subscription \
-         \"{subscription}\" brings them, and they would come neither way; the copy goes on once it has (is its own subscription \
-         enabled? see ha.status_subscriptions there), or, if that node is lost for good, once \"{subscription}\" is dropped"
-    )]
+    #[error("the provider has not applied the changes of node \"{node}\" up to {position}")]
     Behind {
         node: String,
         subscription: String,
         position: Lsn,
     },
-    #[error(
-        "the provider has yet to copy {table} from node \"{node}\" itself, and lacks that node's changes of it; this copy goes \
-         on once that one is done, or was given up there with ha.sub_cancel_copy()"
-    )]
+    #[error("the provider has not yet copied table \"{table}\" from node \"{node}\"")]
     DueThere { table: String, node: String },
-    #[error("the provider's answer cannot be understood: {0}")]
+    #[error("invalid response from the provider: {0}")]
     Answer(String),
     #[error(transparent)]
     Row(#[from] ApplyError),
@@ -90,34 +80,30 @@ pub(crate) enum Failure {
     Complete(#[from] CompleteError),
     #[error(transparent)]
     Empty(#[from] delete_rows::EmptyError),
-    #[error("the stream cannot be read: {0}")]
+    #[error("could not decode the change stream: {0}")]
     Codec(#[from] CodecError),
-    #[error("the stream is out of order: {0}")]
+    #[error("the change stream is out of order: {0}")]
     Order(#[from] OrderError),
-    #[error(
-        "the table holds rows here already; empty it, or let ha.sub_resync_table() replace what it holds"
-    )]
+    #[error("the local table is not empty")]
     NotEmpty,
-    #[error("several rows would have the same values {values} in unique constraint \"{constraint}\"")]
+    #[error("duplicate key value violates unique constraint \"{constraint}\"")]
     Duplicate { constraint: String, values: String },
-    #[error("the applier waits for this table, so that the copy made way and starts over")]
+    #[error("the copy blocks the applier")]
     InTheWay,
-    #[error("the table was written anew on the provider after the copy had begun, which starts over")]
+    #[error("table was rewritten on the provider during the copy")]
     Rewritten,
-    #[error(
-        "a TRUNCATE of another node has emptied a part of table {0} on the provider meanwhile; the copy begins anew"
-    )]
+    #[error("a TRUNCATE from another node removed part of table \"{0}\" on the provider during the copy")]
     PartlyEmptied(String),
-    #[error("a change that was made meanwhile would have to be set aside; the copy begins anew, with it")]
+    #[error("a change made during the copy would have to be quarantined")]
     Undecided,
-    #[error("the table was renamed or dropped on the provider during the copy")]
+    #[error("table was renamed or dropped on the provider during the copy")]
     Renamed,
     #[error("{0}")]
     Raised(Report),
     #[error("{0}")]
     Catalog(Report),
     /// The subscription was disabled or dropped, or the copy was canceled.
-    #[error("the copy is not wanted any more")]
+    #[error("the copy was canceled")]
     Unwanted,
 }
 
@@ -148,10 +134,10 @@ impl Failure {
             Failure::Empty(_) => PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
             _ => PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         };
-        Report::new(code, self.to_string())
+        super::advice::add(self, Report::new(code, self.to_string()))
     }
 
-    /// Whether the next attempt may well succeed. Otherwise somebody has to look.
+    /// Whether the next attempt may succeed without an administrator's action.
     fn is_passing(&self) -> bool {
         matches!(
             self,
@@ -614,7 +600,7 @@ impl Work {
         let first = self.pieces[0].table.qualified_name();
         match self.pieces.len() {
             1 => format!("table {first}"),
-            count => format!("table {first} and {} others", count - 1),
+            count => format!("table {first} and {} more", count - 1),
         }
     }
 

@@ -293,7 +293,7 @@ fn cannot(stage: &Stage) -> Result<()> {
     )?;
     subscribe_with_copy(&cluster)?;
     let expected = [
-        ("full_already", "failed", "holds rows"),
+        ("full_already", "failed", "is not empty"),
         ("good", "replicating", ""),
         ("missing", "failed", "\"public.missing\" does not exist"),
         ("narrow", "failed", "no column \"w\""),

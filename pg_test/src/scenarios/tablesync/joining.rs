@@ -79,7 +79,7 @@ fn behind(stage: &Stage) -> Result<()> {
         3,
         &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, synchronize_data => true)"),
     )?;
-    let told = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" brings%' FROM ha.copied_tables";
+    let told = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" delivers%' FROM ha.copied_tables";
     await_value(new, &cluster, told, "t")?;
     expect(new, &cluster, "SELECT count(*) FROM t", "0")?;
 
@@ -189,8 +189,7 @@ fn due_there(stage: &Stage) -> Result<()> {
     await_value(one, &cluster, "SELECT status FROM ha.copied_tables", "failed")?;
     write(&cluster, 2, "INSERT INTO later VALUES (2)")?;
     write(&cluster, 2, "SELECT ha.sub_resync_table('sub_n2_n1', 'later')")?;
-    let told =
-        "SELECT last_error LIKE '%has yet to copy public.later from node \"n2\"%' FROM ha.copied_tables";
+    let told = "SELECT last_error LIKE '%has not yet copied table \"public.later\" from node \"n2\"%' FROM ha.copied_tables";
     await_value(two, &cluster, told, "t")?;
     expect(two, &cluster, "SELECT id FROM later", "2")?;
     // Cancelling explicitly gives up the row.
