@@ -48,7 +48,7 @@ unsafe extern "C-unwind" {
 
 static PREVIOUS: OnceLock<pg_sys::ProcessUtility_hook_type> = OnceLock::new();
 
-/// Sets the hook, and the one for all other statements. Called once, in `_PG_init`.
+/// Sets the hook. Called once, in `_PG_init`.
 pub(crate) fn register() {
     // SAFETY: in _PG_init, in a process with one thread; the hook is a function of a library that is never unloaded.
     unsafe {

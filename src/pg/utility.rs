@@ -34,8 +34,10 @@ macro_rules! parse_nodes {
 }
 
 parse_nodes! {
+    AlterDatabaseStmt: T_AlterDatabaseStmt,
     AlterTableStmt: T_AlterTableStmt,
     CopyStmt: T_CopyStmt,
+    CreatedbStmt: T_CreatedbStmt,
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
     LockStmt: T_LockStmt,

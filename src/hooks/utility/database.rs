@@ -6,17 +6,7 @@ use pgrx::pg_sys;
 
 use crate::api::node::drop_checks::{self, Exclusive};
 use crate::pg::error::answer;
-use crate::pg::utility::{AfterStep, ParseNode, Statement, members};
-
-// SAFETY: PostgreSQL names each tag after its struct.
-unsafe impl ParseNode for pg_sys::CreatedbStmt {
-    const TAG: pg_sys::NodeTag = pg_sys::NodeTag::T_CreatedbStmt;
-}
-
-// SAFETY: as above.
-unsafe impl ParseNode for pg_sys::AlterDatabaseStmt {
-    const TAG: pg_sys::NodeTag = pg_sys::NodeTag::T_AlterDatabaseStmt;
-}
+use crate::pg::utility::{AfterStep,  Statement, members};
 
 /// Rejects them for the node's database.
 pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
