@@ -31,13 +31,13 @@ extern "C-unwind" fn _PG_init() {
     redact_log::register();
     if restart::is_starting_postmaster() && server::is_ordinary() {
         restart::register();
-        error::answer(
-            settings::refuse_shared_state_directory()
+        error::or_raise(
+            settings::reject_shared_state_directory()
                 .and_then(|()| rejoin::run_pending())
                 .and_then(|()| settings::clean_auto_conf())
                 .and_then(|()| rejoin::adopt_new_copy())
-                .and_then(|()| rejoin::forget_unused_timelines())
-                .and_then(|()| rejoin::replay_everything()),
+                .and_then(|()| rejoin::remove_unused_timelines())
+                .and_then(|()| rejoin::override_recovery_targets()),
         );
         settings::register();
         recovery_settings::raise_at_start();

@@ -43,7 +43,7 @@ pub(crate) fn local_node() -> Option<LocalNode> {
 /// Notifies the supervisor and the controller that a committed transaction changed the ha.* catalogs.
 pub(crate) fn catalog_changed() {
     if let Some(area) = area() {
-        tombstone_hints::want_all_for_now();
+        tombstone_hints::reset_scope();
         area.catalog_generation.fetch_add(1, Ordering::AcqRel);
         latch::wake(area.supervisor_pid.load(Ordering::Acquire));
         latch::wake(area.controller_pid.load(Ordering::Acquire));
@@ -59,13 +59,13 @@ pub(crate) fn wake_supervisor() {
 
 /// Asks the workers of a subscription to stop and waits until they are gone; false when `timeout` was not enough.
 pub(crate) fn stop_subscription(subscription_id: i32, timeout: Duration) -> bool {
-    let Some(place) = subscription::find(subscription_id) else {
+    let Some(shared) = subscription::find(subscription_id) else {
         return true;
     };
-    place.stop();
+    shared.stop();
     wait_until(timeout, || {
-        place.wake_workers_to_end();
-        !place.has_workers()
+        shared.terminate_workers();
+        !shared.has_workers()
     })
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn stop_all(timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     area.subscriptions
         .iter()
-        .map(|place| place.id.load(Ordering::Acquire))
+        .map(|shared| shared.id.load(Ordering::Acquire))
         .filter(|id| *id != 0)
         .all(|id| stop_subscription(id, deadline.saturating_duration_since(Instant::now())))
 }

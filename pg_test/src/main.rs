@@ -32,7 +32,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            complain(&format!("{error:#}"));
+            print_error(&format!("{error:#}"));
             ExitCode::from(2)
         }
     }
@@ -104,7 +104,7 @@ fn clean_up_on_signal(keep: bool) -> Result<()> {
             std::process::exit(130);
         }
         cleanup::interrupt();
-        complain("interrupted: stopping servers and cleaning up");
+        print_error("interrupted: stopping servers and cleaning up");
         std::thread::spawn(move || {
             wait::pause(GRACE);
             cleanup::release_everything(keep);
@@ -168,6 +168,6 @@ fn list() {
 }
 
 #[expect(clippy::print_stderr, reason = "a tool's errors go to stderr")]
-fn complain(message: &str) {
+fn print_error(message: &str) {
     eprintln!("{message}");
 }

@@ -4,11 +4,11 @@ use pg_ha_model::NodeId;
 use pg_ha_model::node::validate_node_name;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::shmem::layout::MAX_REGION_BYTES;
 
 /// The value of an argument that cannot be null.
-pub(crate) fn required<T>(argument: &str, value: Option<T>) -> Answer<T> {
+pub(crate) fn required<T>(argument: &str, value: Option<T>) -> SqlResult<T> {
     value.ok_or_else(|| {
         Report::new(
             Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
@@ -20,7 +20,7 @@ pub(crate) fn required<T>(argument: &str, value: Option<T>) -> Answer<T> {
 }
 
 /// A name that is not empty.
-pub(crate) fn required_name(argument: &str, value: Option<String>) -> Answer<String> {
+pub(crate) fn required_name(argument: &str, value: Option<String>) -> SqlResult<String> {
     let name = required(argument, value)?;
     if name.trim().is_empty() {
         return Err(Report::new(
@@ -34,7 +34,7 @@ pub(crate) fn required_name(argument: &str, value: Option<String>) -> Answer<Str
 }
 
 /// A valid node name.
-pub(crate) fn node_name(argument: &str, value: Option<String>) -> Answer<String> {
+pub(crate) fn node_name(argument: &str, value: Option<String>) -> SqlResult<String> {
     let name = required_name(argument, value)?;
     validate_node_name(&name).map_err(|error| {
         Report::new(Code::ERRCODE_INVALID_NAME, format!("invalid node name: {error}"))
@@ -45,7 +45,7 @@ pub(crate) fn node_name(argument: &str, value: Option<String>) -> Answer<String>
 }
 
 /// A region that `ha.status` can show in full.
-pub(crate) fn region(value: Option<String>) -> Answer<Option<String>> {
+pub(crate) fn region(value: Option<String>) -> SqlResult<Option<String>> {
     match value.as_ref().map_or(0, String::len) {
         ..=MAX_REGION_BYTES => Ok(value),
         length => Err(
@@ -59,7 +59,7 @@ pub(crate) fn region(value: Option<String>) -> Answer<Option<String>> {
 }
 
 /// Validates a node id.
-pub(crate) fn node_id(value: i32) -> Answer<i32> {
+pub(crate) fn node_id(value: i32) -> SqlResult<i32> {
     let id = u32::try_from(value).ok().and_then(|id| NodeId::new(id).ok());
     match id {
         Some(id) => Ok(i32::from(id.get())),
@@ -77,7 +77,7 @@ pub(crate) fn node_id(value: i32) -> Answer<i32> {
 }
 
 /// A list of names without nulls, empty names or duplicates.
-pub(crate) fn names(argument: &str, value: Option<Vec<Option<String>>>) -> Answer<Vec<String>> {
+pub(crate) fn names(argument: &str, value: Option<Vec<Option<String>>>) -> SqlResult<Vec<String>> {
     let mut names: Vec<String> = Vec::new();
     for element in required(argument, value)? {
         let name = element.filter(|name| !name.is_empty()).ok_or_else(|| {
@@ -102,7 +102,7 @@ pub(crate) fn names(argument: &str, value: Option<Vec<Option<String>>>) -> Answe
 }
 
 /// A member's priority: 0 is never promoted, the higher is preferred.
-pub(crate) fn priority(value: i32) -> Answer<u32> {
+pub(crate) fn priority(value: i32) -> SqlResult<u32> {
     u32::try_from(value)
         .ok()
         .filter(|priority| *priority <= 1000)
@@ -117,7 +117,7 @@ pub(crate) fn priority(value: i32) -> Answer<u32> {
 }
 
 /// Parses the Boolean value of a node option.
-pub(crate) fn switch(option: &str, value: Option<String>) -> Answer<bool> {
+pub(crate) fn boolean(option: &str, value: Option<String>) -> SqlResult<bool> {
     let text = required("value", value)?;
     match text.trim() {
         "on" | "true" | "yes" | "1" | "t" => Ok(true),

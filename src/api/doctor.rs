@@ -27,11 +27,11 @@ use crate::logical::clock;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{self, Request};
-use crate::pg::error::Answer;
-use crate::pg::libpq::Patience;
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{self, server as pg_server};
 use crate::shmem::{self, watermarks};
-use server::{Check, Load};
+use server::{Check, ReplicationLoad};
 
 /// How far the checks reach. Each scope includes the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,19 +45,19 @@ enum Scope {
 }
 
 /// All checks. On a primary they include the findings of the other members.
-pub(crate) fn doctor() -> Answer<Vec<Check>> {
+pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
     let mut checks = checks(Scope::Group)?;
     checks.extend(group::checks(&checks));
     Ok(checks)
 }
 
 /// This server's own checks. A check that is added here and fails on a standby shows on its primary too.
-fn checks(scope: Scope) -> Answer<Vec<Check>> {
+fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     let subscriptions = subscriptions::all()?;
-    let mut checks = server::server_checks(Load {
+    let mut checks = server::server_checks(ReplicationLoad {
         subscriptions: subscriptions.len(),
         subscribers: catalog::provider_slots()?.len(),
-        origins: origins::count()?.max(forwarded(&subscriptions)?),
+        origins: origins::count()?.max(origins_needed(&subscriptions)?),
     });
     if subscriptions.iter().any(|known| known.options.two_phase()) {
         checks.push(server::can_prepare());
@@ -102,10 +102,10 @@ fn checks(scope: Scope) -> Answer<Vec<Check>> {
             let can_be_asked = there.ok && peer.has_data() && scope == Scope::Group;
             checks.push(there);
             if can_be_asked {
-                checks.push(member::alike(peer));
+                checks.push(member::same_capacity(peer));
             }
         } else if peer.has_data() && scope >= Scope::Connections {
-            checks.extend(towards(peer));
+            checks.extend(peer_checks(peer));
         }
     }
     if shmem::is_group_of_several() {
@@ -117,21 +117,21 @@ fn checks(scope: Scope) -> Answer<Vec<Check>> {
         checks.extend(runtime::member());
     }
     if scope >= Scope::Connections {
-        checks.extend(subscriptions.iter().map(provided));
+        checks.extend(subscriptions.iter().map(slot_check));
     }
     if !pg_server::in_recovery() {
         checks.extend(replication::checks()?);
     }
     // The watermarks are kept by the supervisor, which does not run on a standby.
     if !subscriptions.is_empty() && !pg_server::in_recovery() {
-        checks.extend(memory()?);
+        checks.extend(tombstone_checks()?);
     }
     Ok(checks)
 }
 
 /// The check for a database that is not a node. It may have lost its identity.
-fn no_node() -> Answer<Check> {
-    let (found, hint) = match recover_identity::former(None)? {
+fn no_node() -> SqlResult<Check> {
+    let (found, hint) = match recover_identity::former_node(None)? {
         Some(node) => (
             format!(
                 "none, though the catalog has node \"{}\" of this server: its state directory was lost",
@@ -152,7 +152,7 @@ fn no_node() -> Answer<Check> {
 }
 
 /// The minimum number of replication origins that the subscriptions need, including forwarded origins.
-fn forwarded(subscriptions: &[Subscription]) -> Answer<usize> {
+fn origins_needed(subscriptions: &[Subscription]) -> SqlResult<usize> {
     let others = catalog::all()?.len().saturating_sub(2);
     let of_one = |subscription: &Subscription| match subscription.forward_origins.as_slice() {
         names if names.iter().any(|name| name == forwarding::ALL) => 1 + others,
@@ -167,8 +167,8 @@ fn member(node: &Node) -> Check {
         .into_iter()
         .find(|row| row.node_name == node.node_name);
     let state = row.as_ref().map_or("unknown", |row| row.state);
-    let found = match row.and_then(|row| row.trouble) {
-        Some(trouble) => format!("{state}: {trouble}"),
+    let found = match row.and_then(|row| row.last_error) {
+        Some(error) => format!("{state}: {error}"),
         None => state.to_owned(),
     };
     Check::new(
@@ -182,13 +182,13 @@ fn member(node: &Node) -> Check {
 }
 
 /// Checks that tombstones can be pruned in time, and that none was pruned too early.
-fn memory() -> Answer<Vec<Check>> {
-    let acknowledged = watermarks::acknowledged();
+fn tombstone_checks() -> SqlResult<Vec<Check>> {
+    let acknowledged = watermarks::cluster_watermark();
     let behind = match acknowledged {
         PgTimestamp::BEGIN => None,
         time => u64::try_from(pg::now().saturating_sub(time.0)).ok(),
     };
-    let retention = guc::dead_row_retention();
+    let retention = guc::tombstone_retention();
     let far = behind.is_none_or(|behind| Duration::from_micros(behind) > retention / 4);
     let waits = far && tombstones::any()?;
     let mut checks = vec![Check::new(
@@ -206,7 +206,7 @@ fn memory() -> Answer<Vec<Check>> {
         "Tombstones stay in ha.dead_rows until then. Look for lag in ha.status_subscriptions on each node, \
          and for pending changes in ha.exceptions. Drop the subscriptions of a node that is permanently lost.",
     )];
-    let forgotten = tombstones::forgotten()?;
+    let forgotten = tombstones::load_force_pruned()?;
     if let Some(forgotten) = forgotten.iter().map(|forgotten| forgotten.up_to).max() {
         checks.push(Check::new(
             "deletes: forgotten",
@@ -242,16 +242,16 @@ fn own_clock() -> Check {
 fn own_dsn(local: &Node) -> Check {
     const NAME: &str = "local node: dsn";
     const WANTED: &str = "a connection string that points to this database";
-    match connection::leads_here(&local.dsn) {
+    match connection::require_local_dsn(&local.dsn) {
         Ok(()) => Check::new(NAME, true, "points to this database", WANTED, ""),
         Err(report) => Check::failed(NAME, WANTED, &report),
     }
 }
 
-fn towards(node: &Node) -> Vec<Check> {
+fn peer_checks(node: &Node) -> Vec<Check> {
     let name = |what: &str| format!("node {}: {what}", node.node_name);
     let mut checks = Vec::new();
-    let mut peer = match Peer::connect(&node.dsn, Purpose::Sql, Patience::Interruptible) {
+    let mut peer = match Peer::connect(&node.dsn, Purpose::Sql, InterruptMode::Interruptible) {
         Ok(peer) => peer,
         Err(error) => return vec![Check::failed(name("connection"), "a connection", &error.into())],
     };
@@ -336,10 +336,14 @@ fn clock(peer: &mut Peer, name: String) -> Option<Check> {
 }
 
 /// Checks that a subscription's slot exists on the provider.
-fn provided(subscription: &Subscription) -> Check {
+fn slot_check(subscription: &Subscription) -> Check {
     let slot = format!("subscription {}: slot", subscription.name);
     let wanted = format!("slot \"{}\" on the provider", subscription.slot_name);
-    match Peer::connect(&subscription.provider_dsn, Purpose::Sql, Patience::Interruptible) {
+    match Peer::connect(
+        &subscription.provider_dsn,
+        Purpose::Sql,
+        InterruptMode::Interruptible,
+    ) {
         Err(error) => Check::failed(slot, wanted, &error.into()),
         Ok(mut peer) => slot_of(subscription, &mut peer, slot, wanted),
     }

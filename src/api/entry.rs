@@ -21,12 +21,12 @@ use super::arguments::required;
 use super::conflict::{quarantine, rules, table_rewrite};
 use super::doctor as doctor_api;
 use super::node::{self, handshake};
-use super::repset::tables::{self as set_tables, NewMember};
+use super::repset::tables::{self as set_tables, NewSetTable};
 use super::repset::{self, sequences};
 use super::status::events;
 use super::subscription::{self, NewSubscription, alter, options, tablesync};
 use super::wait::{slot_confirm, sync_event as sync_event_api};
-use crate::pg::error::answer;
+use crate::pg::error::or_raise;
 use crate::pg::server;
 use crate::pg::text::{Json, Name, Text, TextArray};
 
@@ -58,7 +58,7 @@ fn node_create(
     region: Option<Text>,
     info: Option<Json>,
 ) -> i32 {
-    answer(node::node_create(node::NewNode {
+    or_raise(node::node_create(node::NewNode {
         node_name: text(node_name),
         dsn: text(dsn),
         group_name: text(group_name),
@@ -70,12 +70,12 @@ fn node_create(
 
 #[pg_extern(sql = false)]
 fn node_drop(node_name: Option<Name>, if_exists: Option<bool>) -> bool {
-    answer(node::node_drop(text(node_name), if_exists))
+    or_raise(node::node_drop(text(node_name), if_exists))
 }
 
 #[pg_extern(sql = false)]
 fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) {
-    answer(node::node_set(text(node_name), text(option), text(value)));
+    or_raise(node::node_set(text(node_name), text(option), text(value)));
 }
 
 #[pg_extern(sql = false)]
@@ -91,7 +91,7 @@ fn node_info() -> TableIterator<
         name!(protocol_version, i32),
     ),
 > {
-    let info = answer(node::node_info());
+    let info = or_raise(node::node_info());
     TableIterator::once((
         info.node.node_id,
         Name(info.node.node_name),
@@ -106,7 +106,7 @@ fn node_info() -> TableIterator<
 #[pg_extern(sql = false)]
 fn node_exchange(nodes: Option<Json>) -> Json {
     let nodes = required("nodes", nodes.map(|Json(value)| JsonB(value)));
-    Json(answer(nodes.and_then(handshake::node_exchange)).0)
+    Json(or_raise(nodes.and_then(handshake::node_exchange)).0)
 }
 
 // Replication sets
@@ -119,7 +119,7 @@ fn repset_create(
     replicate_delete: Option<bool>,
     replicate_truncate: Option<bool>,
 ) -> i32 {
-    answer(repset::repset_create(
+    or_raise(repset::repset_create(
         text(set_name),
         [
             replicate_insert,
@@ -138,7 +138,7 @@ fn repset_alter(
     replicate_delete: Option<bool>,
     replicate_truncate: Option<bool>,
 ) -> i32 {
-    answer(repset::repset_alter(
+    or_raise(repset::repset_alter(
         text(set_name),
         [
             replicate_insert,
@@ -151,7 +151,7 @@ fn repset_alter(
 
 #[pg_extern(sql = false)]
 fn repset_drop(set_name: Option<Name>, if_exists: Option<bool>) -> bool {
-    answer(repset::repset_drop(text(set_name), if_exists))
+    or_raise(repset::repset_drop(text(set_name), if_exists))
 }
 
 #[pg_extern(sql = false)]
@@ -163,7 +163,7 @@ fn repset_add_table(
     row_filter: Option<Text>,
     include_partitions: Option<bool>,
 ) -> bool {
-    answer(set_tables::repset_add_table(NewMember {
+    or_raise(set_tables::repset_add_table(NewSetTable {
         set_name: text(set_name),
         relation,
         synchronize_data,
@@ -186,7 +186,7 @@ fn repset_add_tables(
     ),
 > {
     let path = server::search_path();
-    let outcomes = answer(server::with_fixed_search_path(|| {
+    let outcomes = or_raise(server::with_fixed_search_path(|| {
         set_tables::repset_add_tables(text(set_name), text(pattern), &path)
     }));
     TableIterator::new(
@@ -202,7 +202,7 @@ fn repset_add_all_tables(
     schema_names: Option<TextArray>,
     synchronize_data: Option<bool>,
 ) -> bool {
-    answer(set_tables::repset_add_all_tables(
+    or_raise(set_tables::repset_add_all_tables(
         text(set_name),
         schema_names.map(|TextArray(elements)| elements),
         synchronize_data,
@@ -211,12 +211,12 @@ fn repset_add_all_tables(
 
 #[pg_extern(sql = false)]
 fn repset_remove_table(set_name: Option<Name>, relation: Option<Oid>) -> bool {
-    answer(set_tables::repset_remove_table(text(set_name), relation))
+    or_raise(set_tables::repset_remove_table(text(set_name), relation))
 }
 
 #[pg_extern(sql = false)]
 fn repset_add_seq(set_name: Option<Name>, relation: Option<Oid>, synchronize_data: Option<bool>) -> bool {
-    answer(sequences::repset_add_seq(
+    or_raise(sequences::repset_add_seq(
         text(set_name),
         relation,
         synchronize_data,
@@ -225,22 +225,22 @@ fn repset_add_seq(set_name: Option<Name>, relation: Option<Oid>, synchronize_dat
 
 #[pg_extern(sql = false)]
 fn repset_remove_seq(set_name: Option<Name>, relation: Option<Oid>) -> bool {
-    answer(sequences::repset_remove_seq(text(set_name), relation))
+    or_raise(sequences::repset_remove_seq(text(set_name), relation))
 }
 
 #[pg_extern(sql = false)]
 fn sync_seq(relation: Option<Oid>) -> bool {
-    answer(sequences::sync_seq(relation))
+    or_raise(sequences::sync_seq(relation))
 }
 
 #[pg_extern(sql = false)]
 fn column_set_merge(relation: Option<Oid>, column_name: Option<Name>, rule: Option<Text>) {
-    answer(rules::column_set_merge(relation, text(column_name), text(rule)));
+    or_raise(rules::column_set_merge(relation, text(column_name), text(rule)));
 }
 
 #[pg_extern(sql = false)]
 fn table_set_conflict(relation: Option<Oid>, conflict_type: Option<Text>, resolver: Option<Text>) {
-    answer(rules::table_set_conflict(
+    or_raise(rules::table_set_conflict(
         relation,
         text(conflict_type),
         text(resolver),
@@ -249,7 +249,7 @@ fn table_set_conflict(relation: Option<Oid>, conflict_type: Option<Text>, resolv
 
 #[pg_extern(sql = false)]
 fn check_merge_rules(relation: Option<Oid>) {
-    answer(rules::check_merge_rules(relation));
+    or_raise(rules::check_merge_rules(relation));
 }
 
 #[pg_extern(sql = false)]
@@ -264,7 +264,7 @@ fn note_rewrite(relation: Oid) -> bool {
 
 #[pg_extern(sql = false)]
 fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) {
-    answer(set_tables::repset_check_table(set_id, relation))
+    or_raise(set_tables::repset_check_table(set_id, relation))
 }
 
 // Subscriptions
@@ -281,7 +281,7 @@ fn sub_create(
     apply_delay: Option<Interval>,
     enabled: Option<bool>,
 ) -> i32 {
-    answer(subscription::sub_create(NewSubscription {
+    or_raise(subscription::sub_create(NewSubscription {
         subscription_name: text(subscription_name),
         provider_dsn: text(provider_dsn),
         replication_sets: replication_sets.map(|TextArray(elements)| elements),
@@ -295,17 +295,17 @@ fn sub_create(
 
 #[pg_extern(sql = false)]
 fn sub_drop(subscription_name: Option<Name>, if_exists: Option<bool>) -> bool {
-    answer(alter::sub_drop(text(subscription_name), if_exists))
+    or_raise(alter::sub_drop(text(subscription_name), if_exists))
 }
 
 #[pg_extern(sql = false)]
 fn sub_enable(subscription_name: Option<Name>) -> bool {
-    answer(alter::sub_enable(text(subscription_name)))
+    or_raise(alter::sub_enable(text(subscription_name)))
 }
 
 #[pg_extern(sql = false)]
 fn sub_disable(subscription_name: Option<Name>) -> bool {
-    answer(alter::sub_disable(text(subscription_name)))
+    or_raise(alter::sub_disable(text(subscription_name)))
 }
 
 #[pg_extern(sql = false)]
@@ -314,7 +314,7 @@ fn sub_add_repset(
     replication_set: Option<Name>,
     synchronize_data: Option<bool>,
 ) -> bool {
-    answer(alter::sub_add_repset(
+    or_raise(alter::sub_add_repset(
         text(subscription_name),
         text(replication_set),
         synchronize_data,
@@ -323,7 +323,7 @@ fn sub_add_repset(
 
 #[pg_extern(sql = false)]
 fn sub_remove_repset(subscription_name: Option<Name>, replication_set: Option<Name>) -> bool {
-    answer(alter::sub_remove_repset(
+    or_raise(alter::sub_remove_repset(
         text(subscription_name),
         text(replication_set),
     ))
@@ -331,7 +331,7 @@ fn sub_remove_repset(subscription_name: Option<Name>, replication_set: Option<Na
 
 #[pg_extern(sql = false)]
 fn sub_alter_options(subscription_name: Option<Name>, options: Option<Json>) -> bool {
-    answer(options::sub_alter_options(
+    or_raise(options::sub_alter_options(
         text(subscription_name),
         options.map(|Json(value)| value),
     ))
@@ -339,7 +339,7 @@ fn sub_alter_options(subscription_name: Option<Name>, options: Option<Json>) -> 
 
 #[pg_extern(sql = false)]
 fn sub_skip_lsn(subscription_name: Option<Name>, lsn: Option<i64>) -> bool {
-    answer(alter::sub_skip_lsn(
+    or_raise(alter::sub_skip_lsn(
         text(subscription_name),
         lsn.map(i64::cast_unsigned),
     ))
@@ -347,12 +347,12 @@ fn sub_skip_lsn(subscription_name: Option<Name>, lsn: Option<i64>) -> bool {
 
 #[pg_extern(sql = false)]
 fn sync_event() -> i64 {
-    answer(sync_event_api::sync_event())
+    or_raise(sync_event_api::sync_event())
 }
 
 #[pg_extern(sql = false)]
 fn wait_slot_confirm_lsn(slot_name: Option<Name>, target: Option<i64>, timeout: Option<Interval>) -> bool {
-    answer(slot_confirm::wait_slot_confirm_lsn(
+    or_raise(slot_confirm::wait_slot_confirm_lsn(
         text(slot_name),
         target.map(i64::cast_unsigned),
         timeout.map(duration),
@@ -361,7 +361,7 @@ fn wait_slot_confirm_lsn(slot_name: Option<Name>, target: Option<i64>, timeout: 
 
 #[pg_extern(sql = false)]
 fn sub_resync_table(subscription_name: Option<Name>, relation: Option<Oid>, truncate: Option<bool>) -> bool {
-    answer(tablesync::sub_resync_table(
+    or_raise(tablesync::sub_resync_table(
         text(subscription_name),
         relation,
         truncate,
@@ -370,7 +370,7 @@ fn sub_resync_table(subscription_name: Option<Name>, relation: Option<Oid>, trun
 
 #[pg_extern(sql = false)]
 fn sub_cancel_copy(subscription_name: Option<Name>, table_name: Option<Text>) -> bool {
-    answer(tablesync::sub_cancel_copy(
+    or_raise(tablesync::sub_cancel_copy(
         text(subscription_name),
         text(table_name),
     ))
@@ -378,7 +378,7 @@ fn sub_cancel_copy(subscription_name: Option<Name>, table_name: Option<Text>) ->
 
 #[pg_extern(sql = false)]
 fn sub_wait_for_sync(subscription_name: Option<Name>, timeout: Option<Interval>) -> bool {
-    answer(tablesync::sub_wait_for_sync(
+    or_raise(tablesync::sub_wait_for_sync(
         text(subscription_name),
         timeout.map(duration),
     ))
@@ -391,7 +391,7 @@ fn exception_retry(
     exception_id: Option<i64>,
 ) -> TableIterator<'static, (name!(exception_id, i64), name!(ok, bool), name!(message, Text))> {
     TableIterator::new(
-        answer(quarantine::exception_retry(exception_id))
+        or_raise(quarantine::exception_retry(exception_id))
             .into_iter()
             .map(|retried| (retried.exception_id, retried.ok, Text(retried.message))),
     )
@@ -399,7 +399,7 @@ fn exception_retry(
 
 #[pg_extern(sql = false)]
 fn exception_discard(exception_id: Option<i64>) -> bool {
-    answer(quarantine::exception_discard(exception_id))
+    or_raise(quarantine::exception_discard(exception_id))
 }
 
 // Monitoring
@@ -415,7 +415,7 @@ fn doctor() -> TableIterator<
         name!(hint, Option<Text>),
     ),
 > {
-    TableIterator::new(answer(doctor_api::doctor()).into_iter().map(|check| {
+    TableIterator::new(or_raise(doctor_api::doctor()).into_iter().map(|check| {
         let hint = (!check.hint.is_empty()).then_some(check.hint);
         (
             Text(check.name),
@@ -439,7 +439,7 @@ fn events_read() -> TableIterator<
         name!(details, Json),
     ),
 > {
-    TableIterator::new(answer(events::events_read()).into_iter().map(|event| {
+    TableIterator::new(or_raise(events::events_read()).into_iter().map(|event| {
         (
             event.at,
             event.node_name.map(Name),

@@ -11,12 +11,12 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::node::recover_identity;
-use super::{arguments, refuse_in_recovery, require_local_node, status};
+use super::{arguments, reject_in_recovery, require_local_node, status};
 use crate::guc;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::parse_dsn;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, server, spi, xact};
 use crate::shmem::mailbox::request::{
     self, FROM_PEER, LOCAL_TIMEOUT, MemberFault, NewMember, Request, unreadable,
@@ -27,12 +27,12 @@ use crate::shmem::{self, fence};
 pub(crate) use super::doctor::group::explain_failover;
 
 /// Timeout for a change of primary, which may first need slot sync and a checkpoint.
-const CHANGE_OF_PRIMARY: Duration = Duration::from_secs(180);
+const PRIMARY_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout for a decision of the group's quorum.
-const DECISION: Duration = Duration::from_secs(10);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Passes a message from another member's controller to the local controller and returns the response.
-pub(crate) fn control(message: Option<&[u8]>) -> Answer<Vec<u8>> {
+pub(crate) fn control(message: Option<&[u8]>) -> SqlResult<Vec<u8>> {
     let message = arguments::required("message", message)?;
     let mut content = Vec::with_capacity(message.len() + 1);
     content.push(FROM_PEER);
@@ -41,7 +41,7 @@ pub(crate) fn control(message: Option<&[u8]>) -> Answer<Vec<u8>> {
         // `pg_ctl stop -m smart` waits for all sessions, and this one would never end.
         latch::terminate(server::process_id());
     }
-    mailbox::ask(&content, LOCAL_TIMEOUT).map_err(request::no_answer)
+    mailbox::call(&content, LOCAL_TIMEOUT).map_err(request::no_response)
 }
 
 /// The arguments of `ha.standby_create`.
@@ -53,12 +53,12 @@ pub(crate) struct NewStandby {
 }
 
 /// Registers a physical standby of the local group. The standby need not exist yet.
-pub(crate) fn standby_create(new: NewStandby) -> Answer<i32> {
+pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
     let name = arguments::node_name("node_name", new.node_name)?;
     let dsn = arguments::required("dsn", new.dsn)?;
     let priority = arguments::priority(arguments::required("priority", new.priority)?)?;
     parse_dsn(&dsn)?;
-    refuse_in_recovery("create a standby")?;
+    reject_in_recovery("create a standby")?;
     let local = require_local_node()?;
     catalog::lock()?;
     let node = Node {
@@ -83,15 +83,15 @@ pub(crate) fn witness_create(
     node_name: Option<String>,
     dsn: Option<String>,
     region: Option<String>,
-) -> Answer<i32> {
+) -> SqlResult<i32> {
     let name = arguments::node_name("node_name", node_name)?;
     let dsn = arguments::required("dsn", dsn)?;
     let region = arguments::region(region)?;
     parse_dsn(&dsn)?;
-    refuse_in_recovery("create a witness")?;
+    reject_in_recovery("create a witness")?;
     let local = require_local_node()?;
     // Before the lock: this waits for another server.
-    let system_identifier = witness::can_be_one(&name, &dsn)?;
+    let system_identifier = witness::validate_server(&name, &dsn)?;
     catalog::lock()?;
     let node = Node {
         node_id: super::node::choose_id(&name, None)?,
@@ -111,7 +111,7 @@ pub(crate) fn witness_create(
 }
 
 /// Adds a node to the catalog and to the local group.
-fn register(local: &Node, node: &Node) -> Answer<i32> {
+fn register(local: &Node, node: &Node) -> SqlResult<i32> {
     catalog::insert(node)?;
     let id = node.node_id.unsigned_abs();
     // A group of one is bootstrapped without these, because no other member had to reach it.
@@ -120,8 +120,8 @@ fn register(local: &Node, node: &Node) -> Answer<i32> {
     // The group may have this member although the catalog does not: an earlier registration was decided late, or never
     // committed. If it is in the sync set already it cannot be removed, so set nosync first.
     set(node.node_id, "nosync", "true".to_owned())?;
-    request::ask(&Request::RemoveMember { node_id: id }, DECISION)?;
-    request::ask(
+    request::call_controller(&Request::RemoveMember { node_id: id }, QUORUM_TIMEOUT)?;
+    request::call_controller(
         &Request::AddMember(NewMember {
             node_id: id,
             node_name: node.node_name.clone(),
@@ -131,11 +131,12 @@ fn register(local: &Node, node: &Node) -> Answer<i32> {
             priority: node.priority.unsigned_abs(),
             witness: node.kind == "witness",
         }),
-        DECISION,
+        QUORUM_TIMEOUT,
     )?;
     // The group has the member before this transaction commits, so a rollback must remove it.
     xact::on_abort(move || {
-        if let Err(report) = request::ask(&Request::RemoveMember { node_id: id }, DECISION) {
+        if let Err(report) = request::call_controller(&Request::RemoveMember { node_id: id }, QUORUM_TIMEOUT)
+        {
             report.log();
         }
     });
@@ -153,21 +154,21 @@ fn register(local: &Node, node: &Node) -> Answer<i32> {
 }
 
 /// Removes a member from the local group, for `ha.node_drop`.
-pub(crate) fn remove_member(node: &Node) -> Answer<()> {
+pub(crate) fn remove_member(node: &Node) -> SqlResult<()> {
     if node.kind == "former" {
         return Ok(());
     }
-    request::ask(
+    request::call_controller(
         &Request::RemoveMember {
             node_id: node.node_id.unsigned_abs(),
         },
-        DECISION,
+        QUORUM_TIMEOUT,
     )
     .map(drop)
 }
 
 /// Sends a changed option to the group, for `ha.node_set`. Does nothing for a node of another group.
-pub(crate) fn set_member(node: &Node, option: &str) -> Answer<()> {
+pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
     if !is_member(node) {
         // A group of one needs its DSN once members rejoin after a forced promotion. It may not be bootstrapped yet.
         if option == "dsn"
@@ -208,9 +209,9 @@ pub(crate) fn needs_dsn_repair(node: &Node) -> bool {
 }
 
 /// Gives the local controller a member's new DSN. The group and the catalog get it when they can.
-pub(crate) fn repair_dsn(node: &Node) -> Answer<()> {
+pub(crate) fn repair_dsn(node: &Node) -> SqlResult<()> {
     let (node_id, dsn) = (node.node_id.unsigned_abs(), node.dsn.clone());
-    request::ask(&Request::RepairDsn { node_id, dsn }, DECISION)?;
+    request::call_controller(&Request::RepairDsn { node_id, dsn }, QUORUM_TIMEOUT)?;
     let name = &node.node_name;
     let message = format!("DSN of node \"{name}\" was changed on this member");
     let details = json!({"node_name": name, "option": "dsn"});
@@ -224,14 +225,14 @@ pub(crate) fn repair_dsn(node: &Node) -> Answer<()> {
     Ok(())
 }
 
-fn set(node_id: i32, option: &str, value: String) -> Answer<()> {
-    request::ask(
+fn set(node_id: i32, option: &str, value: String) -> SqlResult<()> {
+    request::call_controller(
         &Request::SetMember {
             node_id: node_id.unsigned_abs(),
             option: option.to_owned(),
             value,
         },
-        DECISION,
+        QUORUM_TIMEOUT,
     )
     .map(drop)
 }
@@ -251,7 +252,7 @@ fn is_member(node: &Node) -> bool {
 }
 
 /// Makes a standby the primary.
-pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> Answer<String> {
+pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> SqlResult<String> {
     let force = arguments::required("force", force)?;
     let node_name = match node_name {
         Some(name) => Some(name),
@@ -266,49 +267,53 @@ pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> Answer<
             .hint("Name a standby: SELECT ha.promote('<name>').")
         })?),
     };
-    text(request::ask(
+    text(request::call_controller(
         &Request::Promote { node_name, force },
-        CHANGE_OF_PRIMARY,
+        PRIMARY_CHANGE_TIMEOUT,
     )?)
 }
 
 /// Performs or schedules a switchover.
-pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> Answer<String> {
-    text(request::ask(
+pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
+    text(request::call_controller(
         &Request::Switchover {
             target,
             at: at.map(i64::from),
         },
-        CHANGE_OF_PRIMARY,
+        PRIMARY_CHANGE_TIMEOUT,
     )?)
 }
 
 /// Pauses or resumes automatic failover.
-pub(crate) fn set_paused(paused: bool) -> Answer<bool> {
-    request::ask(&Request::SetPaused(paused), DECISION).map(|changed| changed.as_bool().unwrap_or(true))
+pub(crate) fn set_paused(paused: bool) -> SqlResult<bool> {
+    request::call_controller(&Request::SetPaused(paused), QUORUM_TIMEOUT)
+        .map(|changed| changed.as_bool().unwrap_or(true))
 }
 
 /// Rejoins a detached member, or recovers the identity of a node that lost its state directory.
-pub(crate) fn rejoin(node_name: Option<String>) -> Answer<String> {
-    if let Some(node) = recover_identity::former(node_name.as_deref())? {
-        return recover_identity::regain(&node);
+pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
+    if let Some(node) = recover_identity::former_node(node_name.as_deref())? {
+        return recover_identity::recover(&node);
     }
-    text(request::ask(&Request::Rejoin { node_name }, CHANGE_OF_PRIMARY)?)
+    text(request::call_controller(
+        &Request::Rejoin { node_name },
+        PRIMARY_CHANGE_TIMEOUT,
+    )?)
 }
 
 /// Changes a setting of the group.
-pub(crate) fn config_set(option: Option<String>, value: Option<String>) -> Answer<()> {
+pub(crate) fn config_set(option: Option<String>, value: Option<String>) -> SqlResult<()> {
     let name = arguments::required("option", option)?;
     let value = arguments::required("value", value)?;
-    request::ask(&Request::SetSetting { name, value }, DECISION).map(drop)
+    request::call_controller(&Request::SetSetting { name, value }, QUORUM_TIMEOUT).map(drop)
 }
 
 /// A row of `ha.config`: option, value, default, description.
 pub(crate) type SettingRow = (String, Option<String>, String, String);
 
 /// The group's settings.
-pub(crate) fn config_read() -> Answer<Vec<SettingRow>> {
-    let rows = request::ask(&Request::Settings, LOCAL_TIMEOUT)?;
+pub(crate) fn config_read() -> SqlResult<Vec<SettingRow>> {
+    let rows = request::call_controller(&Request::Settings, LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
 }
 
@@ -325,8 +330,8 @@ pub(crate) struct HistoryRow {
 }
 
 /// The epochs of the group, oldest first.
-pub(crate) fn history_read() -> Answer<Vec<HistoryRow>> {
-    let rows = request::ask(&Request::History, LOCAL_TIMEOUT)?;
+pub(crate) fn history_read() -> SqlResult<Vec<HistoryRow>> {
+    let rows = request::call_controller(&Request::History, LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
 }
 
@@ -343,11 +348,11 @@ pub(crate) struct CandidateRow {
 }
 
 /// Each member's eligibility for promotion, with the reason, given additional faults of members.
-pub(crate) fn candidates(faults: Vec<(u32, MemberFault)>) -> Answer<Vec<CandidateRow>> {
-    let rows = request::ask(&Request::Explain(faults), LOCAL_TIMEOUT)?;
+pub(crate) fn candidates(faults: Vec<(u32, MemberFault)>) -> SqlResult<Vec<CandidateRow>> {
+    let rows = request::call_controller(&Request::Explain(faults), LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
 }
 
-fn text(value: Value) -> Answer<String> {
+fn text(value: Value) -> SqlResult<String> {
     Ok(value.as_str().unwrap_or_default().to_owned())
 }

@@ -18,16 +18,16 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::catalog::{self as node_catalog, Node};
 use crate::node::identity;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 
 /// The local node, if this database is one.
-pub(crate) fn local_node() -> Answer<Option<Node>> {
+pub(crate) fn local_node() -> SqlResult<Option<Node>> {
     Ok(node_catalog::local(identity::current()?.as_ref())?)
 }
 
 /// The node that created the local group. Its id identifies the group's changes and slots, whichever member is primary.
-pub(crate) fn require_origin() -> Answer<Node> {
+pub(crate) fn require_origin() -> SqlResult<Node> {
     let local = require_local_node()?;
     match identity::current()? {
         Some(identity) if identity.group_id != local.node_id => node_catalog::by_id(identity.group_id)?
@@ -50,7 +50,7 @@ pub(crate) fn require_origin() -> Answer<Node> {
 }
 
 /// Like [`local_node`], but fails if this database is not a node.
-pub(crate) fn require_local_node() -> Answer<Node> {
+pub(crate) fn require_local_node() -> SqlResult<Node> {
     local_node()?.ok_or_else(|| {
         Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -68,7 +68,7 @@ pub(crate) fn require_local_node() -> Answer<Node> {
 }
 
 /// Fails on a standby.
-pub(crate) fn refuse_in_recovery(what: &str) -> Answer<()> {
+pub(crate) fn reject_in_recovery(what: &str) -> SqlResult<()> {
     if server::in_recovery() {
         return Err(Report::new(
             Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,

@@ -13,15 +13,15 @@ use serde_json::json;
 use super::doctor::{connection, server as doctor_server};
 use super::group::{self, witness};
 use super::subscription::slots;
-use super::{arguments, local_node, quoted_list, refuse_in_recovery, require_local_node};
+use super::{arguments, local_node, quoted_list, reject_in_recovery, require_local_node};
 use crate::logical::catalog::{conflict_rules, subscription_names, subscriptions, worker_config};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::{find_primary, handshake as peer_handshake};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, spi, xact};
 use crate::{guc, shmem};
 
@@ -36,7 +36,7 @@ pub(crate) struct NewNode {
 }
 
 /// Makes this server and database a node.
-pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
+pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
     let name = arguments::node_name("node_name", new.node_name)?;
     let dsn = arguments::required("dsn", new.dsn)?;
     let group_name = match new.group_name {
@@ -45,8 +45,8 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
     };
     let wanted_id = new.node_id.map(arguments::node_id).transpose()?;
     parse_dsn(&dsn)?;
-    refuse_in_recovery("create a node")?;
-    let load = doctor_server::Load {
+    reject_in_recovery("create a node")?;
+    let load = doctor_server::ReplicationLoad {
         subscriptions: 0,
         subscribers: 0,
         origins: 0,
@@ -65,7 +65,7 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
     let lock = identity::lock_for_change()?;
     require_no_node()?;
     choose_id(&name, wanted_id)?;
-    connection::leads_here(&dsn)?;
+    connection::require_local_dsn(&dsn)?;
 
     catalog::lock()?;
     let node_id = choose_id(&name, wanted_id)?;
@@ -87,7 +87,7 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
     };
     catalog::insert(&node)?;
     // This may be a database that was restored from a dump, or upgraded by pg_upgrade.
-    conflict_rules::mend_triggers()?;
+    conflict_rules::fix_triggers()?;
     let identity = Identity {
         format: identity::FORMAT,
         node_name: name.clone(),
@@ -117,7 +117,7 @@ pub(crate) fn node_create(new: NewNode) -> Answer<i32> {
 }
 
 /// Only the first member creates a group. Further members are registered on its primary.
-fn require_new_group(name: &str) -> Answer<()> {
+fn require_new_group(name: &str) -> SqlResult<()> {
     match catalog::all()?.into_iter().find(|node| node.group_name == name) {
         None => Ok(()),
         Some(member) => Err(Report::new(
@@ -130,7 +130,7 @@ fn require_new_group(name: &str) -> Answer<()> {
 }
 
 /// Checks the name and the database against `ha.node_name` and `ha.database`, if those are set.
-fn require_configured(name: &str) -> Answer<()> {
+fn require_configured(name: &str) -> SqlResult<()> {
     if let Some(configured) = guc::node_name().filter(|configured| configured != name) {
         return Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -156,7 +156,7 @@ fn require_configured(name: &str) -> Answer<()> {
 }
 
 /// A server can be only one node. An identity file without a catalog row was left by a crash and is ignored.
-fn require_no_node() -> Answer<()> {
+fn require_no_node() -> SqlResult<()> {
     let Some(identity) = identity::on_disk()? else {
         return Ok(());
     };
@@ -196,7 +196,7 @@ fn require_no_node() -> Answer<()> {
 }
 
 /// The requested id, or a free one. Fails if the name or the id is in use.
-pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> Answer<i32> {
+pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
     let known = catalog::all()?;
     if known.len() >= usize::try_from(guc::max_nodes()).unwrap_or_default() {
         return Err(
@@ -247,10 +247,10 @@ pub(super) fn choose_id(name: &str, wanted: Option<i32>) -> Answer<i32> {
 }
 
 /// Drops the local node, or removes another node from the catalog.
-pub(crate) fn node_drop(node_name: Option<String>, if_exists: Option<bool>) -> Answer<bool> {
+pub(crate) fn node_drop(node_name: Option<String>, if_exists: Option<bool>) -> SqlResult<bool> {
     let name = arguments::required("node_name", node_name)?;
     let if_exists = arguments::required("if_exists", if_exists)?;
-    refuse_in_recovery("drop a node")?;
+    reject_in_recovery("drop a node")?;
     let local = local_node()?;
     if local.as_ref().is_some_and(|local| local.node_name == name) {
         return drop_local(name);
@@ -273,7 +273,7 @@ pub(crate) fn node_drop(node_name: Option<String>, if_exists: Option<bool>) -> A
     drop_other(&node)
 }
 
-fn drop_local(name: String) -> Answer<bool> {
+fn drop_local(name: String) -> SqlResult<bool> {
     if identity::is_pending() {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -323,7 +323,7 @@ fn drop_local(name: String) -> Answer<bool> {
             pgrx::spi::quote_literal(&first.name)
         )));
     }
-    refuse_slots(
+    require_no_slots(
         &format!("other nodes still subscribe to node \"{name}\""),
         catalog::provider_slots()?
             .into_iter()
@@ -355,7 +355,7 @@ fn drop_local(name: String) -> Answer<bool> {
     Ok(true)
 }
 
-fn refuse_slots(message: &str, slots: Vec<String>) -> Answer<()> {
+fn require_no_slots(message: &str, slots: Vec<String>) -> SqlResult<()> {
     let Some(first) = slots.first() else {
         return Ok(());
     };
@@ -372,7 +372,7 @@ fn refuse_slots(message: &str, slots: Vec<String>) -> Answer<()> {
 }
 
 /// Removes an identity file that has no catalog row, which a crash during `node_create` can leave.
-fn drop_stale_identity(name: &str) -> Answer<bool> {
+fn drop_stale_identity(name: &str) -> SqlResult<bool> {
     if identity::is_pending() {
         return Ok(false);
     }
@@ -385,7 +385,7 @@ fn drop_stale_identity(name: &str) -> Answer<bool> {
     Ok(stale)
 }
 
-fn drop_other(node: &Node) -> Answer<bool> {
+fn drop_other(node: &Node) -> SqlResult<bool> {
     catalog::lock()?;
     let name = &node.node_name;
     if let Some(subscription) = subscriptions::all()?
@@ -403,7 +403,7 @@ fn drop_other(node: &Node) -> Answer<bool> {
         )));
     }
     let prefix = slots::prefix(node.node_id);
-    refuse_slots(
+    require_no_slots(
         &format!("node \"{name}\" still subscribes to this node"),
         catalog::provider_slots()?
             .into_iter()
@@ -446,11 +446,11 @@ pub(crate) fn node_set(
     node_name: Option<String>,
     option: Option<String>,
     value: Option<String>,
-) -> Answer<()> {
+) -> SqlResult<()> {
     let name = arguments::required("node_name", node_name)?;
     let option = arguments::required("option", option)?;
     if option != "dsn" || !shmem::is_group_of_several() {
-        refuse_in_recovery("change a node")?;
+        reject_in_recovery("change a node")?;
     }
     let local = require_local_node()?;
     let mut node = catalog::by_name(&name)?.ok_or_else(|| {
@@ -465,15 +465,15 @@ pub(crate) fn node_set(
         "dsn" => {
             let dsn = arguments::required("value", value)?;
             if node.node_uid == local.node_uid {
-                connection::leads_here(&dsn)?;
+                connection::require_local_dsn(&dsn)?;
             } else {
-                require_leads_to(&dsn, &node)?;
+                require_dsn_reaches(&dsn, &node)?;
             }
             node.dsn = dsn;
             if group::needs_dsn_repair(&node) {
                 return group::repair_dsn(&node);
             }
-            refuse_in_recovery("change a node")?;
+            reject_in_recovery("change a node")?;
         }
         "region" => node.region = arguments::region(value)?,
         "priority" => node.priority = priority_of(value)?,
@@ -486,7 +486,7 @@ pub(crate) fn node_set(
             .hint("Omit the member from the connection strings of read-only clients."));
         }
         "nofailover" | "nosync" => {
-            let on = arguments::switch(&option, value)?;
+            let on = arguments::boolean(&option, value)?;
             if let Some(options) = node.options.as_object_mut() {
                 options.insert(option.clone(), on.into());
             }
@@ -504,7 +504,7 @@ pub(crate) fn node_set(
     catalog::update_settings(&node)?;
     group::set_member(&node, &option)?;
     if option == "dsn" {
-        tell_subscription(&node)?;
+        update_subscription_dsn(&node)?;
     }
     xact::after_commit(move || {
         events::record(
@@ -522,7 +522,7 @@ pub(crate) fn node_set(
 ///
 /// The subscription's DSN is replaced unconditionally. A node's row in `ha.node_catalog` changes with each handshake
 /// from that node, so a comparison with the row would depend on timing.
-fn tell_subscription(node: &Node) -> Answer<()> {
+fn update_subscription_dsn(node: &Node) -> SqlResult<()> {
     for subscription in worker_config::subscriptions(None)? {
         let provider = catalog::by_id(subscription.provider_node)?;
         if node.has_data() && provider.is_some_and(|provider| provider.group_name == node.group_name) {
@@ -530,26 +530,27 @@ fn tell_subscription(node: &Node) -> Answer<()> {
             let elsewhere = subscription
                 .present_node
                 .is_some_and(|name| name != node.node_name);
-            let present = find_primary::towards(&node.dsn, &subscription.dsn).filter(|_| elsewhere);
+            let present =
+                find_primary::with_member_address(&node.dsn, &subscription.dsn).filter(|_| elsewhere);
             subscriptions::set_dsn(subscription.id, &node.dsn, present)?;
         }
     }
     Ok(())
 }
 
-fn priority_of(value: Option<String>) -> Answer<i32> {
+fn priority_of(value: Option<String>) -> SqlResult<i32> {
     let text = arguments::required("value", value)?;
     let number = text.trim().parse().unwrap_or(-1);
     Ok(arguments::priority(number)? as i32)
 }
 
-fn require_leads_to(dsn: &str, node: &Node) -> Answer<()> {
+fn require_dsn_reaches(dsn: &str, node: &Node) -> SqlResult<()> {
     if node.kind == "witness" {
-        return witness::is_at(node, dsn);
+        return witness::require_dsn_reaches(node, dsn);
     }
-    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
-    let answer = peer_handshake::ask(&mut peer, &peer_handshake::Request::default())?;
-    match answer.node {
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    let response = peer_handshake::ask(&mut peer, &peer_handshake::Request::default())?;
+    match response.node {
         Some(found) if found.node_uid == node.node_uid => Ok(()),
         found => Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -572,7 +573,7 @@ pub(crate) struct NodeInfo {
 }
 
 /// Describes the local node.
-pub(crate) fn node_info() -> Answer<NodeInfo> {
+pub(crate) fn node_info() -> SqlResult<NodeInfo> {
     Ok(NodeInfo {
         node: require_local_node()?,
         dbname: server::database_name(server::database_oid()).unwrap_or_default(),

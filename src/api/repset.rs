@@ -5,12 +5,12 @@ pub(crate) mod tables;
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::{arguments, quoted_list, refuse_in_recovery};
+use super::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
 use crate::logical::catalog::{repset_tables, sequences as catalog_sequences};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::relation;
-use tables::require_shape;
+use tables::require_replicable;
 
 /// The set for tables without a key.
 pub(crate) const INSERT_ONLY: &str = "default_insert_only";
@@ -24,7 +24,7 @@ fn missing(name: &str) -> Report {
 }
 
 /// The set of this name, which must exist.
-pub(super) fn require(name: Option<String>) -> Answer<ReplicationSet> {
+pub(super) fn require(name: Option<String>) -> SqlResult<ReplicationSet> {
     let name = arguments::required_name("set_name", name)?;
     repsets::by_name(&name)?.ok_or_else(|| {
         let known = repsets::names().unwrap_or_default();
@@ -38,7 +38,7 @@ pub(super) fn require(name: Option<String>) -> Answer<ReplicationSet> {
 }
 
 /// Creates a set. `actions` are the operations that it replicates: insert, update, delete, truncate.
-pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) -> Answer<i32> {
+pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) -> SqlResult<i32> {
     let name = arguments::required_name("set_name", name)?;
     let [insert, update, delete, truncate] = actions;
     let actions = Actions {
@@ -47,7 +47,7 @@ pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) ->
         delete: arguments::required("replicate_delete", delete)?,
         truncate: arguments::required("replicate_truncate", truncate)?,
     };
-    refuse_in_recovery("create a replication set")?;
+    reject_in_recovery("create a replication set")?;
     if repsets::by_name(&name)?.is_some() {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
@@ -60,9 +60,9 @@ pub(crate) fn repset_create(name: Option<String>, actions: [Option<bool>; 4]) ->
 }
 
 /// Changes the operations that a set replicates. Null leaves an operation unchanged.
-pub(crate) fn repset_alter(name: Option<String>, actions: [Option<bool>; 4]) -> Answer<i32> {
+pub(crate) fn repset_alter(name: Option<String>, actions: [Option<bool>; 4]) -> SqlResult<i32> {
     let set = require(name)?;
-    refuse_in_recovery("change a replication set")?;
+    reject_in_recovery("change a replication set")?;
     let [insert, update, delete, truncate] = actions;
     let actions = Actions {
         insert: insert.unwrap_or(set.actions.insert),
@@ -77,7 +77,7 @@ pub(crate) fn repset_alter(name: Option<String>, actions: [Option<bool>; 4]) -> 
         require_keys(&set)?;
         for member in repset_tables::members(set.id)? {
             if let Some(relation) = relation::by_oid(member.relation)? {
-                require_shape(&relation, &member, &set.name, actions)?;
+                require_replicable(&relation, &member, &set.name, actions)?;
             }
         }
     }
@@ -86,7 +86,7 @@ pub(crate) fn repset_alter(name: Option<String>, actions: [Option<bool>; 4]) -> 
     Ok(set.id)
 }
 
-fn require_keys(set: &ReplicationSet) -> Answer<()> {
+fn require_keys(set: &ReplicationSet) -> SqlResult<()> {
     let mut keyless = Vec::new();
     for oid in repset_tables::of_set(set.id)? {
         if let Some(relation) = relation::by_oid(oid)?
@@ -110,10 +110,10 @@ fn require_keys(set: &ReplicationSet) -> Answer<()> {
 }
 
 /// Drops a set.
-pub(crate) fn repset_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<bool> {
+pub(crate) fn repset_drop(name: Option<String>, if_exists: Option<bool>) -> SqlResult<bool> {
     let name = arguments::required_name("set_name", name)?;
     let if_exists = arguments::required("if_exists", if_exists)?;
-    refuse_in_recovery("drop a replication set")?;
+    reject_in_recovery("drop a replication set")?;
     if PREDEFINED.contains(&name.as_str()) {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

@@ -32,7 +32,7 @@ pub(crate) struct NodeRow {
     /// Microseconds.
     pub(crate) lease_remaining: Option<i64>,
     /// Why a member of the local group cannot be reached.
-    pub(crate) trouble: Option<String>,
+    pub(crate) last_error: Option<String>,
 }
 
 /// One row per known node, the local one included.
@@ -57,7 +57,7 @@ pub(crate) fn nodes() -> Vec<NodeRow> {
             if Some(view.node_id) == local {
                 local_row(view)
             } else if own_group.is_some_and(|own| own.as_str() == view.group_name.as_str()) {
-                left_behind(view)
+                detached_row(view)
             } else {
                 remote_row(view, &known)
             }
@@ -92,7 +92,7 @@ fn members() -> Vec<NodeRow> {
             region: view.region.to_option(),
             role: view.role.as_str().to_owned(),
             // The fence closes when the lease expires, possibly before the controller publishes that.
-            state: match word(view.state.as_str()) {
+            state: match state_name(view.state.as_str()) {
                 "running" if view.is_local && fenced => "fenced",
                 state => state,
             },
@@ -112,14 +112,14 @@ fn members() -> Vec<NodeRow> {
             replay_lag: (view.replay_lag >= 0).then_some(view.replay_lag),
             sync_state: view.sync_state.to_option(),
             lease_remaining: lease.filter(|_| view.is_local),
-            trouble: view.trouble.to_option(),
+            last_error: view.last_error.to_option(),
         })
         .collect()
 }
 
 /// Maps a state from shared memory to its static name.
-fn word(state: &str) -> &'static str {
-    const WORDS: [&str; 10] = [
+fn state_name(state: &str) -> &'static str {
+    const STATES: [&str; 10] = [
         "running",
         "streaming",
         "fenced",
@@ -131,7 +131,7 @@ fn word(state: &str) -> &'static str {
         "catching up",
         "isolated",
     ];
-    WORDS
+    STATES
         .iter()
         .find(|word| **word == state)
         .copied()
@@ -164,12 +164,12 @@ fn local_row(view: &layout::NodeView) -> NodeRow {
         clock_skew: Some(0),
         version_num: Some(server::running_version()),
         extension_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-        ..described(view)
+        ..catalog_row(view)
     }
 }
 
 /// The row of a node that the catalog lists in the local group but that is no longer a member.
-fn left_behind(view: &layout::NodeView) -> NodeRow {
+fn detached_row(view: &layout::NodeView) -> NodeRow {
     NodeRow {
         role: match view.kind.as_str() {
             "witness" => "witness",
@@ -177,7 +177,7 @@ fn left_behind(view: &layout::NodeView) -> NodeRow {
         }
         .to_owned(),
         state: "detached",
-        ..described(view)
+        ..catalog_row(view)
     }
 }
 
@@ -186,41 +186,41 @@ fn subscription_from(view: &layout::NodeView) -> Option<&'static layout::Subscri
     shmem::area()?
         .subscriptions
         .iter()
-        .find(|place| place.id.load(Acquire) != 0 && place.provider_node.load(Relaxed) == view.node_id)
+        .find(|entry| entry.id.load(Acquire) != 0 && entry.provider_node.load(Relaxed) == view.node_id)
 }
 
 fn remote_row(view: &layout::NodeView, known: &[layout::NodeView]) -> NodeRow {
-    let Some(place) = subscription_from(view) else {
+    let Some(entry) = subscription_from(view) else {
         // If changes come from another member of its group, that member is the primary.
         let is_standby = view.kind.as_str() != "witness"
             && known.iter().any(|other| {
                 other.group_name.as_str() == view.group_name.as_str() && subscription_from(other).is_some()
             });
-        let mut row = described(view);
+        let mut row = catalog_row(view);
         if is_standby {
             "standby".clone_into(&mut row.role);
         }
         return row;
     };
-    let seen = place.last_message.load(Relaxed);
-    let provider_lsn = place.provider_lsn.load(Relaxed);
+    let seen = entry.last_message.load(Relaxed);
+    let provider_lsn = entry.provider_lsn.load(Relaxed);
     NodeRow {
         role: "primary".to_owned(),
-        state: match place.status() {
+        state: match entry.status() {
             Status::Replicating => "running",
             Status::Down => "unreachable",
             Status::Initializing | Status::Disabled | Status::Failed => "unknown",
         },
         lsn: (provider_lsn != 0).then_some(provider_lsn),
-        lag_bytes: (provider_lsn != 0).then(|| lag(place)),
+        lag_bytes: (provider_lsn != 0).then(|| lag(entry)),
         last_seen: (seen != 0).then_some(seen),
-        clock_skew: (place.clock_measured.load(Relaxed) != 0).then(|| place.clock_skew.load(Relaxed)),
-        ..described(view)
+        clock_skew: (entry.clock_measured.load(Relaxed) != 0).then(|| entry.clock_skew.load(Relaxed)),
+        ..catalog_row(view)
     }
 }
 
 /// A row with only the facts from the catalog and from handshakes, and no measurements.
-fn described(view: &layout::NodeView) -> NodeRow {
+fn catalog_row(view: &layout::NodeView) -> NodeRow {
     NodeRow {
         node_name: view.node_name.as_str().to_owned(),
         group_name: view.group_name.as_str().to_owned(),
@@ -239,7 +239,7 @@ fn described(view: &layout::NodeView) -> NodeRow {
         replay_lag: None,
         sync_state: None,
         lease_remaining: None,
-        trouble: None,
+        last_error: None,
     }
 }
 
@@ -251,9 +251,9 @@ fn role(view: &layout::NodeView) -> String {
     }
 }
 
-fn lag(place: &layout::Subscription) -> i64 {
-    let provider = place.provider_lsn.load(Acquire);
-    i64::try_from(provider.saturating_sub(place.applied_lsn.load(Acquire))).unwrap_or(i64::MAX)
+fn lag(entry: &layout::Subscription) -> i64 {
+    let provider = entry.provider_lsn.load(Acquire);
+    i64::try_from(provider.saturating_sub(entry.applied_lsn.load(Acquire))).unwrap_or(i64::MAX)
 }
 
 /// One row of `ha.subscription_states()`.
@@ -277,51 +277,51 @@ pub(crate) struct SubscriptionRow {
 
 /// One row per subscription that the supervisor knows.
 pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
-    let places = shmem::area()
+    let entries = shmem::area()
         .map(|area| &area.subscriptions)
         .into_iter()
         .flatten();
-    places
-        .filter(|place| place.id.load(Acquire) != 0)
-        .map(|place| {
-            let text = place.text.read(|text| *text);
+    entries
+        .filter(|entry| entry.id.load(Acquire) != 0)
+        .map(|entry| {
+            let text = entry.text.read(|text| *text);
             let position = |position: &std::sync::atomic::AtomicU64| {
                 let value = position.load(Acquire);
                 (value != 0).then_some(value)
             };
             let count = |count: &std::sync::atomic::AtomicU64| count.load(Relaxed) as i64;
-            let lag_bytes = lag(place);
-            let applied_commit = place.applied_commit.load(Relaxed);
+            let lag_bytes = lag(entry);
+            let applied_commit = entry.applied_commit.load(Relaxed);
             let lag = match lag_bytes {
                 0 => Some(0),
                 _ => (applied_commit != 0).then(|| (pg::now() - applied_commit).max(0)),
             };
-            let [receiver_pid, applier_pid] = [&place.receiver_pid, &place.applier_pid]
+            let [receiver_pid, applier_pid] = [&entry.receiver_pid, &entry.applier_pid]
                 .map(|pid| Some(pid.load(Acquire)).filter(|pid| *pid != 0));
             SubscriptionRow {
-                id: place.id.load(Acquire),
-                status: place.status().as_str(),
-                received_lsn: position(&place.received_lsn),
-                applied_lsn: position(&place.applied_lsn),
+                id: entry.id.load(Acquire),
+                status: entry.status().as_str(),
+                received_lsn: position(&entry.received_lsn),
+                applied_lsn: position(&entry.applied_lsn),
                 lag_bytes,
                 lag,
                 counts: [
-                    count(&place.transactions),
-                    count(&place.inserted),
-                    count(&place.updated),
-                    count(&place.deleted),
-                    count(&place.conflicts),
-                    count(&place.skipped),
-                    count(&place.retries),
+                    count(&entry.transactions),
+                    count(&entry.inserted),
+                    count(&entry.updated),
+                    count(&entry.deleted),
+                    count(&entry.conflicts),
+                    count(&entry.skipped),
+                    count(&entry.retries),
                 ],
                 workers: ([receiver_pid, applier_pid].iter().flatten().count()
-                    + tablesync::of(place.id.load(Acquire))
+                    + tablesync::of(entry.id.load(Acquire))
                         .filter(|copy| copy.leads())
                         .count()) as i32,
                 spool: [
-                    count(&place.spool_transactions),
-                    count(&place.spool_memory),
-                    count(&place.spool_disk),
+                    count(&entry.spool_transactions),
+                    count(&entry.spool_memory),
+                    count(&entry.spool_disk),
                 ],
                 receiver_pid,
                 applier_pid,

@@ -29,7 +29,7 @@ use serde_json::json;
 use super::conflict::rules;
 use super::doctor::{connection, server as doctor_server};
 use super::repset::sequences;
-use super::{arguments, quoted_list, refuse_in_recovery, require_local_node, require_origin};
+use super::{arguments, quoted_list, reject_in_recovery, require_local_node, require_origin};
 use crate::guc;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{copied_progress, origins, pending_cleanup, subscription_names};
@@ -38,8 +38,8 @@ use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::handshake::{self, Request, Response};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, spi, xact};
 use crate::shmem::{self, tombstone_hints};
 use options::checked_delay;
@@ -57,7 +57,7 @@ pub(crate) struct NewSubscription {
 }
 
 /// Creates a subscription and returns its id.
-pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
+pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     let name = arguments::required_name("subscription_name", new.subscription_name)?;
     let dsn = arguments::required("provider_dsn", new.provider_dsn)?;
     let sets = arguments::names("replication_sets", new.replication_sets)?;
@@ -77,10 +77,10 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
     let enabled = arguments::required("enabled", new.enabled)?;
     parse_dsn(&dsn)?;
 
-    refuse_in_recovery("create a subscription")?;
+    reject_in_recovery("create a subscription")?;
     let local = require_local_node()?;
     let existing = subscriptions::all()?;
-    require_room(&name, &existing)?;
+    require_capacity(&name, &existing)?;
     if !spi::try_advisory_lock(fingerprint(&format!("ha.sub_create {name}")).cast_signed())? {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_IN_USE,
@@ -90,12 +90,12 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
         .hint("Wait for it to end, or choose another name."));
     }
 
-    let mut peer = Peer::connect(&dsn, Purpose::Sql, Patience::Interruptible)?;
-    let (provider, answer) = examine(&mut peer, &local, &existing, &sets)?;
-    let known_there: Vec<String> = answer.nodes.iter().map(|node| node.node_name.clone()).collect();
+    let mut peer = Peer::connect(&dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    let (provider, response) = validate_provider(&mut peer, &local, &existing, &sets)?;
+    let known_there: Vec<String> = response.nodes.iter().map(|node| node.node_name.clone()).collect();
     forward_origins::require(&forwarded, &known_there, &provider.node_name, &local.node_name)?;
     let slot = slots::name(require_origin()?.node_id, &name)?;
-    introduce(&mut peer, &dsn, &slot, &local, (&provider, &answer.nodes))?;
+    register_on_provider(&mut peer, &dsn, &slot, &local, (&provider, &response.nodes))?;
     tombstone_hints::subscription_begins();
     xact::on_abort(tombstone_hints::subscription_has_begun);
     // A separate callback, so that it runs even if another one fails after the commit.
@@ -105,7 +105,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
         tombstone_hints::subscription_has_begun();
     });
     if existing.is_empty() {
-        first_subscription::tell(&provider)?;
+        first_subscription::wait_for_provider(&provider)?;
     }
     let slot_lsn = slots::create(&dsn, &slot)?;
     // After slot creation: for a table that joins a set later, the slot has every change since it joined.
@@ -115,23 +115,23 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
         Vec::new()
     };
     // Sequences in the sets are fetched even without a copy: values sent before the slot existed are not sent again.
-    let sequences = sequences::ask(&mut peer, &sets, synchronize_data && synchronize_structure)?;
-    let their_rules = rules::ask(&mut peer)?;
+    let sequences = sequences::fetch(&mut peer, &sets, synchronize_data && synchronize_structure)?;
+    let their_rules = rules::fetch(&mut peer)?;
     drop(peer);
     // DDL is not replicated, so dump the schema as late as possible, but before the first local write.
     let structure = if synchronize_structure {
-        Some(tablesync::structure(&dsn)?)
+        Some(tablesync::dump_schema(&dsn)?)
     } else {
         None
     };
 
     if let Some(script) = structure {
-        tablesync::create_structure(&script)?;
+        tablesync::restore_schema(&script)?;
         rules::adopt(&their_rules)?;
     }
     let theirs = format!("node \"{}\"", provider.node_name);
     rules::warn_of_differences(&their_rules, &theirs)?;
-    handshake::merge(&answer.nodes, Some(&provider.node_uid), &local, &theirs)?;
+    handshake::merge(&response.nodes, Some(&provider.node_uid), &local, &theirs)?;
     let new = Subscription {
         id: 0,
         name: name.clone(),
@@ -145,7 +145,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
         options: SubscriptionOptions::default(),
     };
     warn_of_gap(&provider, slot_lsn)?;
-    if origins::set_back(&provider.node_uid, slot_lsn)? {
+    if origins::rewind_progress(&provider.node_uid, slot_lsn)? {
         Report::new(
             Code::ERRCODE_WARNING,
             format!("node \"{}\" was restored to an earlier state", provider.node_name),
@@ -159,7 +159,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> Answer<i32> {
     if synchronize_data {
         subscriptions::set_synchronizes_data(id)?;
     }
-    tablesync::ask_for_all(id, &to_copy)?;
+    tablesync::request_copies(id, &to_copy)?;
     xact::after_commit(move || {
         subscription_names::add(&name);
         events::record(
@@ -191,8 +191,8 @@ fn interval_length(interval: &Interval) -> Option<i64> {
 
 /// Warns about tables that were copied from another node before this slot existed. They lack any change of this
 /// provider that the other node had not yet applied and that precedes the slot.
-fn warn_of_gap(provider: &Node, slot_lsn: u64) -> Answer<()> {
-    let (count, example) = copied_progress::behind(&provider.node_uid, slot_lsn)?;
+fn warn_of_gap(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
+    let (count, example) = copied_progress::tables_behind(&provider.node_uid, slot_lsn)?;
     if let (true, Some(example)) = (count > 0, example) {
         Report::new(
             Code::ERRCODE_WARNING,
@@ -212,7 +212,7 @@ fn warn_of_gap(provider: &Node, slot_lsn: u64) -> Answer<()> {
     Ok(())
 }
 
-fn require_room(name: &str, existing: &[Subscription]) -> Answer<()> {
+fn require_capacity(name: &str, existing: &[Subscription]) -> SqlResult<()> {
     if existing.iter().any(|subscription| subscription.name == name) {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
@@ -232,7 +232,7 @@ fn require_room(name: &str, existing: &[Subscription]) -> Answer<()> {
                 .hint("Raise ha.max_subscriptions in postgresql.conf and restart the server."),
         );
     }
-    let load = doctor_server::Load {
+    let load = doctor_server::ReplicationLoad {
         subscriptions: existing.len() + 1,
         subscribers: catalog::provider_slots()?.len(),
         origins: origins::count()?,
@@ -241,12 +241,12 @@ fn require_room(name: &str, existing: &[Subscription]) -> Answer<()> {
 }
 
 /// Validates the provider without changing anything.
-fn examine(
+fn validate_provider(
     peer: &mut Peer,
     local: &Node,
     existing: &[Subscription],
     sets: &[String],
-) -> Answer<(Node, Response)> {
+) -> SqlResult<(Node, Response)> {
     let facts = peer.query(
         "SELECT pg_catalog.current_database()::text, pg_catalog.pg_is_in_recovery()::text, \
                 EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_ha')::text",
@@ -277,8 +277,8 @@ fn examine(
     }
     connection::require_role(peer)?;
     require_settings(peer)?;
-    let answer = handshake::ask(peer, &Request::default())?;
-    let provider = require_compatible(peer, &answer, local, &database)?;
+    let response = handshake::ask(peer, &Request::default())?;
+    let provider = require_compatible(peer, &response, local, &database)?;
     if let Some(other) = existing
         .iter()
         .find(|subscription| subscription.provider_node_id == provider.node_id)
@@ -291,13 +291,18 @@ fn examine(
         .hint("Add replication sets to it with ha.sub_add_repset(), or drop it first."));
     }
     let theirs = format!("node \"{}\"", provider.node_name);
-    handshake::plan(&catalog::all()?, &answer.nodes, Some(&provider.node_uid), &theirs)?;
+    handshake::plan(
+        &catalog::all()?,
+        &response.nodes,
+        Some(&provider.node_uid),
+        &theirs,
+    )?;
     require_sets(peer, sets)?;
-    Ok((provider, answer))
+    Ok((provider, response))
 }
 
 /// Checks that the provider's settings allow another slot. These are the checks of `ha.node_create`.
-fn require_settings(peer: &mut Peer) -> Answer<()> {
+fn require_settings(peer: &mut Peer) -> SqlResult<()> {
     let rows = peer.query(
         "SELECT name, setting FROM pg_catalog.pg_settings \
           UNION ALL SELECT '', pg_catalog.count(*)::text FROM pg_catalog.pg_replication_slots",
@@ -313,13 +318,13 @@ fn require_settings(peer: &mut Peer) -> Answer<()> {
     let slots = settings.get("").and_then(|count| count.parse().ok()).unwrap_or(0);
     let get = |name: &str| settings.get(name).cloned();
     doctor_server::require(
-        doctor_server::provider_checks(&doctor_server::Settings(&get), slots + 1, 1),
+        doctor_server::provider_checks(&doctor_server::SettingLookup(&get), slots + 1, 1),
         Some(peer.name()),
     )
 }
 
-fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &str) -> Answer<Node> {
-    let Some(provider) = answer.node.clone() else {
+fn require_compatible(peer: &Peer, response: &Response, local: &Node, database: &str) -> SqlResult<Node> {
+    let Some(provider) = response.node.clone() else {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             "provider is not a node",
@@ -331,7 +336,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
         .hint("Run in that database: SELECT ha.node_create('<name>', '<dsn>');"));
     };
     // The origin is the node that created the group, whichever member responds.
-    let provider = answer.founder().cloned().unwrap_or(provider);
+    let provider = response.bootstrap_node().cloned().unwrap_or(provider);
     if provider.node_uid == require_origin()?.node_uid {
         return Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -344,7 +349,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
         ))
         .hint("Pass the connection string of another node."));
     }
-    if answer.protocol_min > PROTOCOL_MAX || answer.protocol_max < PROTOCOL_MIN {
+    if response.protocol_min > PROTOCOL_MAX || response.protocol_max < PROTOCOL_MIN {
         return Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
             format!(
@@ -354,11 +359,11 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
         )
         .detail(format!(
             "Its version {} supports protocols {} to {}. This node supports {PROTOCOL_MIN} to {PROTOCOL_MAX}.",
-            answer.extension_version, answer.protocol_min, answer.protocol_max
+            response.extension_version, response.protocol_min, response.protocol_max
         ))
         .hint("Upgrade the older node. Versions one release apart are compatible."));
     }
-    if answer.encoding != server::encoding() {
+    if response.encoding != server::encoding() {
         return Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
             "provider and subscriber have different encodings",
@@ -366,7 +371,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
         .detail(format!(
             "Node \"{}\" has {}, this database has {}.",
             provider.node_name,
-            answer.encoding,
+            response.encoding,
             server::encoding()
         ))
         .hint("Replicate between databases of the same encoding."));
@@ -375,7 +380,7 @@ fn require_compatible(peer: &Peer, answer: &Response, local: &Node, database: &s
 }
 
 /// Fails if the provider lacks one of the sets.
-pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> Answer<()> {
+pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> SqlResult<()> {
     let rows = peer.query(
         "SELECT set_name::text FROM ha.replication_sets ORDER BY set_id",
         &[],
@@ -398,13 +403,13 @@ pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> Answer<()> {
 
 /// Registers the local node and the nodes that it knows on the provider. Also arranges for this, and the slot created
 /// next, to be undone if the transaction rolls back or this server crashes before the commit.
-fn introduce(
+fn register_on_provider(
     peer: &mut Peer,
     dsn: &str,
     slot: &str,
     local: &Node,
     (provider, known_there): (&Node, &[Node]),
-) -> Answer<()> {
+) -> SqlResult<()> {
     let nodes = catalog::all()?;
     let forget: Vec<String> = nodes
         .iter()
@@ -430,14 +435,14 @@ fn introduce(
 fn undo_on_abort(dsn: &str, slot: &str, provider: &str) {
     let (dsn, slot, provider) = (dsn.to_owned(), slot.to_owned(), provider.to_owned());
     xact::on_abort(move || {
-        let Some(note) = pending_cleanup::find(&dsn, &slot) else {
+        let Some(entry) = pending_cleanup::find(&dsn, &slot) else {
             return;
         };
-        if let Err(error) = remote_cleanup::undo(&note, &[]) {
-            if note.slot_made {
-                slots::warn_left(&slot, &provider, error);
+        if let Err(error) = remote_cleanup::undo(&entry, &[]) {
+            if entry.slot_made {
+                slots::warn_not_dropped(&slot, &provider, error);
             }
-            pending_cleanup::try_later(note);
+            pending_cleanup::try_later(entry);
         }
     });
 }

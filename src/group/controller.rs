@@ -35,9 +35,9 @@ use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
 use pg_ha_consensus::Applied;
-use pg_ha_failover::clone_detection::Lives;
+use pg_ha_failover::clone_detection::CloneDetector;
 use pg_ha_failover::{Action, Controller as Rules, Input, Probe, ServerRole, ServerStatus};
-use pg_ha_model::group::{Command, GroupState, MemberId, Standing};
+use pg_ha_model::group::{Command, GroupState, MemberId, RaftRole};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
@@ -45,44 +45,44 @@ use super::membership::{self, Membership};
 use super::{fence as commit_fence, restart, run_id, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
-use crate::node::peer::dns::Resolver;
+use crate::node::peer::dns::DnsResolver;
 use crate::node::{identity, state_dir};
 use crate::pg::{bgworker, boottime, random, server, wait_event_set};
-use crate::shmem::fence::{self, Reason};
+use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, mailbox};
-use execute::{FenceTold, Promotion};
-use log_throttle::Complaints;
+use execute::{FenceReported, Promotion};
+use log_throttle::LogThrottle;
 use observe::Observer;
-use raft::Core;
+use raft::RaftDriver;
 use requests::Requests;
-use status::Heard;
-use sync_standby_names::Names;
-use transport::{Event, Health, Peer};
+use status::ReceivedStatus;
+use sync_standby_names::SyncStandbyNames;
+use transport::{Peer, PeerEvent, PeerHealth};
 
 /// The poll interval in a group of one.
-const ALONE: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The fast poll interval, and how long it applies.
-const HURRIED: Duration = Duration::from_millis(5);
-const HURRYING: Duration = Duration::from_millis(500);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const FAST_POLL_DURATION: Duration = Duration::from_millis(500);
 /// The retry delay after the controller failed to load or create its state.
-const TROUBLE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// This server as a member of its group.
-struct Part {
+struct LocalMember {
     membership: Membership,
     me: MemberId,
     group_name: String,
     /// This member's uid in the catalog.
     node_uid: String,
-    core: Core,
+    core: RaftDriver,
     rules: Rules,
     /// The applied index and the leader flag that were last passed to the rules.
-    told: Option<(u64, bool)>,
+    last_input: Option<(u64, bool)>,
     /// The member is of a stale generation, and `ha.rejoin` was called on it.
-    wants_back: bool,
+    wants_rejoin: bool,
 }
 
-impl Part {
+impl LocalMember {
     fn state(&self) -> Option<&GroupState> {
         self.core.state()
     }
@@ -95,37 +95,37 @@ impl Part {
 
 /// The controller's in-memory state.
 struct Controller {
-    part: Option<Part>,
+    local: Option<LocalMember>,
     peers: BTreeMap<NodeId, Peer>,
     /// Failover messages queued for each peer.
     outbox: BTreeMap<NodeId, VecDeque<Vec<u8>>>,
-    heard: BTreeMap<NodeId, Heard>,
-    asked: BTreeMap<NodeId, Instant>,
-    resolver: Resolver,
+    peer_status: BTreeMap<NodeId, ReceivedStatus>,
+    last_request: BTreeMap<NodeId, Instant>,
+    resolver: DnsResolver,
     requests: Requests,
     observer: Observer,
-    names: Names,
+    standby_names: SyncStandbyNames,
     streams: streams::StreamWatch,
     status: ServerStatus,
     /// A promotion that is under way.
     promoting: Option<Promotion>,
-    held_up: cancel_queries::HeldUp,
-    fence_told: FenceTold,
+    blocked_replay: cancel_queries::BlockedReplay,
+    fence_reported: FenceReported,
     last_tick: Instant,
-    hurry_until: Instant,
+    fast_poll_until: Instant,
     /// When to shut the server down.
-    leave_at: Option<Instant>,
+    stop_at: Option<Instant>,
     /// `ha.restart_command`, while it runs.
     restarting: Option<(std::process::Child, Instant)>,
-    upkeep: maintenance::Upkeep,
-    slots: slot_sync::Slots,
+    maintenance: maintenance::Maintenance,
+    slots: slot_sync::SlotSync,
     /// The stored state of a group of one was damaged, so the next bootstrap starts a new generation.
     lost_state: bool,
     /// Identifies this run of the controller.
-    life: u64,
+    boot_id: u64,
     /// The boot ids received from each other member.
-    lives: BTreeMap<MemberId, Lives>,
-    complaints: Complaints,
+    clone_detectors: BTreeMap<MemberId, CloneDetector>,
+    log_throttle: LogThrottle,
     monitor: impairment::Monitor,
     repairs: dsn::Repairs,
 }
@@ -136,18 +136,18 @@ pub(crate) fn run() {
         bgworker::exit(0)
     };
     commit_fence::exempt_this_process();
-    transport::speak_plainly();
+    transport::use_english_messages();
     mailbox::reset();
     area.controller_pid.store(bgworker::process_id(), Release);
-    bgworker::at_exit(forget, 0);
+    bgworker::at_exit(clear_pid, 0);
     let mut controller = Controller::new();
     loop {
-        bgworker::heed_signals(1);
-        controller.turn();
+        bgworker::handle_interrupts(1);
+        controller.iterate();
     }
 }
 
-fn forget(_: usize) {
+fn clear_pid(_: usize) {
     if let Some(area) = shmem::area() {
         area.controller_pid.store(0, Release);
     }
@@ -156,30 +156,30 @@ fn forget(_: usize) {
 impl Controller {
     fn new() -> Controller {
         Controller {
-            part: None,
+            local: None,
             peers: BTreeMap::new(),
             outbox: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            resolver: Resolver::default(),
+            peer_status: BTreeMap::new(),
+            last_request: BTreeMap::new(),
+            resolver: DnsResolver::default(),
             requests: Requests::default(),
             observer: Observer::new(),
-            names: Names::default(),
+            standby_names: SyncStandbyNames::default(),
             streams: streams::StreamWatch::default(),
             status: ServerStatus::unknown(),
             promoting: None,
-            held_up: None,
-            fence_told: FenceTold::default(),
+            blocked_replay: None,
+            fence_reported: FenceReported::default(),
             last_tick: Instant::now(),
-            hurry_until: Instant::now(),
-            leave_at: None,
+            fast_poll_until: Instant::now(),
+            stop_at: None,
             restarting: None,
-            upkeep: maintenance::Upkeep::default(),
-            slots: slot_sync::Slots::default(),
+            maintenance: maintenance::Maintenance::default(),
+            slots: slot_sync::SlotSync::default(),
             lost_state: false,
-            life: run_id::new_boot_id(),
-            lives: BTreeMap::new(),
-            complaints: Complaints::default(),
+            boot_id: run_id::new_boot_id(),
+            clone_detectors: BTreeMap::new(),
+            log_throttle: LogThrottle::default(),
             monitor: impairment::Monitor::default(),
             repairs: dsn::Repairs::load(),
         }
@@ -187,33 +187,33 @@ impl Controller {
 
     /// The heartbeat interval.
     fn heartbeat(&self) -> Duration {
-        let known = self.part.as_ref().and_then(Part::state);
+        let known = self.local.as_ref().and_then(LocalMember::state);
         Duration::from_millis(known.map_or(200, |state| state.settings.heartbeat_interval.0))
     }
 
     /// Polls fast for a while, because an action that others wait for will take effect soon.
-    fn hurry(&mut self) {
-        self.hurry_until = Instant::now() + HURRYING;
+    fn poll_fast(&mut self) {
+        self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
     }
 
     /// How long to wait for an event.
-    fn patience(&self) -> Duration {
-        if Instant::now() < self.hurry_until {
-            return HURRIED;
+    fn poll_timeout(&self) -> Duration {
+        if Instant::now() < self.fast_poll_until {
+            return FAST_POLL_INTERVAL;
         }
-        let others = self.part.as_ref().is_some_and(Part::has_others);
-        let turn = if others || self.requests.is_waiting() {
+        let others = self.local.as_ref().is_some_and(LocalMember::has_others);
+        let interval = if others || self.requests.is_waiting() {
             self.heartbeat() / 3
         } else {
-            ALONE
+            IDLE_INTERVAL
         };
         let now = Instant::now();
         let next = self.peers.values().map(Peer::deadline).min();
-        next.map_or(turn, |next| turn.min(next.saturating_duration_since(now)))
+        next.map_or(interval, |next| interval.min(next.saturating_duration_since(now)))
             .max(Duration::from_millis(1))
     }
 
-    fn turn(&mut self) {
+    fn iterate(&mut self) {
         let order: Vec<NodeId> = self
             .peers
             .iter()
@@ -224,9 +224,9 @@ impl Controller {
             .iter()
             .filter_map(|node| self.peers.get(node)?.socket())
             .collect();
-        let woken = wait_event_set::wait(&sockets, self.patience());
+        let woken = wait_event_set::wait(&sockets, self.poll_timeout());
         if woken.postmaster_gone {
-            self.outlive_postmaster();
+            self.on_postmaster_death();
         }
         let ready: Vec<NodeId> = woken
             .sockets
@@ -236,50 +236,50 @@ impl Controller {
         let mut actions = Vec::new();
         self.step_peers(&ready, &mut actions);
         self.leave_if_dropped();
-        if self.part.is_none() {
-            self.join_or_found();
+        if self.local.is_none() {
+            self.load_or_bootstrap();
         }
-        self.take_mail(&mut actions);
+        self.handle_mailbox(&mut actions);
         self.tick(&mut actions);
-        self.decide(&mut actions);
+        self.step_rules(&mut actions);
         self.perform(actions);
-        self.pursue_requests();
-        self.leave();
-        self.speak();
-        self.look_after();
+        self.advance_requests();
+        self.stop_if_due();
+        self.send_pending();
+        self.maintain();
     }
 
     /// The postmaster is gone, and its backends may go on without it: they must not commit.
-    fn outlive_postmaster(&self) -> ! {
+    fn on_postmaster_death(&self) -> ! {
         if let Some(area) = shmem::area()
-            && self.part.as_ref().is_some_and(Part::has_others)
+            && self.local.as_ref().is_some_and(LocalMember::has_others)
         {
-            fence::close(&area.fence, Reason::PostmasterGone);
+            fence::close(&area.fence, ClosedReason::PostmasterGone);
         }
         bgworker::exit(1)
     }
 
     fn step_peers(&mut self, ready: &[NodeId], actions: &mut Vec<Action>) {
-        let mut came = Vec::new();
+        let mut received = Vec::new();
         for (node, peer) in &mut self.peers {
-            peer.step(&mut self.resolver, ready.contains(node), &mut came);
+            peer.step(&mut self.resolver, ready.contains(node), &mut received);
         }
-        for event in came {
+        for event in received {
             match event {
-                Event::Connected(_) => {}
-                Event::Answer(id, answer) => self.take_answer(id, &answer, actions),
-                Event::Down(id, health) => {
-                    if let Some(part) = &mut self.part {
-                        part.core.unreachable(id);
+                PeerEvent::Connected(_) => {}
+                PeerEvent::Response(id, answer) => self.handle_response(id, &answer, actions),
+                PeerEvent::Down(id, health) => {
+                    if let Some(local) = &mut self.local {
+                        local.core.unreachable(id);
                         let probe = match health {
-                            Health::Refused => Some(Probe::Refused),
-                            Health::Silent => Some(Probe::Silent),
-                            Health::Starting => Some(Probe::Starting),
-                            Health::Accepting | Health::Rejected | Health::Unknown => None,
+                            PeerHealth::Refused => Some(Probe::Refused),
+                            PeerHealth::Silent => Some(Probe::Silent),
+                            PeerHealth::Starting => Some(Probe::Starting),
+                            PeerHealth::Accepting | PeerHealth::Rejected | PeerHealth::Unknown => None,
                         };
                         if let Some(probe) = probe {
                             let input = Input::Probed { node: id.node, probe };
-                            actions.extend(part.rules.step(now(), input));
+                            actions.extend(local.rules.step(now(), input));
                         }
                     }
                 }
@@ -289,17 +289,17 @@ impl Controller {
 
     /// Leaves a group of one whose node was dropped. (Members of a larger group are removed through Raft.)
     fn leave_if_dropped(&mut self) {
-        let Some(part) = self
-            .part
+        let Some(local) = self
+            .local
             .as_ref()
-            .filter(|part| part.state().is_some() && !part.has_others())
+            .filter(|local| local.state().is_some() && !local.has_others())
         else {
             return;
         };
         let dropped = match identity::on_disk() {
             Ok(Some(identity)) => {
-                identity.node_name != part.membership.node_name
-                    || identity.node_id != i32::from(part.me.node.get())
+                identity.node_name != local.membership.node_name
+                    || identity.node_id != i32::from(local.me.node.get())
             }
             Ok(None) => true,
             Err(_) => false,
@@ -307,31 +307,31 @@ impl Controller {
         if !dropped {
             return;
         }
-        if let Err(error) = membership::forget() {
-            self.complain(error.to_string());
+        if let Err(error) = membership::remove_files() {
+            self.log_once(error.to_string());
             return;
         }
-        self.be_nobody();
+        self.end_membership();
     }
 
     /// Loads the membership from the state directory, or bootstraps a group of one.
-    fn join_or_found(&mut self) {
-        let joined = self.load_part().and_then(|part| match part {
-            Some(part) => Ok(Some(part)),
-            None => self.found_part(),
+    fn load_or_bootstrap(&mut self) {
+        let joined = self.load_local_member().and_then(|local| match local {
+            Some(local) => Ok(Some(local)),
+            None => self.bootstrap_if_primary(),
         });
         match joined {
-            Ok(Some(part)) => self.begin(part),
+            Ok(Some(local)) => self.activate(local),
             Ok(None) => {}
             Err(error) => {
-                self.complain(error);
-                self.upkeep.rest(TROUBLE);
+                self.log_once(error);
+                self.maintenance.back_off(RETRY_DELAY);
             }
         }
     }
 
-    fn load_part(&mut self) -> Result<Option<Part>, String> {
-        if self.upkeep.rests() {
+    fn load_local_member(&mut self) -> Result<Option<LocalMember>, String> {
+        if self.maintenance.is_backing_off() {
             return Ok(None);
         }
         let loaded = match membership::load() {
@@ -341,7 +341,7 @@ impl Controller {
         let Some(membership) = loaded else {
             return self.without_membership();
         };
-        if !membership.is_of(&server::system_identifier().to_string()) {
+        if !membership.belongs_to(&server::system_identifier().to_string()) {
             return Err(format!(
                 "the state directory belongs to member \"{}\" of another group, with system identifier {}",
                 membership.node_name, membership.system_identifier
@@ -364,12 +364,12 @@ impl Controller {
         if !membership.several && server::in_recovery() {
             return Ok(None);
         }
-        let core = match Core::start(me, membership.group) {
-            Err(error) if error.is_loss() => return self.lose_state(&error.to_string()),
+        let core = match RaftDriver::start(me, membership.group) {
+            Err(error) if error.is_state_loss() => return self.lose_state(&error.to_string()),
             started => started.map_err(|error| error.to_string())?,
         };
         // Bootstrap writes the log before the membership. An invited member that has received nothing is invited again.
-        if !core.has_begun() {
+        if !core.has_records() {
             return self.lose_state("the Raft log is missing");
         }
         if let Some(state) = core.state()
@@ -379,48 +379,48 @@ impl Controller {
             // A forced promotion was interrupted between its two files.
             let again = alone.id;
             membership::save(&membership.as_incarnation(again)).map_err(|error| error.to_string())?;
-            return self.load_part();
+            return self.load_local_member();
         }
         if let Some(state) = core.state()
-            && let Some(again) = self.lost_history(state, me)
+            && let Some(again) = self.bootstrap_after_restore(state, me)
         {
-            return self.refound(membership, again);
+            return self.bootstrap_group(membership, again);
         }
-        Ok(Some(self.part(membership, me, core)))
+        Ok(Some(self.new_local_member(membership, me, core)))
     }
 
-    fn part(&self, membership: Membership, me: MemberId, core: Core) -> Part {
+    fn new_local_member(&self, membership: Membership, me: MemberId, core: RaftDriver) -> LocalMember {
         // A witness is no node of its own database, and has no identity.
         let (group_name, node_uid) = identity::on_disk().ok().flatten().map_or_else(
             || (membership.group_name.clone(), membership.node_uid.clone()),
             |identity| (identity.group_name, identity.node_uid),
         );
-        Part {
+        LocalMember {
             membership,
             me,
             group_name,
             node_uid,
             core,
             rules: Rules::new(me.node, random::number(), now()),
-            told: None,
-            wants_back: false,
+            last_input: None,
+            wants_rejoin: false,
         }
     }
 
-    fn begin(&mut self, part: Part) {
-        self.complaints.clear();
-        self.observer.witness = part.is_witness();
+    fn activate(&mut self, local: LocalMember) {
+        self.log_throttle.clear();
+        self.observer.witness = local.is_witness();
         // The new rules number their orders from the start.
         self.observer.done = 0;
         self.promoting = None;
-        if part.state().and_then(GroupState::primary) != Some(part.me.node) {
+        if local.state().and_then(GroupState::primary) != Some(local.me.node) {
             // An earlier controller may have requested a promotion, and another node may have been chosen since.
             restart::withdraw_promotion();
         }
-        let left_behind = part.membership.left_behind.clone();
-        self.part = Some(part);
-        if let Some(why) = left_behind {
-            self.be_left_behind(&why);
+        let stale_generation = local.membership.left_behind.clone();
+        self.local = Some(local);
+        if let Some(why) = stale_generation {
+            self.mark_stale_generation(&why);
         }
         self.observer.files_changed();
         self.members_changed();
@@ -428,9 +428,9 @@ impl Controller {
 
     /// Keeps one peer connection for each other member in the group's state.
     fn members_changed(&mut self) {
-        let Some(part) = &self.part else { return };
-        let Some(state) = part.state() else { return };
-        let me = part.me.node;
+        let Some(local) = &self.local else { return };
+        let Some(state) = local.state() else { return };
+        let me = local.me.node;
         let wanted: BTreeMap<NodeId, (MemberId, String)> = state
             .members
             .values()
@@ -445,69 +445,73 @@ impl Controller {
         for (node, (id, dsn)) in wanted {
             self.peers.entry(node).or_insert_with(|| Peer::new(id, &dsn));
         }
-        self.heard.retain(|node, _| state.members.contains_key(node));
+        self.peer_status
+            .retain(|node, _| state.members.contains_key(node));
         self.outbox.retain(|node, _| state.members.contains_key(node));
-        self.lives.retain(|id, _| state.members.contains_key(&id.node));
+        self.clone_detectors
+            .retain(|id, _| state.members.contains_key(&id.node));
     }
 
     /// Advances Raft's logical clock.
     fn tick(&mut self, actions: &mut Vec<Action>) {
         let pause = self.heartbeat();
-        if let Some(part) = &mut self.part
+        if let Some(local) = &mut self.local
             && self.last_tick.elapsed() >= pause
         {
             self.last_tick = Instant::now();
-            if let Err(error) = part.core.tick() {
-                self.broken(&error);
+            if let Err(error) = local.core.tick() {
+                self.handle_raft_error(&error);
             }
         }
-        self.take_decisions(actions);
+        self.process_applied(actions);
     }
 
     /// Handles a Raft error. After a storage error the process exits, and its successor starts from the log file.
-    fn broken(&mut self, error: &raft::Error) {
+    fn handle_raft_error(&mut self, error: &raft::RaftError) {
         match error {
-            error if error.is_loss() => {
+            error if error.is_state_loss() => {
                 if let Err(why) = self.lose_state(&error.to_string()) {
                     log!("pg_ha controller: exiting after an error: {why}");
                     bgworker::exit(1)
                 }
             }
-            raft::Error::Disk(_) | raft::Error::Record(_) => {
+            raft::RaftError::Disk(_) | raft::RaftError::Record(_) => {
                 log!("pg_ha controller: exiting after an error: {error}");
                 bgworker::exit(1)
             }
             // The proposal came too late, or there is no leader.
-            raft::Error::Fault(pg_ha_consensus::Fault::NoLeader | pg_ha_consensus::Fault::Refused(_)) => {}
-            raft::Error::Fault(fault) => {
+            raft::RaftError::Fault(
+                pg_ha_consensus::ConsensusError::NoLeader | pg_ha_consensus::ConsensusError::Rejected(_),
+            ) => {}
+            raft::RaftError::Fault(fault) => {
                 let fault = fault.to_string();
-                self.complain(fault);
+                self.log_once(fault);
             }
         }
     }
 
     /// Processes the entries that Raft has applied.
-    fn take_decisions(&mut self, actions: &mut Vec<Action>) {
-        let Some(part) = &mut self.part else { return };
-        let applied = part.core.take_applied();
+    fn process_applied(&mut self, actions: &mut Vec<Action>) {
+        let Some(local) = &mut self.local else { return };
+        let applied = local.core.take_applied();
         if !applied.is_empty() {
             for decided in &applied {
-                record(decided);
+                record_event(decided);
             }
-            self.hurry_until = Instant::now() + HURRYING;
+            self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
             // A removed member sees a group without itself.
-            let several = part.core.state().and_then(|state| {
+            let several = local.core.state().and_then(|state| {
                 // A forced promotion must also complete after a restart.
                 let several = state.members.len() > 1 || state.confirmed().is_none();
-                (several || state.members.contains_key(&part.me.node)).then_some(several)
+                (several || state.members.contains_key(&local.me.node)).then_some(several)
             });
             if let Some(several) = several
-                && several != part.membership.several
+                && several != local.membership.several
             {
                 // Whether the server starts fenced from now on.
-                part.membership.several = several;
+                local.membership.several = several;
                 let released = if several { Ok(()) } else { settings::release() };
-                if let Err(error) = released.and_then(|()| membership::save(&part.membership)) {
+                if let Err(error) = released.and_then(|()| membership::save(&local.membership)) {
                     log!("pg_ha controller: exiting after an error: {error}");
                     bgworker::exit(1)
                 }
@@ -515,57 +519,58 @@ impl Controller {
             self.members_changed();
             // Create slots before the request for a new member is answered: its base backup may begin at once, and the
             // checkpoint of a later backup must not remove WAL that it needs.
-            self.tend_slots();
+            self.maintain_slots();
         }
-        let Some(part) = &mut self.part else { return };
-        let leading = part.core.consensus().is_leader();
-        let news = (part.core.consensus().applied(), leading);
-        if part.told != Some(news)
-            && let Some(state) = part.core.state().cloned()
+        let Some(local) = &mut self.local else { return };
+        let leading = local.core.consensus().is_leader();
+        let current = (local.core.consensus().applied(), leading);
+        if local.last_input != Some(current)
+            && let Some(state) = local.core.state().cloned()
         {
-            part.told = Some(news);
+            local.last_input = Some(current);
             let input = Input::Group {
                 state: Box::new(state),
                 leading,
             };
-            actions.extend(part.rules.step(now(), input));
+            actions.extend(local.rules.step(now(), input));
         }
     }
 
     /// Observes the local server and steps the rules.
-    fn decide(&mut self, actions: &mut Vec<Action>) {
+    fn step_rules(&mut self, actions: &mut Vec<Action>) {
         self.finish_promotion();
-        self.cancel_reads_in_the_way();
+        self.cancel_blocking_queries();
         self.verify_streams();
         let impairments = self.check_impairments();
-        let Some(part) = &mut self.part else {
-            self.status = self.observer.look(None, &mut self.names);
+        let Some(local) = &mut self.local else {
+            self.status = self.observer.observe(None, &mut self.standby_names);
             return;
         };
-        let known = part.core.state().map(|state| (state, part.me));
-        self.status = self.observer.look(known, &mut self.names);
-        self.status.copies = self.slots.has_all();
+        let known = local.core.state().map(|state| (state, local.me));
+        self.status = self.observer.observe(known, &mut self.standby_names);
+        self.status.has_slot_copies = self.slots.has_all();
         let mut inputs = vec![
             Input::Wall(PgTimestamp(crate::pg::now())),
             Input::Server(Box::new(self.status.clone())),
             Input::Impaired(impairments),
         ];
-        if part.core.consensus().is_leader()
-            && let Some(state) = part.core.state()
+        if local.core.consensus().is_leader()
+            && let Some(state) = local.core.state()
         {
             inputs.extend(
                 state
                     .members
                     .values()
                     .filter(|member| {
-                        member.standing == Standing::Learner && part.core.consensus().has_caught_up(member.id)
+                        member.raft_role == RaftRole::Learner
+                            && local.core.consensus().has_caught_up(member.id)
                     })
                     .map(|member| Input::LearnerCaughtUp(member.id.node)),
             );
         }
         inputs.push(Input::Tick);
         for input in inputs {
-            actions.extend(part.rules.step(now(), input));
+            actions.extend(local.rules.step(now(), input));
         }
     }
 
@@ -581,10 +586,10 @@ fn now() -> Millis {
 }
 
 /// Records the applied commands that matter to operators in `ha.events`.
-fn record(decided: &Applied) {
+fn record_event(decided: &Applied) {
     let Applied::Command {
         command,
-        refused: None,
+        rejected: None,
         ..
     } = decided
     else {
@@ -618,7 +623,7 @@ fn record(decided: &Applied) {
             "member_renewed",
             format!("node {} has lost its state and rejoins as a learner", id.node),
         ),
-        Command::SettleSync { rule, .. } => (
+        Command::FinishSync { rule, .. } => (
             "sync_changed",
             format!(
                 "commits wait for {} of {}",
@@ -638,7 +643,7 @@ fn record(decided: &Applied) {
             "switchover_scheduled",
             "the scheduled switchover was canceled".to_owned(),
         ),
-        Command::BeginHandover { target, .. } => (
+        Command::BeginSwitchover { target, .. } => (
             "switchover",
             format!(
                 "starting switchover {}",
@@ -648,7 +653,7 @@ fn record(decided: &Applied) {
                 )
             ),
         ),
-        Command::CancelHandover { .. } => ("switchover", "the switchover was canceled".to_owned()),
+        Command::CancelSwitchover { .. } => ("switchover", "the switchover was canceled".to_owned()),
         Command::SetPaused(paused) => (
             "paused",
             format!("automatic failover is {}", if *paused { "off" } else { "on" }),

@@ -32,7 +32,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use crate::pg::compat;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement};
-use crate::shmem::fence::{self, Reason};
+use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, streams};
 
 /// This process is exempt from the fence.
@@ -81,21 +81,21 @@ fn is_exempt() -> bool {
 }
 
 /// Why commits are rejected now, if they are. A member whose postmaster has exited rejects them too.
-fn why_closed() -> Option<Reason> {
+fn why_closed() -> Option<ClosedReason> {
     let fence = &shmem::area()?.fence;
     if fence.writable_until.load(Acquire) == 0 {
         return None;
     }
     fence::closed(fence)
-        .or_else(|| (!crate::pg::server::postmaster_is_alive()).then_some(Reason::PostmasterGone))
+        .or_else(|| (!crate::pg::server::postmaster_is_alive()).then_some(ClosedReason::PostmasterGone))
 }
 
 /// The error for a commit on a fenced server.
-fn refusal(reason: Reason) -> Report {
-    refusal_to("commit", reason)
+fn commit_error(reason: ClosedReason) -> Report {
+    fenced_error("commit", reason)
 }
 
-fn refusal_to(act: &str, reason: Reason) -> Report {
+fn fenced_error(act: &str, reason: ClosedReason) -> Report {
     let (name, primary) = shmem::area().map_or_else(Default::default, |area| {
         area.group.read(|group| {
             (
@@ -110,7 +110,7 @@ fn refusal_to(act: &str, reason: Reason) -> Report {
         format!("cannot {act}: node \"{name}\" is fenced")
     };
     Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
-        .detail(reason.sentence())
+        .detail(reason.detail())
         .hint(match primary {
             Some(primary) => format!("The primary is {primary}."),
             None => "The primary is not known yet. Try again, and connect with several hosts and \
@@ -125,7 +125,7 @@ pub(crate) fn require_open_to_read() {
         return;
     }
     if let Some(reason) = why_closed() {
-        refusal_to("read", reason).raise();
+        fenced_error("read", reason).raise();
     }
 }
 
@@ -135,7 +135,7 @@ pub(crate) fn require_open() {
         return;
     }
     if let Some(reason) = why_closed() {
-        refusal(reason).raise();
+        commit_error(reason).raise();
     }
 }
 
@@ -167,7 +167,7 @@ fn begin_commit() {
         return;
     }
     if let Some(reason) = why_closed() {
-        refusal(reason).raise();
+        commit_error(reason).raise();
     }
     if area.fence.commits_wait.load(Acquire) != 0 && !REPORTS.load(Relaxed) {
         defer_cancels();
@@ -299,7 +299,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         .node::<pg_sys::CopyStmt>()
         .is_some_and(|copy| !copy.is_from && !copy.relation.is_null())
     {
-        reads::refuse_reads();
+        reads::reject_reads();
     }
     let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
     matches!(kind, TRANS_STMT_COMMIT_PREPARED | TRANS_STMT_ROLLBACK_PREPARED).then(|| {
@@ -309,7 +309,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 }
 
 /// Whether the server should appear read-only to sessions.
-fn looks_read_only() -> bool {
+fn appears_read_only() -> bool {
     !is_exempt() && why_closed().is_some()
 }
 
@@ -319,10 +319,10 @@ fn on_or_off(on: bool) -> *const c_char {
 
 unsafe extern "C-unwind" fn show_transaction_read_only() -> *const c_char {
     // SAFETY: a plain global of this process.
-    on_or_off(unsafe { pg_sys::XactReadOnly } || looks_read_only())
+    on_or_off(unsafe { pg_sys::XactReadOnly } || appears_read_only())
 }
 
 unsafe extern "C-unwind" fn show_default_transaction_read_only() -> *const c_char {
     // SAFETY: a plain global of this process.
-    on_or_off(unsafe { pg_sys::DefaultXactReadOnly } || looks_read_only())
+    on_or_off(unsafe { pg_sys::DefaultXactReadOnly } || appears_read_only())
 }

@@ -15,7 +15,7 @@ use super::rejoin::REWIND_SLOT;
 use super::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir::{Error, directory, ensure_directory, private_file, remove, sync_directory};
 use crate::pg::server;
-use crate::shmem::fence::{self, Reason};
+use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::layout;
 
 /// The version of the file's content.
@@ -74,7 +74,7 @@ impl Membership {
     }
 
     /// Whether this membership belongs to the server with this system identifier.
-    pub(crate) fn is_of(&self, system_identifier: &str) -> bool {
+    pub(crate) fn belongs_to(&self, system_identifier: &str) -> bool {
         self.witness.as_deref().unwrap_or(&self.system_identifier) == system_identifier
     }
 
@@ -118,17 +118,17 @@ pub(crate) fn save(membership: &Membership) -> Result<(), Error> {
 pub(crate) fn fence_at_start(fence: &layout::Fence) {
     match load() {
         Ok(Some(membership)) if membership.several && membership.witness.is_none() => {
-            fence::close(fence, Reason::Starting);
+            fence::close(fence, ClosedReason::Starting);
         }
-        Ok(None) if is_left_alone() => fence::close(fence, Reason::NotAMember),
+        Ok(None) if is_orphaned_primary() => fence::close(fence, ClosedReason::NotAMember),
         Ok(_) => {}
-        Err(_) => fence::close(fence, Reason::NotAMember),
+        Err(_) => fence::close(fence, ClosedReason::NotAMember),
     }
 }
 
 /// Whether a server without a membership is the former primary of a larger group. At postmaster start such a server has
 /// become a standby by now; during a crash restart it has not.
-fn is_left_alone() -> bool {
+fn is_orphaned_primary() -> bool {
     let data = server::data_directory();
     data.join("pg_replslot").join(REWIND_SLOT).exists() && !data.join("standby.signal").exists()
 }
@@ -138,7 +138,7 @@ fn uids_path() -> PathBuf {
 }
 
 /// Stores a member's catalog uid, which every invitation to that member must contain.
-pub(crate) fn remember_uid(node_id: u32, uid: &str) -> Result<(), Error> {
+pub(crate) fn store_uid(node_id: u32, uid: &str) -> Result<(), Error> {
     ensure_directory()?;
     let mut known: BTreeMap<u32, String> = read_json(&uids_path())?.unwrap_or_default();
     if known.insert(node_id, uid.to_owned()).as_deref() == Some(uid) {
@@ -154,7 +154,7 @@ pub(crate) fn uid_of(node: NodeId) -> Option<String> {
 }
 
 /// Removes the membership and the Raft log.
-pub(crate) fn forget() -> Result<(), Error> {
+pub(crate) fn remove_files() -> Result<(), Error> {
     remove(&member_path())?;
     remove(&log_path())
 }

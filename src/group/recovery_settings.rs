@@ -162,6 +162,6 @@ unsafe extern "C-unwind" fn restart_after_failed_recovery(code: i32, _argument: 
             "pg_ha: restarting the server with the settings that recovery requires",
         )
         .log();
-        restart::become_new_server();
+        restart::exec_postmaster();
     }
 }

@@ -29,19 +29,19 @@ use super::{membership, restart, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{identity, state_dir};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 use crate::pg::wal::{self, files};
-use journal::{Incomplete, Rejoin, Step};
-use restart::HeldRequests;
+use journal::{Incomplete, Rejoin, RejoinStep};
+use restart::BlockedShutdownSignals;
 use staging::{CLONE, REWIND};
-use subprocess::is_out_of_reach;
+use subprocess::is_transient;
 
 /// The most failed attempts to re-clone a partially rewound server from reachable members, before startup fails.
 const MAX_ATTEMPTS: u32 = 20;
 /// The most attempts to reach the source while nothing has been changed. The other members may need this server's vote
 /// to choose another primary.
-const MAX_CALLS: u32 = 4;
+const MAX_CONNECT_ATTEMPTS: u32 = 4;
 /// The message that programs print for a full disk.
 const NO_SPACE: &str = "No space left on device";
 /// Between two attempts.
@@ -53,37 +53,39 @@ pub(crate) const REWIND_SLOT: &str = "ha_rewind";
 
 /// Performs the rejoin in the journal, in a starting postmaster. After a completed rejoin this does not return: the
 /// process executes a new postmaster, because files that it has read were replaced.
-pub(crate) fn run_pending() -> Answer<()> {
+pub(crate) fn run_pending() -> SqlResult<()> {
     if journal::rejoin()?.is_none() {
         return reject_orphaned_rewind();
     }
-    let _until_done = HeldRequests::hold();
+    let _until_done = BlockedShutdownSignals::hold();
     let _listening = startup_status::Listening::start();
     loop {
         let Some(mut rejoin) = journal::rejoin()? else {
             return Ok(());
         };
         match rejoin.step {
-            Step::Planned => {
+            RejoinStep::Planned => {
                 if !prepare(&mut rejoin)? {
                     return Ok(());
                 }
             }
-            Step::Rewinding if rejoin.clone || rewind::has_begun() => replace_half_rewound(&mut rejoin)?,
-            Step::Rewinding => rewind(&mut rejoin)?,
-            Step::Removing => {
-                basebackup::remove_old().map_err(refused("empty", &server::data_directory()))?;
-                advance(&mut rejoin, Step::Moving)?;
+            RejoinStep::Rewinding if rejoin.clone || rewind::has_begun() => {
+                replace_half_rewound(&mut rejoin)?
             }
-            Step::Moving => {
+            RejoinStep::Rewinding => rewind(&mut rejoin)?,
+            RejoinStep::Removing => {
+                basebackup::remove_old().map_err(io_error("empty", &server::data_directory()))?;
+                advance(&mut rejoin, RejoinStep::Moving)?;
+            }
+            RejoinStep::Moving => {
                 CLONE
                     .install()
-                    .map_err(refused("move the base backup into", &server::data_directory()))?;
-                advance(&mut rejoin, Step::Rewound)?;
+                    .map_err(io_error("move the base backup into", &server::data_directory()))?;
+                advance(&mut rejoin, RejoinStep::Rewound)?;
             }
-            Step::Rewound => {
+            RejoinStep::Rewound => {
                 finish(&rejoin)?;
-                restart::become_new_server();
+                restart::exec_postmaster();
                 return Err(Report::new(
                     Code::ERRCODE_SYSTEM_ERROR,
                     "pg_ha: could not restart the server after its rejoin",
@@ -96,7 +98,7 @@ pub(crate) fn run_pending() -> Answer<()> {
 }
 
 /// Without the journal there is no way to know whether the data in the staging directory is usable.
-fn reject_orphaned_rewind() -> Answer<()> {
+fn reject_orphaned_rewind() -> SqlResult<()> {
     if !REWIND.path().exists() {
         return Ok(());
     }
@@ -112,14 +114,14 @@ fn reject_orphaned_rewind() -> Answer<()> {
 }
 
 /// Moves the data out of the staging directory of a rewind that is finished, or has not changed anything.
-fn leave_staging() -> Answer<()> {
+fn leave_staging() -> SqlResult<()> {
     REWIND
         .install()
-        .map_err(refused("move files out of", &REWIND.path()))
+        .map_err(io_error("move files out of", &REWIND.path()))
 }
 
 /// Checks whether the rewind can work, without changing any data. False: it cannot, and the server starts as it is.
-fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
+fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
     if rejoin.attempts == 0 {
         log(&format!(
             "pg_ha: rewinding this server to follow \"{}\"",
@@ -127,7 +129,7 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
         ));
     }
     leave_staging()?;
-    pgdata::remove(&journal::kept_files()).map_err(refused("remove", &journal::kept_files()))?;
+    pgdata::remove(&journal::kept_files()).map_err(io_error("remove", &journal::kept_files()))?;
     if let Some(location) = obstacles::misplaced_tablespace() {
         let reason = format!(
             "Tablespace location \"{}\" is inside one of PostgreSQL's own directories.",
@@ -136,20 +138,20 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
         return give_up(rejoin, "a rejoin", &reason);
     }
     if rejoin.clone {
-        return copy_anew(rejoin);
+        return reclone(rejoin);
     }
-    match rewind::try_out(rejoin) {
+    match rewind::dry_run(rejoin) {
         Ok(output) if output.contains("no rewind required") => {
-            advance(rejoin, Step::Rewound)?;
+            advance(rejoin, RejoinStep::Rewound)?;
             Ok(true)
         }
         Ok(output) => {
             rejoin.attempts = 0;
-            diverged_wal::keep(fork(&output));
-            advance(rejoin, Step::Rewinding)?;
+            diverged_wal::save(fork(&output));
+            advance(rejoin, RejoinStep::Rewinding)?;
             Ok(true)
         }
-        Err(output) if is_out_of_reach(&output) => give_up(rejoin, "a rewind", &output),
+        Err(output) if is_transient(&output) => give_up(rejoin, "a rewind", &output),
         Err(output) => {
             // For example, WAL that pg_rewind needs was removed. Only a re-clone remains.
             Report::new(
@@ -162,26 +164,26 @@ fn prepare(rejoin: &mut Rejoin) -> Answer<bool> {
             .detail(output)
             .log();
             rejoin.clone = true;
-            advance(rejoin, Step::Planned)?;
+            advance(rejoin, RejoinStep::Planned)?;
             Ok(true)
         }
     }
 }
 
 /// Takes a new base backup. The old data are not touched until it is complete.
-fn copy_anew(rejoin: &mut Rejoin) -> Answer<bool> {
+fn reclone(rejoin: &mut Rejoin) -> SqlResult<bool> {
     match basebackup::take_backup(&rejoin.source_dsn) {
         Ok(output) => {
-            diverged_wal::keep(diverged_wal::fork_from(&CLONE.path()));
-            made_anew(&rejoin.source_name, &output);
-            advance(rejoin, Step::Removing)?;
+            diverged_wal::save(diverged_wal::fork_from(&CLONE.path()));
+            report_reclone(&rejoin.source_name, &output);
+            advance(rejoin, RejoinStep::Removing)?;
             Ok(true)
         }
         Err(output) => give_up(rejoin, "a base backup", &output),
     }
 }
 
-fn made_anew(source: &str, output: &str) {
+fn report_reclone(source: &str, output: &str) {
     events::record(
         "rejoin",
         Severity::Info,
@@ -190,28 +192,28 @@ fn made_anew(source: &str, output: &str) {
     );
 }
 
-fn advance(rejoin: &mut Rejoin, step: Step) -> Answer<()> {
+fn advance(rejoin: &mut Rejoin, step: RejoinStep) -> SqlResult<()> {
     rejoin.step = step;
-    Ok(journal::note_rejoin(rejoin)?)
+    Ok(journal::save_rejoin(rejoin)?)
 }
 
 /// Handles a failure before anything was changed. An unreachable source is retried a few times. Then the server starts
 /// as it is, and its controller plans again from the group's current state.
-fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
+fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> SqlResult<bool> {
     leave_staging()?;
     rejoin.attempts += 1;
-    let out_of_reach = is_out_of_reach(output);
-    if out_of_reach && rejoin.attempts < MAX_CALLS && !server::asked_to_end() {
-        advance(rejoin, Step::Planned)?;
+    let out_of_reach = is_transient(output);
+    if out_of_reach && rejoin.attempts < MAX_CONNECT_ATTEMPTS && !server::shutdown_signal_pending() {
+        advance(rejoin, RejoinStep::Planned)?;
         startup_status::pause(PAUSE);
         return Ok(true);
     }
-    journal::forget_rejoin()?;
+    journal::remove_rejoin()?;
     if !out_of_reach {
         // The next attempt escalates to a re-clone. An unreachable source is no reason for that.
         journal::count_failure()?;
     }
-    forget_foreign_timelines()?;
+    remove_foreign_timelines()?;
     Report::new(
         Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!(
@@ -230,10 +232,10 @@ fn give_up(rejoin: &mut Rejoin, what: &str, output: &str) -> Answer<bool> {
     Ok(false)
 }
 
-fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
-    match rewind::carry_out(rejoin) {
+fn rewind(rejoin: &mut Rejoin) -> SqlResult<()> {
+    match rewind::perform(rejoin) {
         Ok(output) => {
-            advance(rejoin, Step::Rewound)?;
+            advance(rejoin, RejoinStep::Rewound)?;
             events::record(
                 "rejoin",
                 Severity::Info,
@@ -253,8 +255,8 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
             .log();
             if !rewind::has_begun() {
                 // Nothing was changed, so plan again.
-                rejoin.clone = !is_out_of_reach(&output);
-                advance(rejoin, Step::Planned)?;
+                rejoin.clone = !is_transient(&output);
+                advance(rejoin, RejoinStep::Planned)?;
                 startup_status::pause(PAUSE);
             }
         }
@@ -264,13 +266,15 @@ fn rewind(rejoin: &mut Rejoin) -> Answer<()> {
 
 /// Re-clones the server from any data member after an interrupted rewind, which cannot be repeated. The old data are
 /// unusable, so the server cannot start before this succeeds.
-fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
+fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
     if !rejoin.clone {
-        pgdata::restore_kept_files()
-            .map_err(refused("restore the configuration in", &server::data_directory()))?;
+        pgdata::restore_kept_files().map_err(io_error(
+            "restore the configuration in",
+            &server::data_directory(),
+        ))?;
         rejoin.clone = true;
         rejoin.attempts = 0;
-        advance(rejoin, Step::Rewinding)?;
+        advance(rejoin, RejoinStep::Rewinding)?;
         let message = format!(
             "rewinding this server to follow \"{}\" was interrupted; taking a new base backup",
             rejoin.source_name
@@ -286,16 +290,16 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
         let mut copied = basebackup::take_backup(dsn);
         if copied.as_ref().is_err_and(|output| output.contains(NO_SPACE)) {
             log("pg_ha: not enough space for a new base backup; removing the unusable data first");
-            basebackup::make_room().map_err(refused("empty", &server::data_directory()))?;
+            basebackup::free_space().map_err(io_error("empty", &server::data_directory()))?;
             copied = basebackup::take_backup(dsn);
         }
         match copied {
             Ok(output) => {
-                made_anew(name, &output);
-                return advance(rejoin, Step::Removing);
+                report_reclone(name, &output);
+                return advance(rejoin, RejoinStep::Removing);
             }
             Err(output) => {
-                out_of_reach &= is_out_of_reach(&output);
+                out_of_reach &= is_transient(&output);
                 failures.push(format!("{name}: {output}"));
             }
         }
@@ -310,8 +314,8 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
     ));
     // Attempts on unreachable members do not count.
     rejoin.attempts += u32::from(!out_of_reach);
-    advance(rejoin, Step::Rewinding)?;
-    if rejoin.attempts >= MAX_ATTEMPTS || server::asked_to_end() {
+    advance(rejoin, RejoinStep::Rewinding)?;
+    if rejoin.attempts >= MAX_ATTEMPTS || server::shutdown_signal_pending() {
         return Err(failed.hint(
             "Start the server again to retry, or replace the data directory with a new base backup and remove the \
              file \"rejoin\" from the state directory.",
@@ -326,7 +330,7 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> Answer<()> {
 
 /// Removes the history files of timelines after this server's own. A standby does not start if it finds a history that
 /// it cannot follow. The files are fetched again when it can.
-pub(crate) fn forget_foreign_timelines() -> Answer<()> {
+pub(crate) fn remove_foreign_timelines() -> SqlResult<()> {
     let Some(own) = wal::own_timeline() else {
         return Ok(());
     };
@@ -344,35 +348,35 @@ pub(crate) fn forget_foreign_timelines() -> Answer<()> {
         }
         fs::File::open(&directory)?.sync_all()
     };
-    remove().map_err(refused("remove timeline history files from", &directory))
+    remove().map_err(io_error("remove timeline history files from", &directory))
 }
 
 /// Removes the history files of timelines that were only reserved, by an interrupted promotion. A standby targets the
 /// newest timeline with a history file, and would look for a checkpoint there forever.
-pub(crate) fn forget_unused_timelines() -> Answer<()> {
+pub(crate) fn remove_unused_timelines() -> SqlResult<()> {
     if !server::data_directory().join("standby.signal").exists() {
         return Ok(());
     }
-    wal::forget_reserved_timelines().map_err(refused(
+    wal::remove_reserved_timelines().map_err(io_error(
         "remove timeline history files from",
         &server::data_directory().join("pg_wal"),
     ))
 }
 
 /// Completes the rejoin once the data are on the source's history.
-fn finish(rejoin: &Rejoin) -> Answer<()> {
+fn finish(rejoin: &Rejoin) -> SqlResult<()> {
     let data = server::data_directory();
     leave_staging()?;
-    pgdata::restore_kept_files().map_err(refused("restore the configuration files in", &data))?;
+    pgdata::restore_kept_files().map_err(io_error("restore the configuration files in", &data))?;
     settings::follow(&rejoin.settings)?;
     make_standby()?;
     if rejoin.clone {
         // The backup may come from any reachable member, which may have less WAL than this member had.
-        journal::note_incomplete(Incomplete::Behind)?;
+        journal::mark_incomplete(Incomplete::Behind)?;
     }
-    journal::forget_reached()?;
-    journal::forget_failures()?;
-    journal::forget_rejoin()?;
+    journal::remove_position()?;
+    journal::reset_failures()?;
+    journal::remove_rejoin()?;
     Ok(())
 }
 
@@ -383,7 +387,7 @@ fn finish(rejoin: &Rejoin) -> Answer<()> {
 /// - a member of a larger group that has lost its state directory;
 /// - a member with stale data, restored from a backup or a disk snapshot. Its reported position does not count until it
 ///   has caught up, whether it was a primary or a standby.
-pub(crate) fn adopt_new_copy() -> Answer<()> {
+pub(crate) fn adopt_new_copy() -> SqlResult<()> {
     let data = server::data_directory();
     let is_standby = data.join("standby.signal").exists();
     let recovers = data.join("recovery.signal").exists();
@@ -396,26 +400,26 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
     // The data of another cluster, for example after pg_upgrade, are left to the administrator.
     let of_several = |member: &membership::Membership| {
         let own = wal::system_identifier().map(|number| number.to_string());
-        member.several && member.witness.is_none() && own.is_some_and(|own| member.is_of(&own))
+        member.several && member.witness.is_none() && own.is_some_and(|own| member.belongs_to(&own))
     };
     let what = match member {
         Some(member) if is_standby => {
-            if of_several(&member) && is_older()? {
+            if of_several(&member) && has_stale_data()? {
                 log("pg_ha: the data directory of this member was reverted to an earlier state");
-                count_out()?;
+                mark_incomplete()?;
             }
             return Ok(());
         }
         None if is_standby => return Ok(()),
         Some(member) if (is_copy || recovers) && of_several(&member) => {
             if recovers {
-                refuse_target()?;
+                reject_recovery_target()?;
             }
-            count_out()?;
+            mark_incomplete()?;
             "the data of this member were restored from a backup"
         }
-        Some(member) if of_several(&member) && is_older()? => {
-            count_out()?;
+        Some(member) if of_several(&member) && has_stale_data()? => {
+            mark_incomplete()?;
             "the data directory of this member was reverted to an earlier state"
         }
         Some(_) => return Ok(()),
@@ -435,9 +439,9 @@ pub(crate) fn adopt_new_copy() -> Answer<()> {
 }
 
 /// Marks this member as incomplete until it has all WAL again that it may have acknowledged.
-fn count_out() -> Answer<()> {
+fn mark_incomplete() -> SqlResult<()> {
     if journal::incomplete().is_none() {
-        journal::note_incomplete(Incomplete::Behind)?;
+        journal::mark_incomplete(Incomplete::Behind)?;
     }
     Ok(())
 }
@@ -460,7 +464,7 @@ fn set_targets() -> Vec<&'static str> {
 }
 
 /// Rejects point-in-time recovery of a member: the group would replace the data that the user wants.
-fn refuse_target() -> Answer<()> {
+fn reject_recovery_target() -> SqlResult<()> {
     let targets = set_targets();
     if targets.is_empty() {
         return Ok(());
@@ -483,7 +487,7 @@ fn refuse_target() -> Answer<()> {
 /// Overrides the recovery targets of a member. They often remain from an earlier point-in-time recovery, also in copies
 /// of the data. A primary ignores them, but a standby would stop at the target and lose later commits when it is
 /// promoted, or stay on its timeline when another member is promoted.
-pub(crate) fn replay_everything() -> Answer<()> {
+pub(crate) fn override_recovery_targets() -> SqlResult<()> {
     let data = server::data_directory();
     if !data.join("standby.signal").exists() {
         return Ok(());
@@ -514,14 +518,14 @@ pub(crate) fn replay_everything() -> Answer<()> {
 }
 
 /// Whether the data are stale: they lack a checkpoint that they had, or WAL after it.
-fn is_older() -> Answer<bool> {
-    let (Some(noted), Some(found)) = (journal::reached()?, wal::checkpoint()) else {
+fn has_stale_data() -> SqlResult<bool> {
+    let (Some(recorded), Some(found)) = (journal::reached()?, wal::checkpoint()) else {
         return Ok(false);
     };
-    if (found.timeline.0, found.record.0) < (noted.timeline, noted.lsn) {
+    if (found.timeline.0, found.record.0) < (recorded.timeline, recorded.lsn) {
         return Ok(true);
     }
-    let Some(written) = noted.written else {
+    let Some(written) = recorded.written else {
         return Ok(false);
     };
     // WAL before the redo position may have been removed, and a promotion discards an incomplete record.
@@ -533,28 +537,28 @@ fn is_older() -> Answer<bool> {
 }
 
 /// The server starts as a standby from now on.
-pub(crate) fn make_standby() -> Answer<()> {
+pub(crate) fn make_standby() -> SqlResult<()> {
     let data = server::data_directory();
     pgdata::write_durably(&data.join("standby.signal"), b"")
-        .map_err(refused("create standby.signal in", &data))?;
+        .map_err(io_error("create standby.signal in", &data))?;
     // If both files exist, a promotion removes only one, and the next start would be another recovery.
     pgdata::remove_durably(&data.join("recovery.signal"))
-        .map_err(refused("remove recovery.signal from", &data))
+        .map_err(io_error("remove recovery.signal from", &data))
 }
 
 /// Changes `postgresql.auto.conf`, as ALTER SYSTEM would; the server reads it at its next start or reload.
-pub(crate) fn change_settings(settings: &[(&str, Option<&str>)]) -> Answer<()> {
+pub(crate) fn change_settings(settings: &[(&str, Option<&str>)]) -> SqlResult<()> {
     let path = server::data_directory().join("postgresql.auto.conf");
     let text = match crate::pg::encoding::read_file(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        Err(error) => return Err(refused("read", &path)(error)),
+        Err(error) => return Err(io_error("read", &path)(error)),
     };
     let changed = auto_conf::change(&text, settings);
     if changed == text {
         return Ok(());
     }
-    pgdata::write_durably(&path, &pg_ha_model::raw_text::encode(&changed)).map_err(refused("write", &path))
+    pgdata::write_durably(&path, &pg_ha_model::raw_text::encode(&changed)).map_err(io_error("write", &path))
 }
 
 /// `text` without the secrets of a connection string.
@@ -568,7 +572,7 @@ pub(crate) fn redacted(text: &str, dsn: &str) -> String {
         })
 }
 
-fn refused(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Report {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Report {
     move |error| {
         Report::new(
             Code::ERRCODE_IO_ERROR,

@@ -85,17 +85,17 @@ unsafe extern "C-unwind" fn on_postmaster_exit(_code: i32, _argument: pg_sys::Da
     // SAFETY: plain globals of this process.
     let (this, postmaster) = unsafe { (pg_sys::MyProcPid, pg_sys::PostmasterPid) };
     if this == postmaster && journal::take_restart(this, server::started_at()) {
-        become_new_server();
+        exec_postmaster();
     }
 }
 
 /// Blocks shutdown signals until it is dropped. They stay visible as pending, and reach the new postmaster after an
 /// `execv`. From PostgreSQL 16 on, the old postmaster would otherwise consume them while it loads libraries.
-pub(crate) struct HeldRequests {
+pub(crate) struct BlockedShutdownSignals {
     before: libc::sigset_t,
 }
 
-impl HeldRequests {
+impl BlockedShutdownSignals {
     pub(crate) fn hold() -> Self {
         // SAFETY: changes this thread's mask; both sets outlive the call.
         unsafe {
@@ -111,7 +111,7 @@ impl HeldRequests {
     }
 }
 
-impl Drop for HeldRequests {
+impl Drop for BlockedShutdownSignals {
     fn drop(&mut self) {
         // SAFETY: puts back the mask that was there.
         unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const self.before, std::ptr::null_mut()) };
@@ -119,7 +119,7 @@ impl Drop for HeldRequests {
 }
 
 /// Replaces this process with a new postmaster. Returns only on failure.
-pub(crate) fn become_new_server() {
+pub(crate) fn exec_postmaster() {
     let Some(arguments) = ARGUMENTS.get().cloned().or_else(original_arguments) else {
         return;
     };
@@ -177,7 +177,7 @@ pub(crate) fn shut_down() {
         .flatten()
         .is_some_and(|rejoin| !rejoin.clone);
     if let Some(limit) = guc::stop_timeout().filter(|_| !is_to_be_rewound)
-        && let Err(error) = end_after(limit)
+        && let Err(error) = kill_after(limit)
     {
         pgrx::log!("pg_ha: could not start the timer for \"ha.stop_timeout\": {error}");
     }
@@ -186,7 +186,7 @@ pub(crate) fn shut_down() {
 
 /// Forces an immediate shutdown after `limit`, if the same postmaster is still waiting to restart. Its own processes
 /// will have exited by then, so an external process keeps the time.
-fn end_after(limit: Duration) -> std::io::Result<()> {
+fn kill_after(limit: Duration) -> std::io::Result<()> {
     /// Runs while the restart request and the lock file's PID, directory and start time are unchanged.
     const WATCH: &str = r#"
         seen() { cksum < "$1" && sed -n 1,3p postmaster.pid; }

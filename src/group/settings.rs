@@ -18,7 +18,7 @@ use super::rejoin::journal::{read_json, write_json};
 use super::{membership, restart, run_id};
 use crate::guc;
 use crate::node::state_dir;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
 
 pub(crate) use legacy::clean_auto_conf;
@@ -69,7 +69,7 @@ fn member_name() -> Result<Option<String>, state_dir::Error> {
 }
 
 /// Changes the file durably. It takes effect at the next reload or start. Does nothing on a server that is no member.
-fn change(edit: impl FnOnce(&mut Stored)) -> Answer<()> {
+fn change(edit: impl FnOnce(&mut Stored)) -> SqlResult<()> {
     let Some(node_name) = member_name()?.filter(|name| may_be(name)) else {
         return Ok(());
     };
@@ -88,7 +88,7 @@ fn change(edit: impl FnOnce(&mut Stored)) -> Answer<()> {
 
 /// Makes this standby stream from another member. `settings` has `primary_conninfo` and `primary_slot_name`, in the form
 /// in which a rejoin records them in its journal.
-pub(crate) fn follow(settings: &[(String, Option<String>)]) -> Answer<()> {
+pub(crate) fn follow(settings: &[(String, Option<String>)]) -> SqlResult<()> {
     let value = |name: &str| settings.iter().find(|(known, _)| known == name)?.1.clone();
     change(|stored| {
         stored.primary_conninfo = Some(value("primary_conninfo").unwrap_or_default());
@@ -97,12 +97,12 @@ pub(crate) fn follow(settings: &[(String, Option<String>)]) -> Answer<()> {
 }
 
 /// Keeps this standby from receiving WAL, by a stream or from the archive.
-pub(crate) fn detach() -> Answer<()> {
+pub(crate) fn detach() -> SqlResult<()> {
     change(|stored| stored.primary_conninfo = Some(String::new()))
 }
 
 /// Sets `synchronous_standby_names`.
-pub(crate) fn set_synchronous_standby_names(names: &str) -> Answer<()> {
+pub(crate) fn set_synchronous_standby_names(names: &str) -> SqlResult<()> {
     change(|stored| stored.synchronous_standby_names = Some(names.to_owned()))
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn register() {
 
 /// Refuses to start on the state directory of a member that is running. A copy of the member on the same machine
 /// inherits `ha.state_directory` with the configuration files, and would vote and confirm commits in its name.
-pub(crate) fn refuse_shared_state_directory() -> Answer<()> {
+pub(crate) fn reject_shared_state_directory() -> SqlResult<()> {
     let Ok(Some(stored)) = read_json::<Stored>(&path()) else {
         return Ok(());
     };

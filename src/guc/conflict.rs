@@ -191,22 +191,22 @@ pub(crate) fn max_row_versions() -> i32 {
 }
 
 /// The maximum time for which a tombstone is kept.
-pub(crate) fn dead_row_retention() -> Duration {
+pub(crate) fn tombstone_retention() -> Duration {
     Duration::from_secs(u64::from(DEAD_ROW_RETENTION.get().unsigned_abs()))
 }
 
 /// The maximum number of tombstones.
-pub(crate) fn max_dead_rows() -> i64 {
+pub(crate) fn max_tombstones() -> i64 {
     i64::from(MAX_DEAD_ROWS.get())
 }
 
 /// The maximum number of parked rows.
-pub(crate) fn max_waiting_rows() -> i64 {
+pub(crate) fn max_parked_rows() -> i64 {
     i64::from(MAX_WAITING_ROWS.get())
 }
 
 /// The interval at which this node sends its watermark to subscribers.
-pub(crate) fn settle_interval() -> Duration {
+pub(crate) fn watermark_interval() -> Duration {
     Duration::from_millis(u64::from(SETTLE_INTERVAL.get().unsigned_abs()))
 }
 

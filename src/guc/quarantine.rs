@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use pg_ha_replication::apply::quarantine::{Behaviour, Limits, Patience};
+use pg_ha_replication::apply::quarantine::{ExceptionBehaviour, QuarantineLimits, RetryPolicy};
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
 use super::milliseconds;
 
-static EXCEPTION_BEHAVIOUR: GucSetting<ExceptionBehaviour> =
-    GucSetting::<ExceptionBehaviour>::new(ExceptionBehaviour::quarantine_transaction);
+static EXCEPTION_BEHAVIOUR: GucSetting<BehaviourSetting> =
+    GucSetting::<BehaviourSetting>::new(BehaviourSetting::quarantine_transaction);
 static EXCEPTION_ATTEMPTS: GucSetting<i32> = GucSetting::<i32>::new(3);
 static EXCEPTION_AUTO_RETRY: GucSetting<bool> = GucSetting::<bool>::new(true);
 static EXCEPTION_RETRY_DELAY: GucSetting<i32> = GucSetting::<i32>::new(100);
@@ -20,7 +20,7 @@ static EXCEPTIONS_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 /// The values of `ha.exception_behaviour`.
 #[derive(Clone, Copy, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
-enum ExceptionBehaviour {
+enum BehaviourSetting {
     quarantine_transaction,
     quarantine_row,
     stop,
@@ -108,17 +108,17 @@ pub(super) fn define() {
 }
 
 /// `ha.exception_behaviour`.
-pub(crate) fn exception_behaviour() -> Behaviour {
+pub(crate) fn exception_behaviour() -> ExceptionBehaviour {
     match EXCEPTION_BEHAVIOUR.get() {
-        ExceptionBehaviour::quarantine_transaction => Behaviour::Transaction,
-        ExceptionBehaviour::quarantine_row => Behaviour::Rows,
-        ExceptionBehaviour::stop => Behaviour::Stop,
+        BehaviourSetting::quarantine_transaction => ExceptionBehaviour::Transaction,
+        BehaviourSetting::quarantine_row => ExceptionBehaviour::Rows,
+        BehaviourSetting::stop => ExceptionBehaviour::Stop,
     }
 }
 
 /// `ha.exception_attempts` and `ha.exception_retry_delay`.
-pub(crate) fn exception_patience() -> Patience {
-    Patience {
+pub(crate) fn exception_retry_policy() -> RetryPolicy {
+    RetryPolicy {
         attempts: EXCEPTION_ATTEMPTS.get().unsigned_abs(),
         first_wait: milliseconds(&EXCEPTION_RETRY_DELAY),
     }
@@ -140,8 +140,8 @@ pub(crate) fn exception_retention() -> Duration {
 }
 
 /// How much may be pending of one subscription.
-pub(crate) fn exception_limits() -> Limits {
-    Limits {
+pub(crate) fn exception_limits() -> QuarantineLimits {
+    QuarantineLimits {
         changes: u64::from(MAX_EXCEPTIONS.get().unsigned_abs()),
         bytes: u64::from(EXCEPTIONS_MAX_SIZE.get().unsigned_abs()) << 20,
     }

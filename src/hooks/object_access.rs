@@ -11,7 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::api::node::drop_checks;
 use crate::logical::capture::{delete_trigger, rewrite};
-use crate::pg::error::answer;
+use crate::pg::error::or_raise;
 use crate::pg::server;
 
 static PREVIOUS: OnceLock<pg_sys::object_access_hook_type> = OnceLock::new();
@@ -32,16 +32,16 @@ unsafe extern "C-unwind" fn on_object_access(
     access: pg_sys::ObjectAccessType::Type,
     class: pg_sys::Oid,
     object: pg_sys::Oid,
-    part: c_int,
+    sub_id: c_int,
     arg: *mut c_void,
 ) {
     if let Some(Some(previous)) = PREVIOUS.get() {
         // SAFETY: the hook that was there before us, with the arguments that are meant for it.
-        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(access, class, object, part, arg)) };
+        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(access, class, object, sub_id, arg)) };
     }
-    let is_relation = class == pg_sys::RelationRelationId && part == 0;
+    let is_relation = class == pg_sys::RelationRelationId && sub_id == 0;
     match access {
-        pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => delete_trigger::truncates(object),
+        pg_sys::ObjectAccessType::OAT_TRUNCATE if is_relation => delete_trigger::on_truncate(object),
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             rewrite::alter_table::relation_created(object)
         }
@@ -52,9 +52,9 @@ unsafe extern "C-unwind" fn on_object_access(
         return;
     }
     if class == pg_sys::DatabaseRelationId {
-        answer(drop_checks::database(object.to_u32()));
-    } else if is_relation && announces_end_of_extension(object) {
-        answer(drop_checks::extension());
+        or_raise(drop_checks::database(object.to_u32()));
+    } else if is_relation && is_extension_drop(object) {
+        or_raise(drop_checks::extension());
     }
 }
 
@@ -63,7 +63,7 @@ unsafe extern "C-unwind" fn on_object_access(
 /// An extension's members are dropped before the extension, and a view before its tables. So all tables can still be
 /// read when the view `ha.subscriptions` is dropped. As a member it cannot be dropped alone, except by the extension's
 /// own upgrade scripts.
-fn announces_end_of_extension(relation: pg_sys::Oid) -> bool {
+fn is_extension_drop(relation: pg_sys::Oid) -> bool {
     !server::runs_extension_script()
         && server::relation_name(relation)
             .is_some_and(|(schema, name)| schema == "ha" && name == "subscriptions")

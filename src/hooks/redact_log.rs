@@ -12,7 +12,7 @@ use pgrx::{pg_guard, pg_sys};
 static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
 
 /// Functions that take connection strings.
-const TAKERS: [&str; 6] = [
+const CONNINFO_FUNCTIONS: [&str; 6] = [
     "node_create",
     "standby_create",
     "witness_create",
@@ -22,7 +22,7 @@ const TAKERS: [&str; 6] = [
 ];
 
 /// The function through which controllers exchange packets. Its encoded parameter contains connection strings.
-const COURIER: &str = "ha.control(";
+const CONTROL_CALL: &str = "ha.control(";
 
 /// Called once, in the postmaster.
 pub(crate) fn register() {
@@ -67,7 +67,7 @@ unsafe fn hide_changed_conninfo(data: &mut pg_sys::ErrorData) {
         {
             let masked = message.replace(&*conninfo, &mask(&conninfo));
             pg_sys::pfree(data.message.cast());
-            data.message = copied(&masked, pg_sys::CurrentMemoryContext);
+            data.message = copy_to_context(&masked, pg_sys::CurrentMemoryContext);
         }
     }
 }
@@ -80,24 +80,24 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
     let Some(statement) = (unsafe { text(pg_sys::debug_query_string) }) else {
         return;
     };
-    if statement.contains(COURIER) {
+    if statement.contains(CONTROL_CALL) {
         // SAFETY: promised by the caller.
         unsafe { hide_parameters(data) };
     }
-    if !TAKERS.iter().any(|name| statement.contains(name)) {
+    if !CONNINFO_FUNCTIONS.iter().any(|name| statement.contains(name)) {
         return;
     }
-    let mut places = vec![&mut data.context, &mut data.internalquery];
+    let mut fields = vec![&mut data.context, &mut data.internalquery];
     if data.elevel == pg_sys::LOG.cast_signed() {
         // What `log_statement` and `log_min_duration_statement` write.
-        places.extend([&mut data.message, &mut data.detail]);
+        fields.extend([&mut data.message, &mut data.detail]);
     }
-    for place in places {
+    for field in fields {
         // SAFETY: promised by the caller; the server frees the new text as it would have freed the old one.
         unsafe {
-            if let Some(masked) = text(*place).as_deref().and_then(mask_statement) {
-                pg_sys::pfree(place.cast());
-                *place = copied(&masked, pg_sys::CurrentMemoryContext);
+            if let Some(masked) = text(*field).as_deref().and_then(mask_statement) {
+                pg_sys::pfree(field.cast());
+                *field = copy_to_context(&masked, pg_sys::CurrentMemoryContext);
             }
         }
     }
@@ -107,7 +107,7 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
             if pg_sys::MessageContext.is_null() {
                 data.hide_stmt = true;
             } else {
-                pg_sys::debug_query_string = copied(&masked, pg_sys::MessageContext);
+                pg_sys::debug_query_string = copy_to_context(&masked, pg_sys::MessageContext);
             }
         }
     }
@@ -120,14 +120,14 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
 ///
 /// As [`hide_secrets`].
 unsafe fn hide_parameters(data: &mut pg_sys::ErrorData) {
-    let mut places = vec![&mut data.context];
+    let mut fields = vec![&mut data.context];
     if data.elevel == pg_sys::LOG.cast_signed() {
-        places.push(&mut data.detail);
+        fields.push(&mut data.detail);
     }
-    for place in places.into_iter().filter(|place| !place.is_null()) {
+    for field in fields.into_iter().filter(|field| !field.is_null()) {
         // SAFETY: promised by the caller; nobody else has this text.
-        unsafe { pg_sys::pfree(place.cast()) };
-        *place = std::ptr::null_mut();
+        unsafe { pg_sys::pfree(field.cast()) };
+        *field = std::ptr::null_mut();
     }
 }
 
@@ -142,7 +142,7 @@ unsafe fn text(text: *const c_char) -> Option<String> {
 /// # Safety
 ///
 /// `context` is a living memory context.
-unsafe fn copied(text: &str, context: pg_sys::MemoryContext) -> *mut c_char {
+unsafe fn copy_to_context(text: &str, context: pg_sys::MemoryContext) -> *mut c_char {
     // Text that was read from a C string has no zero byte.
     let text = CString::new(pg_ha_model::raw_text::encode(text)).unwrap_or_default();
     // SAFETY: copies up to the zero byte.

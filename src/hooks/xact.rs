@@ -37,7 +37,7 @@ const FEATURES: [Feature; 8] = [
     },
     Feature {
         wants: |event| event == XACT_EVENT_ABORT && parked_rows::awaits_commit(),
-        run: |_| parked_rows::forget_met(),
+        run: |_| parked_rows::reset(),
     },
     Feature {
         wants: |event| {
@@ -47,7 +47,7 @@ const FEATURES: [Feature; 8] = [
     },
     Feature {
         wants: |event| event == XACT_EVENT_ABORT,
-        run: |_| insert_recheck::forget(),
+        run: |_| insert_recheck::reset(),
     },
     Feature {
         wants: |_| xact::has_closures(),

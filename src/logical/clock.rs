@@ -14,24 +14,24 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_replication::conflict::clock_floor::{Verdict, judge};
+use pg_ha_replication::conflict::clock_floor::{FloorCheck, check};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::guc;
 use crate::node::identity;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, now, time_text, xact};
 use crate::shmem::{self, layout};
 
 /// How many of the newest transactions are scanned after a start.
-const LOOK_BACK: u32 = 100_000;
+const SCAN_XIDS: u32 = 100_000;
 
 /// Waits shorter than this are not left to the latch, which counts milliseconds.
-const SHORT: Duration = Duration::from_millis(2);
+const SHORT_WAIT: Duration = Duration::from_millis(2);
 
 /// Longest wait without reading the clock, which may be adjusted.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
     /// This process is one of pg_ha's workers, whose own writes are not user changes.
@@ -50,7 +50,7 @@ pub(crate) fn register() {
     // SAFETY: in the postmaster, single-threaded, before any child exists.
     unsafe {
         PREVIOUS_ANALYZE = pg_sys::post_parse_analyze_hook;
-        pg_sys::post_parse_analyze_hook = Some(analyzed);
+        pg_sys::post_parse_analyze_hook = Some(post_parse_analyze);
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn raise(time: i64) {
 
 /// Sets whether other groups exist whose changes may conflict with this node's. Without them no version is compared, so
 /// a corrected clock, or the slower clock of the next primary, must not block writes.
-pub(crate) fn meets_others(others: bool) {
+pub(crate) fn set_has_peers(others: bool) {
     if let Some(area) = shmem::area() {
         area.clock_alone.store(u32::from(!others), Release);
     }
@@ -114,7 +114,7 @@ pub(crate) fn before_commit() {
     if need_not_wait() {
         return;
     }
-    if let Err(report) = pass() {
+    if let Err(report) = wait_for_floor() {
         report.raise();
     }
     COMMITTING.store(true, Relaxed);
@@ -132,7 +132,7 @@ pub(crate) fn after_commit() {
 }
 
 /// Waits until the clock has passed the floor; fails if that takes too long.
-fn pass() -> Answer<()> {
+fn wait_for_floor() -> SqlResult<()> {
     let Some(area) = shmem::area() else {
         return Ok(());
     };
@@ -151,31 +151,33 @@ fn pass() -> Answer<()> {
             floor = area.clock_floor.load(Acquire);
         }
         last = time;
-        let most = guc::max_clock_skew();
-        let verdict = match judge(PgTimestamp(time), PgTimestamp(floor), most) {
+        let max_wait = guc::max_clock_skew();
+        let verdict = match check(PgTimestamp(time), PgTimestamp(floor), max_wait) {
             // A clock that stands still, or a floor that runs ahead of it.
-            Verdict::Wait(left) if since.get_or_insert_with(Instant::now).elapsed() > most + SHORT => {
-                Verdict::TooFar(left)
+            FloorCheck::Wait(left)
+                if since.get_or_insert_with(Instant::now).elapsed() > max_wait + SHORT_WAIT =>
+            {
+                FloorCheck::TooFarBehind(left)
             }
             verdict => verdict,
         };
         match verdict {
-            Verdict::Go => {
+            FloorCheck::Proceed => {
                 // Another backend may see these rows and check the floor before `after_commit` has raised it.
                 area.clock_floor.fetch_max(time, AcqRel);
                 return Ok(());
             }
-            _ if WORKER.get() || !waits() => return Ok(()),
+            _ if WORKER.get() || !backend_type_waits() => return Ok(()),
             _ if area.clock_built.load(Acquire) != BUILT || area.clock_alone.load(Acquire) != 0 => {
                 return Ok(());
             }
-            Verdict::Wait(left) if left < SHORT => {
+            FloorCheck::Wait(left) if left < SHORT_WAIT => {
                 // SAFETY: sleeps.
                 unsafe { pg_sys::pg_usleep(i64::try_from(left.as_micros()).unwrap_or(1)) };
             }
-            Verdict::Wait(left) => latch::pause(left.min(LOOK)),
-            Verdict::TooFar(behind) => {
-                let report = too_far(floor, behind, most);
+            FloorCheck::Wait(left) => latch::pause(left.min(POLL_INTERVAL)),
+            FloorCheck::TooFarBehind(behind) => {
+                let report = clock_behind_error(floor, behind, max_wait);
                 if guc::clock_skew_refuses() {
                     return Err(report);
                 }
@@ -187,13 +189,13 @@ fn pass() -> Answer<()> {
 }
 
 /// Client backends and background workers wait; the server's own processes do not.
-fn waits() -> bool {
+fn backend_type_waits() -> bool {
     // SAFETY: a variable set when the process started.
     let kind = unsafe { pg_sys::MyBackendType };
     kind == pg_sys::BackendType::B_BACKEND || kind == pg_sys::BackendType::B_BG_WORKER
 }
 
-fn too_far(floor: i64, behind: Duration, most: Duration) -> Report {
+fn clock_behind_error(floor: i64, behind: Duration, max_wait: Duration) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "system clock is behind the newest commit on this server",
@@ -203,7 +205,7 @@ fn too_far(floor: i64, behind: Duration, most: Duration) -> Report {
          committed now would be older than the rows that it modifies.",
         time_text(floor),
         behind.as_millis(),
-        most.as_millis()
+        max_wait.as_millis()
     ))
     .hint(
         "Synchronize the clocks with a time service such as NTP or chrony; clock_skew in ha.status shows which node is \
@@ -246,7 +248,7 @@ fn newest_commit_time() -> i64 {
             return 0;
         }
         let next = pg_sys::ReadNextFullTransactionId().value;
-        let newest = (1..=u64::from(LOOK_BACK).min(next.saturating_sub(3))).filter_map(|back| {
+        let newest = (1..=u64::from(SCAN_XIDS).min(next.saturating_sub(3))).filter_map(|back| {
             let xid = (next - back) as u32;
             let (mut time, mut origin) = (0, 0);
             let known = xid >= 3 && pg_sys::TransactionIdGetCommitTsData(xid.into(), &mut time, &mut origin);
@@ -259,7 +261,7 @@ fn newest_commit_time() -> i64 {
 /// Recognizes COMMIT PREPARED by its statement, because it fires no transaction callback. (A hook around its execution
 /// would wrap all other statements too, and remove the context from their errors.)
 #[pg_guard]
-unsafe extern "C-unwind" fn analyzed(
+unsafe extern "C-unwind" fn post_parse_analyze(
     state: *mut pg_sys::ParseState,
     query: *mut pg_sys::Query,
     jumble: *mut pg_sys::JumbleState,
@@ -278,7 +280,7 @@ unsafe extern "C-unwind" fn analyzed(
             return;
         }
     }
-    if let Err(report) = pass() {
+    if let Err(report) = wait_for_floor() {
         report.raise();
     }
     FINISHING.store(true, Relaxed);

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::conninfo::is_secret;
 use pg_ha_model::{Conninfo, Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::conflict::clock_floor::Skew;
+use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pg_ha_replication::protocol::negotiate::PluginOptions;
 use pgrx::prelude::*;
@@ -29,21 +29,21 @@ use crate::node::events::{self, Severity};
 use crate::node::peer::connection::literal;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
-use crate::pg::shm_mq::{Sender, Sent};
+use crate::pg::shm_mq::{SendResult, Sender};
 use crate::pg::walreceiver::{Connection, Received, StatusSender, StreamError};
 use crate::pg::{self, bgworker, fatal_error};
 use crate::shmem::{self, Status, layout};
-use error::Ended;
+use error::StreamEnd;
 
 /// Time between reports while messages keep arriving. Answering each one would be too expensive for both sides.
 const BUSY_REPORT: Duration = Duration::from_millis(50);
 
 /// While messages keep arriving, the clock and shared state are checked once per this many.
-const LOOK: u32 = 32;
+const CHECK_EVERY: u32 = 32;
 
 /// How long to let messages accumulate while the applier has a backlog. A wake-up per message would cost more than
 /// forwarding it.
-const NAP: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// How long an applier may take to start.
 const APPLIER_START: Duration = Duration::from_secs(10);
@@ -53,67 +53,67 @@ pub(crate) const HEADER: usize = 25;
 pub(crate) const KIND_DATA: u8 = b'd';
 pub(crate) const KIND_POSITION: u8 = b'p';
 /// A position for which the provider has requested a reply, for example at shutdown.
-pub(crate) const KIND_ASKED: u8 = b'a';
+pub(crate) const KIND_REPLY_REQUESTED: u8 = b'a';
 
 pub(crate) fn run(index: usize) {
     let Some(area) = shmem::area() else {
         bgworker::exit(0)
     };
-    let Some(place) = area.subscriptions.get(index) else {
+    let Some(shared) = area.subscriptions.get(index) else {
         bgworker::exit(0)
     };
-    if place
+    if shared
         .receiver_pid
         .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
         .is_err()
     {
         bgworker::exit(0);
     }
-    bgworker::at_exit(forget, index);
-    if !place.is_wanted() {
+    bgworker::at_exit(clear_pid, index);
+    if !shared.is_wanted() {
         bgworker::exit(0);
     }
     fatal_error::on_exit(move |fatal| {
-        if place.is_wanted() {
-            place.set_error(
+        if shared.is_wanted() {
+            shared.set_error(
                 &Report::from(fatal.error)
                     .prefixed("the receiver ended")
                     .to_string(),
             );
-            place.set_status(Status::Down);
+            shared.set_status(Status::Down);
         }
     });
     bgworker::connect(area.local.read(|local| local.database_oid));
-    let (name, ended) = serve(index, place);
-    let said = matches!(ended, Ended::ApplierGone).then(|| appliers_error(place));
-    if let Some(status) = ended.status(place) {
-        let (said, report) = (said.flatten(), ended.into_report());
-        let text = said.clone().unwrap_or_else(|| report.to_string());
+    let (name, ended) = serve(index, shared);
+    let applier_error = matches!(ended, StreamEnd::ApplierGone).then(|| appliers_error(shared));
+    if let Some(status) = ended.status(shared) {
+        let (applier_error, report) = (applier_error.flatten(), ended.into_report());
+        let text = applier_error.clone().unwrap_or_else(|| report.to_string());
         // Set the error first, so that a reader of the status finds it.
-        let other = place.set_error(&text);
-        if place.set_status(status) || other {
+        let other = shared.set_error(&text);
+        if shared.set_status(status) || other {
             let context = format!("pg_ha subscription \"{name}\" is {}", status.as_str());
-            match said {
+            match applier_error {
                 Some(line) => log!("{context}: {line}"),
                 None => report.log_as(&context),
             }
             record(&name, Severity::Warning, status.as_str(), &text);
         }
-        place.set_action("waiting to try again");
+        shared.set_action("waiting to try again");
     }
     bgworker::exit(0);
 }
 
 /// The applier's error, if any. The applier detaches from the queue before it reports, so wait for its exit.
-fn appliers_error(place: &layout::Subscription) -> Option<String> {
+fn appliers_error(shared: &layout::Subscription) -> Option<String> {
     let since = Instant::now();
-    while place.applier_pid.load(Acquire) != 0 && since.elapsed() < APPLIER_START {
+    while shared.applier_pid.load(Acquire) != 0 && since.elapsed() < APPLIER_START {
         pg::latch::wait(Duration::from_millis(100));
     }
-    place.text.read(|text| text.last_error.to_option())
+    shared.text.read(|text| text.last_error.to_option())
 }
 
-fn forget(index: usize) {
+fn clear_pid(index: usize) {
     if let Some(area) = shmem::area() {
         area.subscriptions[index].receiver_pid.store(0, Release);
         pg::latch::wake(area.supervisor_pid.load(Acquire));
@@ -130,18 +130,18 @@ fn record(name: &str, severity: Severity, status: &str, text: &str) {
 }
 
 /// Runs the stream. Returns the subscription's name and the reason why the stream ended.
-fn serve(index: usize, place: &'static layout::Subscription) -> (String, Ended) {
-    let id = place.id.load(Acquire);
-    let shown = place.text.read(|text| text.name.as_str().to_owned());
+fn serve(index: usize, shared: &'static layout::Subscription) -> (String, StreamEnd) {
+    let id = shared.id.load(Acquire);
+    let shown = shared.text.read(|text| text.name.as_str().to_owned());
     let (subscription, origin) = match prepare(id) {
         Ok(prepared) => prepared,
-        Err(error) => return (shown, Ended::Catalog(error)),
+        Err(error) => return (shown, StreamEnd::Catalog(error)),
     };
-    place.set_action("connecting");
-    let ended = match bgworker::catch(|| stream(index, place, &subscription, origin)) {
+    shared.set_action("connecting");
+    let ended = match bgworker::catch(|| stream(index, shared, &subscription, origin)) {
         Ok(Ok(never)) => match never {},
         Ok(Err(ended)) => ended,
-        Err(caught) => Ended::Lost(caught.into()),
+        Err(caught) => StreamEnd::Lost(caught.into()),
     };
     (subscription.name, ended)
 }
@@ -162,19 +162,19 @@ enum Never {}
 
 fn stream(
     index: usize,
-    place: &'static layout::Subscription,
+    shared: &'static layout::Subscription,
     subscription: &PlannedSubscription,
     origin: Origin,
-) -> Result<Never, Ended> {
-    let local = shmem::local_node().ok_or_else(|| Ended::Catalog(not_a_node()))?;
+) -> Result<Never, StreamEnd> {
+    let local = shmem::local_node().ok_or_else(|| StreamEnd::Catalog(not_a_node()))?;
     let start = subscription.start_after(origin.durable_progress());
-    let mut connection = provider::connect(place, subscription, start)?;
+    let mut connection = provider::connect(shared, subscription, start)?;
     let options = PluginOptions {
         proto_min: PROTOCOL_MIN,
         proto_max: PROTOCOL_MAX,
         server_version_num: pg::server::version_number(),
         extension_version: env!("CARGO_PKG_VERSION").to_owned(),
-        node_id: local.origin().map_err(|error| Ended::Catalog(error.into()))?,
+        node_id: local.origin().map_err(|error| StreamEnd::Catalog(error.into()))?,
         node_name: local.node_name.as_str().to_owned(),
         provider_uid: subscription.provider_uid.clone(),
         applied_lsn: Lsn(start),
@@ -185,16 +185,16 @@ fn stream(
         two_phase: subscription.options.two_phase(),
     };
     if let Err(error) = connection.start(&subscription.slot_name, start, &options.to_pairs()) {
-        return Err(why_refused(&mut connection, subscription, &error));
+        return Err(diagnose_start_error(&mut connection, subscription, &error));
     }
     let (mut queue, number) = Sender::create(guc::receiver_queue_size());
-    layout::Subscription::raise(&place.received_lsn, start);
-    layout::Subscription::raise(&place.applied_lsn, start);
-    bgworker::start_applier(index, number).ok_or(Ended::NoWorker)?;
-    place.set_action("streaming");
+    layout::Subscription::raise(&shared.received_lsn, start);
+    layout::Subscription::raise(&shared.applied_lsn, start);
+    bgworker::start_applier(index, number).ok_or(StreamEnd::NoWorker)?;
+    shared.set_action("streaming");
     // After an apply error, only the applier can clear the failed status.
-    if place.failed_in_applier.load(Acquire) == 0 && place.set_status(Status::Replicating) {
-        place.clear_error();
+    if shared.failed_in_applier.load(Acquire) == 0 && shared.set_status(Status::Replicating) {
+        shared.clear_error();
         log!(
             "pg_ha subscription \"{}\" replicates from node \"{}\"",
             subscription.name,
@@ -207,15 +207,15 @@ fn stream(
             "the stream has started",
         );
     }
-    pump(place, subscription, &mut connection, &mut queue)
+    pump(shared, subscription, &mut connection, &mut queue)
 }
 
 /// Checks whether the provider refused to stream because the slot is missing or invalidated.
-fn why_refused(
+fn diagnose_start_error(
     connection: &mut Connection,
     subscription: &PlannedSubscription,
     error: &StreamError,
-) -> Ended {
+) -> StreamEnd {
     let slot = &subscription.slot_name;
     let query = format!(
         "SELECT wal_status FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
@@ -228,47 +228,48 @@ fn why_refused(
         .as_ref()
         .map(|rows| rows.first().and_then(|row| row.first()))
     {
-        Some(None) => Ended::SlotMissing(slot.clone()),
-        Some(Some(Some(status))) if status == "lost" => Ended::LostSlot(slot.clone()),
-        _ => Ended::Refused(
-            hide(&subscription.dsn, error).more_detail(&format!("The replication slot is \"{slot}\".")),
+        Some(None) => StreamEnd::SlotMissing(slot.clone()),
+        Some(Some(Some(status))) if status == "lost" => StreamEnd::LostSlot(slot.clone()),
+        _ => StreamEnd::Refused(
+            mask_secrets(&subscription.dsn, error)
+                .more_detail(&format!("The replication slot is \"{slot}\".")),
         ),
     }
 }
 
 /// Moves messages from the provider to the applier, and positions back.
 fn pump(
-    place: &'static layout::Subscription,
+    shared: &'static layout::Subscription,
     subscription: &PlannedSubscription,
     connection: &mut Connection,
     queue: &mut Sender,
-) -> Result<Never, Ended> {
-    let lost = |error: StreamError| Ended::Lost(hide(&subscription.dsn, &error));
+) -> Result<Never, StreamEnd> {
+    let lost = |error: StreamError| StreamEnd::Lost(mask_secrets(&subscription.dsn, &error));
     let mut feed = Feed {
-        place,
+        shared,
         queue,
         reporter: Reporter::new(connection.status_sender()),
         silence: Silence::new(provider::has_others(subscription)),
         applier: ApplierWatch::new(),
         lost: &lost,
     };
-    let mut urgency = Urgency::default();
-    let mut skew = Skew::new();
-    let mut supply = Supply::default();
+    let mut shutdown = ShutdownDetector::default();
+    let mut skew = SkewEstimator::new();
+    let mut backlog = Backlog::default();
     loop {
-        bgworker::heed_signals(0);
-        if !place.is_wanted() {
+        bgworker::handle_interrupts(0);
+        if !shared.is_wanted() {
             bgworker::exit(0);
         }
         // Messages since the last check. The first one is flushed to the applier at once. Those right behind it are
         // batched, which saves reads of the clock and of memory that both processes write.
-        let mut since_look = 0;
+        let mut since_check = 0;
         let mut heard = None;
         loop {
             let (kind, position, wal_end, sent_at, payload, reply) =
                 match connection.receive().map_err(lost)? {
                     Received::Nothing => break,
-                    Received::End => return Err(Ended::Closed),
+                    Received::End => return Err(StreamEnd::Closed),
                     Received::Data {
                         start,
                         wal_end,
@@ -281,7 +282,7 @@ fn pump(
                         reply_requested,
                     } => {
                         let kind = if reply_requested {
-                            KIND_ASKED
+                            KIND_REPLY_REQUESTED
                         } else {
                             KIND_POSITION
                         };
@@ -294,25 +295,25 @@ fn pump(
             let sent = feed.queue.send(&head, payload, more);
             feed.pass_on(sent)?;
             heard = Some((position, wal_end));
-            supply.messages = supply.messages.saturating_add(1);
-            since_look += 1;
-            if more && since_look < LOOK {
+            backlog.messages = backlog.messages.saturating_add(1);
+            since_check += 1;
+            if more && since_check < CHECK_EVERY {
                 continue;
             }
-            since_look = 0;
+            since_check = 0;
             let now = pg::now();
-            place.last_message.store(now, Relaxed);
+            shared.last_message.store(now, Relaxed);
             let ahead = skew.read(PgTimestamp(now), PgTimestamp(sent_at));
-            place.clock_skew.store(ahead, Relaxed);
-            place.clock_measured.store(1, Relaxed);
+            shared.clock_skew.store(ahead, Relaxed);
+            shared.clock_measured.store(1, Relaxed);
             feed.heard(position, wal_end);
-            if reply && urgency.is_hopeless(place.applied_lsn.load(Acquire)) {
-                return Err(Ended::ProviderStopping);
+            if reply && shutdown.should_disconnect(shared.applied_lsn.load(Acquire)) {
+                return Err(StreamEnd::ProviderStopping);
             }
             // A stream that never pauses must not keep the provider waiting for an answer.
-            if reply || feed.reporter.is_due() || place.synchronous.load(Acquire) != 0 {
-                feed.reporter.report(place, reply).map_err(lost)?;
-                bgworker::heed_signals(0);
+            if reply || feed.reporter.is_due() || shared.synchronous.load(Acquire) != 0 {
+                feed.reporter.report(shared, reply).map_err(lost)?;
+                bgworker::handle_interrupts(0);
             }
         }
         let sent = feed.queue.flush();
@@ -320,20 +321,20 @@ fn pump(
         if let Some((position, wal_end)) = heard {
             feed.heard(position, wal_end);
         }
-        if feed.applier.is_gone(place) {
-            return Err(Ended::ApplierGone);
+        if feed.applier.is_gone(shared) {
+            return Err(StreamEnd::ApplierGone);
         }
-        let until = match feed.silence.verdict() {
-            Verdict::Alive => feed.reporter.report(place, false).map_err(lost)?,
-            Verdict::Ask => feed.reporter.ask(place).map_err(lost)?,
-            Verdict::Doubt if provider::has_moved(subscription) => return Err(Ended::Moved),
-            Verdict::Doubt => continue,
-            Verdict::Gone(seconds) => return Err(Ended::Silent(seconds)),
+        let until = match feed.silence.liveness() {
+            Liveness::Alive => feed.reporter.report(shared, false).map_err(lost)?,
+            Liveness::Ping => feed.reporter.ask(shared).map_err(lost)?,
+            Liveness::CheckMembers if provider::has_moved(subscription) => return Err(StreamEnd::Moved),
+            Liveness::CheckMembers => continue,
+            Liveness::Gone(seconds) => return Err(StreamEnd::Silent(seconds)),
         };
         match heard {
             // If nothing arrives meanwhile, the next iteration waits on the socket.
-            Some((position, _)) if supply.is_ample(place.applied_lsn.load(Acquire), position) => {
-                pg::latch::wait(until.min(NAP));
+            Some((position, _)) if backlog.is_large(shared.applied_lsn.load(Acquire), position) => {
+                pg::latch::wait(until.min(BATCH_DELAY));
             }
             _ => connection.wait(until.min(Duration::from_secs(1))),
         }
@@ -342,64 +343,64 @@ fn pump(
 
 /// An estimate of the applier's backlog.
 #[derive(Default)]
-struct Supply {
+struct Backlog {
     /// A position that was queued; `messages` counts the messages after it.
     mark: u64,
     messages: u32,
 }
 
-impl Supply {
+impl Backlog {
     /// More messages than the applier handles in [`BATCH_DELAY`].
-    const AMPLE: u32 = 512;
+    const LARGE: u32 = 512;
 
     /// `applied`: the applier's position; `queued`: the last position in the queue.
-    fn is_ample(&mut self, applied: u64, passed: u64) -> bool {
+    fn is_large(&mut self, applied: u64, queued: u64) -> bool {
         if applied >= self.mark {
-            self.mark = passed;
+            self.mark = queued;
             self.messages = 0;
         }
-        self.messages >= Self::AMPLE
+        self.messages >= Self::LARGE
     }
 }
 
 /// The receiver's end of the queue, with the state that it maintains while the queue is full.
 struct Feed<'f> {
-    place: &'static layout::Subscription,
+    shared: &'static layout::Subscription,
     queue: &'f mut Sender,
     reporter: Reporter,
     silence: Silence,
     applier: ApplierWatch,
-    lost: &'f dyn Fn(StreamError) -> Ended,
+    lost: &'f dyn Fn(StreamError) -> StreamEnd,
 }
 
 impl Feed<'_> {
     /// After an attempt to send: waits until the queue has taken it.
-    fn pass_on(&mut self, mut sent: Sent) -> Result<(), Ended> {
-        while sent == Sent::Full {
+    fn pass_on(&mut self, mut sent: SendResult) -> Result<(), StreamEnd> {
+        while sent == SendResult::Full {
             // Nothing is received meanwhile. Keep reporting, so that an applier that waits for a lock does not look
             // like a dead subscriber, and do not count this time as silence of the provider.
-            let until = self.reporter.report(self.place, false).map_err(self.lost)?;
+            let until = self.reporter.report(self.shared, false).map_err(self.lost)?;
             pg::latch::wait(until.min(Duration::from_secs(1)));
-            bgworker::heed_signals(0);
-            if !self.place.is_wanted() {
+            bgworker::handle_interrupts(0);
+            if !self.shared.is_wanted() {
                 bgworker::exit(0);
             }
-            if self.applier.is_gone(self.place) {
-                return Err(Ended::ApplierGone);
+            if self.applier.is_gone(self.shared) {
+                return Err(StreamEnd::ApplierGone);
             }
             sent = self.queue.flush();
             self.silence.heard();
         }
         match sent {
-            Sent::Detached => Err(Ended::ApplierGone),
-            Sent::Done | Sent::Full => Ok(()),
+            SendResult::Detached => Err(StreamEnd::ApplierGone),
+            SendResult::Done | SendResult::Full => Ok(()),
         }
     }
 
     /// Publishes the provider's WAL end and the received position.
     fn heard(&self, position: u64, wal_end: u64) {
-        layout::Subscription::raise(&self.place.provider_lsn, wal_end);
-        layout::Subscription::raise(&self.place.received_lsn, position);
+        layout::Subscription::raise(&self.shared.provider_lsn, wal_end);
+        layout::Subscription::raise(&self.shared.received_lsn, position);
     }
 }
 
@@ -417,8 +418,8 @@ impl ApplierWatch {
         }
     }
 
-    fn is_gone(&mut self, place: &layout::Subscription) -> bool {
-        let runs = place.applier_pid.load(Acquire) != 0;
+    fn is_gone(&mut self, shared: &layout::Subscription) -> bool {
+        let runs = shared.applier_pid.load(Acquire) != 0;
         self.seen |= runs;
         !runs && (self.seen || self.since.elapsed() > APPLIER_START)
     }
@@ -427,26 +428,26 @@ impl ApplierWatch {
 /// Detects a provider that is shutting down. It requests replies continuously and does not exit until everything is
 /// confirmed, which may be never while the applier waits. Disconnecting is safe: unapplied changes are sent again.
 #[derive(Default)]
-struct Urgency {
+struct ShutdownDetector {
     /// The times of the first and the latest request in this burst, and the applied position at its start.
     asked: Option<(Instant, Instant, u64)>,
 }
 
-impl Urgency {
+impl ShutdownDetector {
     /// A running provider does not request two replies within this time.
     const PAUSE: Duration = Duration::from_millis(500);
     /// How long the applier may make no progress during a burst.
-    const PATIENCE: Duration = Duration::from_secs(3);
+    const TIMEOUT: Duration = Duration::from_secs(3);
 
     /// Records a request for a reply. Returns true if the receiver should disconnect.
-    fn is_hopeless(&mut self, applied: u64) -> bool {
+    fn should_disconnect(&mut self, applied: u64) -> bool {
         let now = Instant::now();
         let since = match self.asked {
             Some((since, last, then)) if last.elapsed() < Self::PAUSE && then == applied => since,
             _ => now,
         };
         self.asked = Some((since, now, applied));
-        now.duration_since(since) >= Self::PATIENCE
+        now.duration_since(since) >= Self::TIMEOUT
     }
 }
 
@@ -455,18 +456,18 @@ struct Silence {
     /// When a message was last known to have just arrived.
     heard: Instant,
     /// A message has arrived since. The clock is not read while more are available.
-    spoke: bool,
+    received: bool,
     asked: bool,
     /// When the other members were last checked for a new primary; None if there are none.
-    doubted: Option<Instant>,
+    members_checked_at: Option<Instant>,
 }
 
-enum Verdict {
+enum Liveness {
     Alive,
     /// The provider does not answer, and another member may be primary by now.
-    Doubt,
+    CheckMembers,
     /// Half of the timeout has passed: request a reply.
-    Ask,
+    Ping,
     /// The provider has been silent for this many seconds.
     Gone(u64),
 }
@@ -478,40 +479,40 @@ impl Silence {
     fn new(one_of_several: bool) -> Silence {
         Silence {
             heard: Instant::now(),
-            spoke: false,
+            received: false,
             asked: false,
-            doubted: one_of_several.then(Instant::now),
+            members_checked_at: one_of_several.then(Instant::now),
         }
     }
 
     fn heard(&mut self) {
-        self.spoke = true;
+        self.received = true;
         self.asked = false;
     }
 
-    fn verdict(&mut self) -> Verdict {
+    fn liveness(&mut self) -> Liveness {
         let Some(limit) = pg::wal_receiver_timeout() else {
-            return Verdict::Alive;
+            return Liveness::Alive;
         };
-        if core::mem::take(&mut self.spoke) {
+        if core::mem::take(&mut self.received) {
             self.heard = Instant::now();
         }
         let silent = self.heard.elapsed();
-        let patience = match self.doubted {
+        let ping_after = match self.members_checked_at {
             Some(_) => Self::SHORT.min(limit / 2),
             None => limit / 2,
         };
-        let doubts = |at: Instant| silent >= 2 * patience && at.elapsed() >= 2 * patience;
+        let doubts = |at: Instant| silent >= 2 * ping_after && at.elapsed() >= 2 * ping_after;
         if silent >= limit {
-            Verdict::Gone(silent.as_secs())
-        } else if self.asked && self.doubted.is_some_and(doubts) {
-            self.doubted = Some(Instant::now());
-            Verdict::Doubt
-        } else if silent >= patience && !self.asked {
+            Liveness::Gone(silent.as_secs())
+        } else if self.asked && self.members_checked_at.is_some_and(doubts) {
+            self.members_checked_at = Some(Instant::now());
+            Liveness::CheckMembers
+        } else if silent >= ping_after && !self.asked {
             self.asked = true;
-            Verdict::Ask
+            Liveness::Ping
         } else {
-            Verdict::Alive
+            Liveness::Alive
         }
     }
 }
@@ -519,58 +520,59 @@ impl Silence {
 /// Sends status updates to the provider.
 struct Reporter {
     sender: StatusSender,
-    told: (u64, u64, u64),
+    reported: (u64, u64, u64),
     at: Instant,
     /// When the positions were last checked.
-    looked: Instant,
+    checked_at: Instant,
 }
 
 impl Reporter {
     fn new(sender: StatusSender) -> Reporter {
         Reporter {
             sender,
-            told: (0, 0, 0),
+            reported: (0, 0, 0),
             at: Instant::now(),
-            looked: Instant::now(),
+            checked_at: Instant::now(),
         }
     }
 
     /// Whether a report is due although messages keep arriving.
     fn is_due(&self) -> bool {
-        self.looked.elapsed() >= BUSY_REPORT
+        self.checked_at.elapsed() >= BUSY_REPORT
     }
 
     /// Reports and requests a reply.
-    fn ask(&mut self, place: &layout::Subscription) -> Result<Duration, StreamError> {
-        self.send(place, true)?;
+    fn ask(&mut self, shared: &layout::Subscription) -> Result<Duration, StreamError> {
+        self.send(shared, true)?;
         Ok(pg::status_interval())
     }
 
     /// Reports if the positions have advanced, if the provider asked, or after `wal_receiver_status_interval`. Returns
     /// the time until the next periodic report.
-    fn report(&mut self, place: &layout::Subscription, now: bool) -> Result<Duration, StreamError> {
-        self.looked = Instant::now();
-        let (received, flushed, applied) = self.news(place);
+    fn report(&mut self, shared: &layout::Subscription, now: bool) -> Result<Duration, StreamError> {
+        self.checked_at = Instant::now();
+        let (received, flushed, applied) = self.positions(shared);
         let interval = pg::status_interval();
-        let synchronous = place.synchronous.load(Acquire) != 0;
-        let news = (flushed, applied) != (self.told.1, self.told.2) || synchronous && received != self.told.0;
+        let synchronous = shared.synchronous.load(Acquire) != 0;
+        let news = (flushed, applied) != (self.reported.1, self.reported.2)
+            || synchronous && received != self.reported.0;
         if now || news || self.at.elapsed() >= interval {
-            self.send(place, false)?;
+            self.send(shared, false)?;
         }
         Ok(interval.saturating_sub(self.at.elapsed()))
     }
 
     /// Received, flushed, applied.
-    fn news(&self, place: &layout::Subscription) -> (u64, u64, u64) {
-        let flushed = place.flushed_lsn.load(Acquire);
-        let applied = place.applied_lsn.load(Acquire).max(flushed);
-        (place.received_lsn.load(Acquire).max(applied), flushed, applied)
+    fn positions(&self, shared: &layout::Subscription) -> (u64, u64, u64) {
+        let flushed = shared.flushed_lsn.load(Acquire);
+        let applied = shared.applied_lsn.load(Acquire).max(flushed);
+        (shared.received_lsn.load(Acquire).max(applied), flushed, applied)
     }
 
-    fn send(&mut self, place: &layout::Subscription, answer: bool) -> Result<(), StreamError> {
-        let (received, flushed, applied) = self.news(place);
+    fn send(&mut self, shared: &layout::Subscription, answer: bool) -> Result<(), StreamError> {
+        let (received, flushed, applied) = self.positions(shared);
         self.sender.send(received, flushed, applied, answer)?;
-        self.told = (received, flushed, applied);
+        self.reported = (received, flushed, applied);
         self.at = Instant::now();
         Ok(())
     }
@@ -597,7 +599,7 @@ impl From<&StreamError> for Report {
 }
 
 /// The error, with any secrets masked that libpq may have quoted from the connection string.
-fn hide(dsn: &str, error: &StreamError) -> Report {
+fn mask_secrets(dsn: &str, error: &StreamError) -> Report {
     let report = Report::from(error);
     let Ok(parsed) = Conninfo::parse(dsn) else {
         return report;

@@ -41,25 +41,25 @@ use crate::pg::{bgworker, latch, spi};
 use crate::shmem::{self, Status, layout, subscription, tombstone_hints, watermarks};
 
 /// Longest time between two iterations.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time between two attempts at the pending cleanup on other nodes.
-const CLEANING: Duration = Duration::from_secs(15);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Shortest time between two starts of the unpark worker.
-const RETURNING: Duration = Duration::from_millis(100);
+const UNPARK_START_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time between two purges of `ha.row_versions`.
-const PURGE: Duration = Duration::from_secs(60);
+const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// The same while more than one batch is left.
-const MORE: Duration = Duration::from_millis(100);
+const PURGE_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A worker that ran for so long was not failing: its next failure starts with the shortest delay again.
-const HEALTHY: Duration = Duration::from_secs(30);
+const HEALTHY_RUNTIME: Duration = Duration::from_secs(30);
 
 /// The supervisor's state for one subscription.
-struct Kept {
-    place: usize,
+struct Supervised {
+    shmem_index: usize,
     backoff: Backoff,
     started: Option<Instant>,
     next_start: Instant,
@@ -69,19 +69,19 @@ struct Kept {
     skip_lsn: Option<u64>,
 }
 
-impl Kept {
+impl Supervised {
     /// Claims a shared memory entry for a new subscription. None when all are taken; `ha.sub_create` rejects more
     /// subscriptions than there are entries.
-    fn claim(subscription: &PlannedSubscription) -> Option<Kept> {
-        let place = subscription::claim(
+    fn claim(subscription: &PlannedSubscription) -> Option<Supervised> {
+        let shmem_index = subscription::claim(
             subscription.id,
             subscription.provider_node as u32,
             &subscription.name,
             &subscription.slot_name,
             &subscription.provider_name,
         )?;
-        Some(Kept {
-            place,
+        Some(Supervised {
+            shmem_index,
             backoff: backoff(),
             started: None,
             next_start: Instant::now(),
@@ -96,50 +96,50 @@ pub(crate) fn run() {
         bgworker::exit(0)
     };
     area.supervisor_pid.store(bgworker::process_id(), Release);
-    bgworker::at_exit(forget, 0);
+    bgworker::at_exit(clear_pid, 0);
     let identity = wait_for_identity(area);
     bgworker::connect(identity.database_oid);
-    let mut kept: HashMap<i32, Kept> = HashMap::new();
+    let mut supervised: HashMap<i32, Supervised> = HashMap::new();
     let mut planned = Vec::new();
     let mut pending = Vec::new();
     let mut published = Vec::new();
-    let mut last_telling = None;
-    let mut copies = tablesync::Copies::default();
-    let mut quarantined = quarantine::Holds::default();
-    let mut mended = quarantine::Mended::default();
-    let mut retention = slot_retention::Retention::default();
-    let mut subscribers = announce_members::Subscribers::default();
+    let mut last_announcement = None;
+    let mut copies = tablesync::TablesyncLauncher::default();
+    let mut quarantined = quarantine::WatermarkHolds::default();
+    let mut auto_retry = quarantine::AutoRetry::default();
+    let mut retention = slot_retention::SlotRetention::default();
+    let mut subscribers = announce_members::MemberAnnouncer::default();
     let mut dsns = member_dsns::MemberDsns::default();
-    let mut flush = wal_flush::Flush::new();
-    let mut history = prune_history::History::new();
-    let mut row_memory = tombstone_gc::Memory::new();
+    let mut flush = wal_flush::WalFlusher::new();
+    let mut history = prune_history::HistoryPruner::new();
+    let mut gc = tombstone_gc::TombstoneGc::new();
     let mut generation = None;
-    let mut last_cleaning = None;
-    let mut purge_next = Instant::now() + PURGE;
-    let mut last_returner = None;
-    let mut complained = LastLogged::default();
+    let mut last_cleanup = None;
+    let mut purge_next = Instant::now() + PURGE_INTERVAL;
+    let mut last_unpark_start = None;
+    let mut last_logged = LastLogged::default();
     loop {
-        bgworker::heed_signals(1);
+        bgworker::handle_interrupts(1);
         let current = area.catalog_generation.load(Acquire);
         if generation != Some(current) {
-            match look(&identity) {
+            match read_catalogs(&identity) {
                 Ok(Some(found)) => {
                     if shmem::local_node().is_none() {
                         for subscription in &found.subscriptions {
-                            if let Some(claimed) = Kept::claim(subscription) {
-                                quarantine::hold_back(claimed.place, subscription, &found.quarantined);
-                                kept.insert(subscription.id, claimed);
+                            if let Some(claimed) = Supervised::claim(subscription) {
+                                quarantine::hold_back(claimed.shmem_index, subscription, &found.quarantined);
+                                supervised.insert(subscription.id, claimed);
                             }
                         }
                     }
                     publish(&identity, &found.nodes);
-                    if let Err(error) = subscribers.tell_members(&identity.group_name) {
+                    if let Err(error) = subscribers.announce_members(&identity.group_name) {
                         error.log_as("pg_ha could not send the group's members to subscribers");
                     }
-                    row_memory.plan(&found.nodes, &found.subscriptions);
+                    gc.plan(&found.nodes, &found.subscriptions);
                     if area.catalog_generation.load(Acquire) != current {
                         // The catalogs changed again: changes from more origins may now arrive here.
-                        shmem::tombstone_hints::want_all_for_now();
+                        shmem::tombstone_hints::reset_scope();
                     }
                     planned = found.subscriptions;
                     pending = found.pending;
@@ -149,61 +149,66 @@ pub(crate) fn run() {
                 }
                 Ok(None) => {
                     stop_everything(area);
-                    give_up(area, current);
+                    exit_without_identity(area, current);
                 }
                 Err(error) => {
                     // The catalogs may be locked. Running workers continue; try again soon.
-                    complained.log("pg_ha could not read its catalogs", error);
+                    last_logged.log("pg_ha could not read its catalogs", error);
                 }
             }
         }
         // Before anything is applied, load the times of force-pruned tombstones: older changes must be rejected.
         if generation.is_some()
-            && let Err(error) = row_memory.learn_forgotten()
+            && let Err(error) = gc.load_force_pruned()
         {
-            complained.log("pg_ha could not read ha.forgotten_deletes", error);
+            last_logged.log("pg_ha could not read ha.forgotten_deletes", error);
             latch::wait(Duration::from_secs(1));
             continue;
         }
-        let next = supervise(area, &planned, &mut kept).min(copies.tend(&pending, &planned));
-        let next = next.min(quarantined.tend(area, &kept)).min(mended.tend(&kept));
-        let next = next.min(retention.tend().unwrap_or(LOOK)).min(history.tend());
-        let next = next.min(subscribers.tend().unwrap_or(LOOK));
-        let next = next.min(dsns.tend(current).unwrap_or(LOOK));
-        let next = next.min(flush.tend().unwrap_or(LOOK));
+        let next = supervise(area, &planned, &mut supervised).min(copies.maintain(&pending, &planned));
+        let next = next
+            .min(quarantined.maintain(area, &supervised))
+            .min(auto_retry.maintain(&supervised));
+        let next = next
+            .min(retention.maintain().unwrap_or(POLL_INTERVAL))
+            .min(history.maintain());
+        let next = next.min(subscribers.maintain().unwrap_or(POLL_INTERVAL));
+        let next = next.min(dsns.tend(current).unwrap_or(POLL_INTERVAL));
+        let next = next.min(flush.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
-            Ok(here) if generation.is_some() => next.min(row_memory.tend(here, &planned)),
+            Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),
             _ => next,
         };
-        if last_cleaning.is_none_or(|at: Instant| at.elapsed() >= CLEANING) {
-            last_cleaning = Some(Instant::now());
+        if last_cleanup.is_none_or(|at: Instant| at.elapsed() >= CLEANUP_INTERVAL) {
+            last_cleanup = Some(Instant::now());
             if !pending_cleanup::is_empty() {
-                bgworker::start_cleaner();
+                bgworker::start_cleanup_worker();
             }
         }
         if generation.is_some()
-            && tombstone_hints::any_waiting()
-            && !tombstone_hints::has_returner()
-            && last_returner.is_none_or(|at: Instant| at.elapsed() >= RETURNING)
+            && tombstone_hints::any_parked()
+            && !tombstone_hints::has_unpark_worker()
+            && last_unpark_start.is_none_or(|at: Instant| at.elapsed() >= UNPARK_START_INTERVAL)
         {
-            last_returner = Some(Instant::now());
-            bgworker::start_returner();
+            last_unpark_start = Some(Instant::now());
+            bgworker::start_unpark_worker();
         }
-        if !published.is_empty() && last_telling.is_none_or(|at: Instant| at.elapsed() >= LOOK) {
-            last_telling = Some(Instant::now());
-            tell_of_sequences(&published, &mut complained);
+        if !published.is_empty() && last_announcement.is_none_or(|at: Instant| at.elapsed() >= POLL_INTERVAL)
+        {
+            last_announcement = Some(Instant::now());
+            announce_sequences(&published, &mut last_logged);
         }
         if purge_next <= Instant::now() {
-            let purged =
-                bgworker::read(|| row_versions::purge(watermarks::settled())).unwrap_or_else(|error| {
+            let purged = bgworker::read(|| row_versions::purge(watermarks::applied_watermark()))
+                .unwrap_or_else(|error| {
                     error.log_as("pg_ha could not prune ha.row_versions");
                     0
                 });
             // As long as there is more, between other work.
-            let pause = if purged < row_versions::PURGED_AT_ONCE {
-                PURGE
+            let pause = if purged < row_versions::PURGE_BATCH {
+                PURGE_INTERVAL
             } else {
-                MORE
+                PURGE_BATCH_INTERVAL
             };
             purge_next = Instant::now() + pause;
         }
@@ -217,7 +222,7 @@ pub(crate) fn run() {
     }
 }
 
-fn forget(_: usize) {
+fn clear_pid(_: usize) {
     if let Some(area) = shmem::area() {
         area.supervisor_pid.store(0, Release);
     }
@@ -225,28 +230,28 @@ fn forget(_: usize) {
 
 /// Waits until there is an identity that has not been found invalid since the catalogs last changed.
 fn wait_for_identity(area: &layout::Area) -> Identity {
-    let mut complained = LastLogged::default();
+    let mut last_logged = LastLogged::default();
     loop {
-        bgworker::heed_signals(1);
+        bgworker::handle_interrupts(1);
         let stale = area.local.read(|local| local.node_id == u32::MAX)
             && area.seen_generation.load(Acquire) == area.catalog_generation.load(Acquire);
         match identity::on_disk() {
             Ok(Some(found)) if !stale => return found,
             Ok(_) => {}
-            Err(error) => complained.log("pg_ha could not read the node identity", error.into()),
+            Err(error) => last_logged.log("pg_ha could not read the node identity", error.into()),
         }
-        latch::wait(LOOK);
+        latch::wait(POLL_INTERVAL);
     }
 }
 
 /// Announces the sequences that have advanced. A locked sequence is checked again the next time.
-fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut LastLogged) {
+fn announce_sequences(published: &[pg_sys::Oid], last_logged: &mut LastLogged) {
     for relation in published {
-        let told = bgworker::with_setting(c"lock_timeout", c"100ms", || {
-            bgworker::read(|| sequences::tell(*relation, false))
+        let announced = bgworker::with_setting(c"lock_timeout", c"100ms", || {
+            bgworker::read(|| sequences::announce(*relation, false))
         });
-        if let Err(error) = told {
-            complained.log(
+        if let Err(error) = announced {
+            last_logged.log(
                 &format!("pg_ha could not read sequence with OID {}", relation.to_u32()),
                 error,
             );
@@ -255,7 +260,7 @@ fn tell_of_sequences(published: &[pg_sys::Oid], complained: &mut LastLogged) {
 }
 
 /// The supervisor's copy of the catalogs.
-struct Seen {
+struct CatalogState {
     nodes: Vec<KnownNode>,
     subscriptions: Vec<PlannedSubscription>,
     /// For each subscription with quarantined transactions, the commit time of the oldest.
@@ -267,8 +272,8 @@ struct Seen {
 }
 
 /// Reads the catalogs; None if the identity is none of the known nodes.
-fn look(identity: &Identity) -> Result<Option<Seen>, Report> {
-    let read = || -> Result<Option<Seen>, spi::Error> {
+fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
+    let read = || -> Result<Option<CatalogState>, spi::Error> {
         let installed = Spi::connect(|client| {
             let rows = client.select("SELECT to_regclass('ha.node_catalog') IS NOT NULL", Some(1), &[])?;
             rows.first().get_one::<bool>()
@@ -280,7 +285,7 @@ fn look(identity: &Identity) -> Result<Option<Seen>, Report> {
         if !nodes.iter().any(|node| node.uid == identity.node_uid) {
             return Ok(None);
         }
-        Ok(Some(Seen {
+        Ok(Some(CatalogState {
             nodes,
             quarantined: exceptions::oldest_pending()?,
             subscriptions: worker_config::subscriptions(None)?,
@@ -299,9 +304,9 @@ fn publish(identity: &Identity, nodes: &[KnownNode]) {
         .collect();
     // Before the local node is published: a stream that starts needs both.
     shmem::publish_nodes(&views);
-    clock::meets_others(nodes.iter().any(|node| node.group_name != identity.group_name));
+    clock::set_has_peers(nodes.iter().any(|node| node.group_name != identity.group_name));
     if let Some(area) = shmem::area() {
-        let founder = nodes.iter().find(|node| node.node_id == identity.group_id);
+        let first_member = nodes.iter().find(|node| node.node_id == identity.group_id);
         if area.local.read(|local| local.node_id != identity.node_id as u32) {
             clock::rebuild();
         }
@@ -312,13 +317,13 @@ fn publish(identity: &Identity, nodes: &[KnownNode]) {
             local.node_name.set(&identity.node_name);
             local.group_name.set(&identity.group_name);
             local.origin_id = identity.group_id as u32;
-            local.origin_uid.set(founder.map_or("", |node| &node.uid));
+            local.origin_uid.set(first_member.map_or("", |node| &node.uid));
         });
     }
 }
 
 /// Exits because the identity does not belong to a known node.
-fn give_up(area: &layout::Area, generation: u64) -> ! {
+fn exit_without_identity(area: &layout::Area, generation: u64) -> ! {
     // Not a node, and not to be tried again before the catalogs change.
     area.local.write(|local| local.node_id = u32::MAX);
     shmem::publish_nodes(&[]);
@@ -327,10 +332,10 @@ fn give_up(area: &layout::Area, generation: u64) -> ! {
 }
 
 fn stop_everything(area: &layout::Area) {
-    for (index, place) in area.subscriptions.iter().enumerate() {
-        if place.id.load(Acquire) != 0 {
-            place.stop();
-            place.wake_workers_to_end();
+    for (index, shared) in area.subscriptions.iter().enumerate() {
+        if shared.id.load(Acquire) != 0 {
+            shared.stop();
+            shared.terminate_workers();
             subscription::release(index);
         }
     }
@@ -340,34 +345,42 @@ fn stop_everything(area: &layout::Area) {
 fn supervise(
     area: &layout::Area,
     planned: &[PlannedSubscription],
-    kept: &mut HashMap<i32, Kept>,
+    supervised: &mut HashMap<i32, Supervised>,
 ) -> Duration {
-    let mut next = LOOK;
-    drop_unplanned(area, planned, kept);
+    let mut next = POLL_INTERVAL;
+    drop_unplanned(area, planned, supervised);
     for subscription in planned {
-        let tended = match kept.entry(subscription.id) {
+        let state = match supervised.entry(subscription.id) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(free) => match Kept::claim(subscription) {
+            Entry::Vacant(free) => match Supervised::claim(subscription) {
                 Some(claimed) => free.insert(claimed),
                 None => continue,
             },
         };
-        next = next.min(tend(&area.subscriptions[tended.place], subscription, tended));
+        next = next.min(supervise_subscription(
+            &area.subscriptions[state.shmem_index],
+            subscription,
+            state,
+        ));
     }
     next
 }
 
 /// Stops the workers of dropped subscriptions, and releases their shared memory entries once the workers are gone.
-fn drop_unplanned(area: &layout::Area, planned: &[PlannedSubscription], kept: &mut HashMap<i32, Kept>) {
-    for (index, place) in area.subscriptions.iter().enumerate() {
-        let id = place.id.load(Acquire);
+fn drop_unplanned(
+    area: &layout::Area,
+    planned: &[PlannedSubscription],
+    supervised: &mut HashMap<i32, Supervised>,
+) {
+    for (index, shared) in area.subscriptions.iter().enumerate() {
+        let id = shared.id.load(Acquire);
         if id != 0 && !planned.iter().any(|subscription| subscription.id == id) {
-            place.stop();
-            if place.has_workers() {
-                place.wake_workers_to_end();
+            shared.stop();
+            if shared.has_workers() {
+                shared.terminate_workers();
             } else {
                 subscription::release(index);
-                kept.remove(&id);
+                supervised.remove(&id);
             }
         }
     }
@@ -398,56 +411,62 @@ fn fingerprint(subscription: &PlannedSubscription) -> String {
     )
 }
 
-fn tend(place: &layout::Subscription, subscription: &PlannedSubscription, kept: &mut Kept) -> Duration {
+fn supervise_subscription(
+    shared: &layout::Subscription,
+    subscription: &PlannedSubscription,
+    supervised: &mut Supervised,
+) -> Duration {
     let now = Instant::now();
     let print = fingerprint(subscription);
     // The applier clears the skip LSN itself once it has skipped the transaction.
-    let skip = subscription.skip_lsn != kept.skip_lsn && subscription.skip_lsn.is_some();
-    kept.skip_lsn = subscription.skip_lsn;
-    if kept.fingerprint != print || skip {
-        kept.fingerprint = print;
-        kept.backoff = backoff();
-        kept.next_start = now;
+    let skip = subscription.skip_lsn != supervised.skip_lsn && subscription.skip_lsn.is_some();
+    supervised.skip_lsn = subscription.skip_lsn;
+    if supervised.fingerprint != print || skip {
+        supervised.fingerprint = print;
+        supervised.backoff = backoff();
+        supervised.next_start = now;
         // Table copies continue: their contents do not depend on what else the stream carries.
-        place.wake_stream_to_end();
+        shared.terminate_stream();
     }
     if !subscription.enabled {
-        place.stop();
-        place.wake_workers_to_end();
-        if place.set_status(Status::Disabled) {
-            place.clear_error();
-            place.set_action("disabled");
+        shared.stop();
+        shared.terminate_workers();
+        if shared.set_status(Status::Disabled) {
+            shared.clear_error();
+            shared.set_action("disabled");
             record(subscription, Severity::Info, "disabled");
         }
-        kept.backoff = backoff();
-        kept.next_start = now;
-        return LOOK;
+        supervised.backoff = backoff();
+        supervised.next_start = now;
+        return POLL_INTERVAL;
     }
-    if place.status() == Status::Disabled {
-        place.failed_in_applier.store(0, Release);
-        place.set_status(Status::Initializing);
+    if shared.status() == Status::Disabled {
+        shared.failed_in_applier.store(0, Release);
+        shared.set_status(Status::Initializing);
         record(subscription, Severity::Info, "enabled");
     }
-    if place.has_stream() {
-        return LOOK;
+    if shared.has_stream() {
+        return POLL_INTERVAL;
     }
-    if let Some(started) = kept.started.take() {
-        if now.duration_since(started) >= HEALTHY {
-            kept.backoff = backoff();
+    if let Some(started) = supervised.started.take() {
+        if now.duration_since(started) >= HEALTHY_RUNTIME {
+            supervised.backoff = backoff();
         }
-        kept.next_start = now + Duration::from_millis(kept.backoff.next().0);
+        supervised.next_start = now + Duration::from_millis(supervised.backoff.next().0);
     }
-    if now < kept.next_start {
-        return kept.next_start - now;
+    if now < supervised.next_start {
+        return supervised.next_start - now;
     }
-    place.wanted.store(1, Release);
-    kept.started = Some(now);
-    if bgworker::start_receiver(kept.place).is_none() && place.set_error("no free background worker") {
+    shared.wanted.store(1, Release);
+    supervised.started = Some(now);
+    if bgworker::start_receiver(supervised.shmem_index).is_none()
+        && shared.set_error("no free background worker")
+    {
         log!(
             "pg_ha could not start subscription \"{}\": all max_worker_processes are in use",
             subscription.name
         );
-        place.set_status(Status::Down);
+        shared.set_status(Status::Down);
     }
     // The receiver registers itself once it runs; a failed start shows as missing workers at the next check.
     Duration::from_millis(500)

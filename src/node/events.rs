@@ -31,7 +31,7 @@ pub(crate) enum Severity {
 }
 
 impl Severity {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Severity::Info => "info",
             Severity::Warning => "warning",
@@ -74,7 +74,7 @@ pub(crate) fn record_for(
         at: now(),
         node_name,
         kind: kind.to_owned(),
-        severity: severity.word().to_owned(),
+        severity: severity.as_str().to_owned(),
         message: shortened(message).to_owned(),
         details,
     };
@@ -135,14 +135,14 @@ fn append(event: &Event) -> Result<(), Error> {
 }
 
 /// Rotates the file if it is full or damaged, and cuts off what an interrupted append left.
-fn prepare(path: &Path, room: u64) -> Result<(), Error> {
+fn prepare(path: &Path, needed_bytes: u64) -> Result<(), Error> {
     let content = match fs::read(path) {
         Ok(content) => content,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(Error::io("read", path)(error)),
     };
     let end = record::decode_all(&content).1;
-    let full = content.len() as u64 + room > guc::events_max_bytes();
+    let full = content.len() as u64 + needed_bytes > guc::events_max_bytes();
     if full || matches!(end, ReadEnd::Corrupt { .. }) {
         return fs::rename(path, path.with_extension("1")).map_err(Error::io("rotate", path));
     }

@@ -139,7 +139,7 @@ pub(crate) fn replace(identity: &Identity) -> Result<(), Error> {
 }
 
 /// Removes this server's identity immediately, after its group has dropped it.
-pub(crate) fn forget() -> Result<(), Error> {
+pub(crate) fn remove_now() -> Result<(), Error> {
     remove(&path())
 }
 

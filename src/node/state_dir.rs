@@ -124,14 +124,14 @@ pub(crate) fn private_file() -> OpenOptions {
 pub(crate) struct Lock(#[allow(dead_code, reason = "held, never read")] File);
 
 /// Takes the lock file `name` in the state directory, waiting at most `timeout`.
-pub(crate) fn lock(name: &str, patience: Duration) -> Result<Lock, Error> {
+pub(crate) fn lock(name: &str, timeout: Duration) -> Result<Lock, Error> {
     let path = ensure_directory()?.join(name);
     let file = private_file()
         .create(true)
         .truncate(false)
         .open(&path)
         .map_err(Error::io("open", &path))?;
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(Lock(file)),

@@ -75,32 +75,32 @@ pub(crate) fn register_controller() {
 }
 
 /// Starts a receiver for the subscription at this index. This process is notified when it starts and exits.
-pub(crate) fn start_receiver(place: usize) -> Option<DynamicBackgroundWorker> {
-    start("pg_ha receiver", "pg_ha_receiver_main", place, 0)
+pub(crate) fn start_receiver(index: usize) -> Option<DynamicBackgroundWorker> {
+    start("pg_ha receiver", "pg_ha_receiver_main", index, 0)
 }
 
 /// Starts an applier fed by the queue with this number.
-pub(crate) fn start_applier(place: usize, queue: u32) -> Option<DynamicBackgroundWorker> {
-    start("pg_ha applier", "pg_ha_applier_main", place, queue)
+pub(crate) fn start_applier(index: usize, queue: u32) -> Option<DynamicBackgroundWorker> {
+    start("pg_ha applier", "pg_ha_applier_main", index, queue)
 }
 
 /// Starts a tablesync worker for the copy at this index.
-pub(crate) fn start_copier(place: usize) -> Option<DynamicBackgroundWorker> {
-    start("pg_ha copier", "pg_ha_copier_main", place, 0)
+pub(crate) fn start_tablesync_worker(index: usize) -> Option<DynamicBackgroundWorker> {
+    start("pg_ha copier", "pg_ha_copier_main", index, 0)
 }
 
 /// Starts a worker that drops what ended subscriptions left on other nodes, and ends.
-pub(crate) fn start_cleaner() -> Option<DynamicBackgroundWorker> {
+pub(crate) fn start_cleanup_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha cleaner", "pg_ha_cleaner_main", 0, 0)
 }
 
 /// Starts a worker that reinserts parked rows, and runs while there are any.
-pub(crate) fn start_returner() -> Option<DynamicBackgroundWorker> {
+pub(crate) fn start_unpark_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha returner", "pg_ha_returner_main", 0, 0)
 }
 
 /// Starts a worker that retries one quarantined transaction, or all with 0, and exits.
-pub(crate) fn start_retrier(transaction_id: i64) -> Option<Running> {
+pub(crate) fn start_retry_worker(transaction_id: i64) -> Option<WorkerGuard> {
     // The database of this session: what shared memory knows of the node may be older than what it has committed.
     // SAFETY: a variable of this process.
     let database = unsafe { pg_sys::MyDatabaseId };
@@ -112,13 +112,13 @@ pub(crate) fn start_retrier(transaction_id: i64) -> Option<Running> {
     .set_extra(&database.to_u32().to_string())
     .load_dynamic()
     .ok()
-    .map(|worker| Running(Some(worker)))
+    .map(|worker| WorkerGuard(Some(worker)))
 }
 
 /// A worker that this session waits for; it is ended if the session does not wait to the end.
-pub(crate) struct Running(Option<DynamicBackgroundWorker>);
+pub(crate) struct WorkerGuard(Option<DynamicBackgroundWorker>);
 
-impl Running {
+impl WorkerGuard {
     /// Whether it has not ended.
     pub(crate) fn is_running(&self) -> bool {
         use pgrx::bgworkers::BackgroundWorkerStatus::{NotYetStarted, Started};
@@ -127,7 +127,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for WorkerGuard {
     fn drop(&mut self) {
         if let Some(worker) = self.0.take() {
             worker.terminate();
@@ -135,9 +135,9 @@ impl Drop for Running {
     }
 }
 
-fn start(kind: &str, function: &str, place: usize, queue: u32) -> Option<DynamicBackgroundWorker> {
+fn start(kind: &str, function: &str, index: usize, queue: u32) -> Option<DynamicBackgroundWorker> {
     // The argument packs both numbers: the index is far below 2^16.
-    let argument = ((u64::from(queue)) << 16) | place as u64;
+    let argument = ((u64::from(queue)) << 16) | index as u64;
     prepared(kind, function, pg_sys::Datum::from(argument))
         .load_dynamic()
         .ok()
@@ -176,7 +176,7 @@ pub(crate) fn process_id() -> i32 {
 
 /// Exits with `code` (see [`exit`]) if termination was requested, reloads the configuration, and raises pending
 /// interrupts.
-pub(crate) fn heed_signals(code: i32) {
+pub(crate) fn handle_interrupts(code: i32) {
     // SAFETY: flags of this process; proc_exit runs the exit callbacks.
     unsafe {
         if pg_sys::ProcDiePending != 0 {
@@ -329,7 +329,7 @@ pub(crate) struct Statistics {
 
 impl Statistics {
     /// As rarely as ordinary sessions write theirs.
-    const PAUSE: Duration = Duration::from_secs(1);
+    const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn new() -> Statistics {
         Statistics {
@@ -341,7 +341,7 @@ impl Statistics {
     /// transaction, also when idle: the server's own timer uses the end of the last transaction, which does not advance
     /// in an idle process.
     pub(crate) fn write(&mut self) -> Option<Duration> {
-        let left = Self::PAUSE.saturating_sub(self.written.elapsed());
+        let left = Self::FLUSH_INTERVAL.saturating_sub(self.written.elapsed());
         // SAFETY: outside a transaction. What comes back is 0 if nothing is left to write.
         let rest = unsafe { pg_sys::pgstat_report_stat(left.is_zero()) };
         if left.is_zero() {

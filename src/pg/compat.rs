@@ -412,7 +412,7 @@ pub(crate) unsafe fn update_tuple(
 ///
 /// # Safety
 /// In a transaction; the relation is open, and `buffer` the number of a shared one.
-pub(crate) unsafe fn pin_if_there(
+pub(crate) unsafe fn pin_recent_buffer(
     relation: pg_sys::Relation,
     block: pg_sys::BlockNumber,
     buffer: pg_sys::Buffer,
@@ -540,7 +540,7 @@ pub(crate) unsafe fn mark_slot_lost(slot: *mut pg_sys::ReplicationSlot) {
 }
 
 /// Whether the server records the role as which a deferred trigger must fire.
-pub(crate) const NOTES_WHO_DEFERS: bool = cfg!(feature = "pg18");
+pub(crate) const RECORDS_DEFERRED_TRIGGER_ROLE: bool = cfg!(feature = "pg18");
 
 /// Whether a role could take on another by SET ROLE.
 ///

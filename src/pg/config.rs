@@ -155,16 +155,16 @@ pub(crate) fn read_files() -> Files {
             }
             while let Some(entry) = item.as_ref() {
                 let name = text(entry.name).to_ascii_lowercase();
-                let place = match text(entry.filename) {
+                let location = match text(entry.filename) {
                     file if file.is_empty() => file,
                     file => format!(" in file \"{file}\" line {}", entry.sourceline),
                 };
                 if !entry.errmsg.is_null() {
-                    files.errors.push(format!("{}{place}", text(entry.errmsg)));
+                    files.errors.push(format!("{}{location}", text(entry.errmsg)));
                 } else if !entry.name.is_null() && !name.contains('.') && !is_known(entry.name) {
                     files
                         .errors
-                        .push(format!("unrecognized parameter \"{name}\"{place}"));
+                        .push(format!("unrecognized parameter \"{name}\"{location}"));
                 } else {
                     files.values.insert(name, text(entry.value));
                 }

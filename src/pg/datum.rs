@@ -219,8 +219,8 @@ pub(crate) unsafe fn identifier(name: *const core::ffi::c_char) -> String {
 /// transaction.
 pub(crate) fn has_binary_form(type_oid: pg_sys::Oid) -> bool {
     if type_oid.to_u32() >= pg_sys::FirstGenbkiObjectId
-        || names_objects(type_oid)
-        || reads_back_less(type_oid)
+        || is_oid_alias(type_oid)
+        || has_incomplete_receive(type_oid)
     {
         return false;
     }
@@ -242,7 +242,7 @@ pub(crate) fn has_binary_form(type_oid: pg_sys::Oid) -> bool {
 
 /// Types whose receive function rejects some output of their send function: empty vectors and, in recent minor
 /// releases, empty text search queries.
-fn reads_back_less(type_oid: pg_sys::Oid) -> bool {
+fn has_incomplete_receive(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,
         pg_sys::INT2VECTOROID
@@ -255,7 +255,7 @@ fn reads_back_less(type_oid: pg_sys::Oid) -> bool {
 }
 
 /// OID alias types. Their numbers differ between servers, while their text form is a name.
-fn names_objects(type_oid: pg_sys::Oid) -> bool {
+fn is_oid_alias(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,
         pg_sys::REGPROCOID

@@ -22,7 +22,7 @@ pub(crate) struct Report {
 }
 
 /// The result of an operation that may fail with a user-facing error.
-pub(crate) type Answer<T> = Result<T, Report>;
+pub(crate) type SqlResult<T> = Result<T, Report>;
 
 impl Report {
     pub(crate) fn new(code: PgSqlErrorCode, message: impl Into<String>) -> Report {
@@ -124,7 +124,7 @@ impl Report {
 
     fn report(self, level: PgLogLevel) {
         if level != PgLogLevel::ERROR {
-            tell(
+            emit(
                 level,
                 self.code,
                 &self.message,
@@ -208,7 +208,7 @@ pub(crate) fn sqlstate_text(code: PgSqlErrorCode) -> String {
 
 /// Emits a message below ERROR, under a guard that pgrx lacks here. Emitting can raise an ERROR (a character that the
 /// client's encoding lacks, a cancel request), which would skip destructors, and crash the server after a commit.
-fn tell(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&str>, hint: Option<&str>) {
+fn emit(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&str>, hint: Option<&str>) {
     unsafe extern "C-unwind" {
         fn errstart(level: c_int, domain: *const c_char) -> bool;
         fn errcode(code: c_int) -> c_int;
@@ -242,7 +242,7 @@ fn tell(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&
 }
 
 /// The value, or an ERROR. For entry points only: call it with nothing left on the stack that must be dropped.
-pub(crate) fn answer<T>(result: Answer<T>) -> T {
+pub(crate) fn or_raise<T>(result: SqlResult<T>) -> T {
     match result {
         Ok(value) => value,
         Err(report) => report.raise(),
@@ -250,7 +250,7 @@ pub(crate) fn answer<T>(result: Answer<T>) -> T {
 }
 
 /// Runs `work`; where it raises an ERROR of this code, the user gets `instead` of it.
-pub(crate) fn rephrasing<T>(code: PgSqlErrorCode, instead: &Report, work: impl FnOnce() -> T) -> T {
+pub(crate) fn replace_error<T>(code: PgSqlErrorCode, instead: &Report, work: impl FnOnce() -> T) -> T {
     let mut work = Some(work);
     PgTryBuilder::new(AssertUnwindSafe(|| match work.take() {
         Some(work) => work(),
@@ -262,23 +262,23 @@ pub(crate) fn rephrasing<T>(code: PgSqlErrorCode, instead: &Report, work: impl F
 
 /// Runs `work`; an error that it raises becomes a report, made from its code and message. The transaction must
 /// still be aborted, so raise that report.
-pub(crate) fn explaining<T>(
-    refusal: impl Fn(PgSqlErrorCode, String) -> Report,
+pub(crate) fn catch_as_report<T>(
+    make_report: impl Fn(PgSqlErrorCode, String) -> Report,
     work: impl FnOnce() -> T,
-) -> Answer<T> {
+) -> SqlResult<T> {
     let mut work = Some(work);
-    let refusal = AssertUnwindSafe(refusal);
+    let make_report = AssertUnwindSafe(make_report);
     PgTryBuilder::new(AssertUnwindSafe(|| match work.take() {
         Some(work) => Ok(work()),
         None => unreachable!("run once"),
     }))
     .catch_others(move |caught| match caught {
         CaughtError::PostgresError(error) | CaughtError::ErrorReport(error) => {
-            let mut words = message_encoding::original(error.message());
-            if let Some(first) = words.get(..1).map(str::to_uppercase) {
-                words.replace_range(..1, &first);
+            let mut message = message_encoding::original(error.message());
+            if let Some(first) = message.get(..1).map(str::to_uppercase) {
+                message.replace_range(..1, &first);
             }
-            Err(refusal(error.sql_error_code(), format!("{words}.")))
+            Err(make_report(error.sql_error_code(), format!("{message}.")))
         }
         panic @ CaughtError::RustPanic { .. } => panic.rethrow(),
     })

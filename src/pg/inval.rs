@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 
 thread_local! {
     // A backend is single-threaded, and nothing that holds one of these reads a catalog.
-    static NOTED: RefCell<HashSet<pg_sys::Oid>> = RefCell::new(HashSet::new());
+    static INVALIDATED: RefCell<HashSet<pg_sys::Oid>> = RefCell::new(HashSet::new());
     static ALL: Cell<bool> = const { Cell::new(false) };
     static REGISTERED: Cell<bool> = const { Cell::new(false) };
 }
@@ -38,7 +38,7 @@ pub(crate) fn register() {
     if !REGISTERED.replace(true) {
         // SAFETY: registered once, since callbacks cannot be taken back; they need no argument.
         unsafe {
-            pg_sys::CacheRegisterRelcacheCallback(Some(noted), pg_sys::Datum::from(0));
+            pg_sys::CacheRegisterRelcacheCallback(Some(on_relcache_invalidation), pg_sys::Datum::from(0));
             // A renamed schema renames its tables without touching them; what a role is and what it is a member of
             // decides what may be done with tables.
             for cache in [
@@ -62,13 +62,13 @@ pub(crate) fn take() -> Invalidated {
     if TAKEN.swap(generation, Relaxed) == generation {
         return Invalidated::Nothing;
     }
-    let noted = NOTED.take();
+    let relations = INVALIDATED.take();
     if ALL.replace(false) {
         Invalidated::All
-    } else if noted.is_empty() {
+    } else if relations.is_empty() {
         Invalidated::Nothing
     } else {
-        Invalidated::Relations(noted)
+        Invalidated::Relations(relations)
     }
 }
 
@@ -84,13 +84,13 @@ pub(crate) fn nothing_since(generation: u64) -> bool {
 }
 
 #[pg_guard]
-unsafe extern "C-unwind" fn noted(_argument: pg_sys::Datum, relation: pg_sys::Oid) {
+unsafe extern "C-unwind" fn on_relcache_invalidation(_argument: pg_sys::Datum, relation: pg_sys::Oid) {
     GENERATION.fetch_add(1, Relaxed);
-    NOTED.with_borrow_mut(|noted| {
-        if relation == pg_sys::InvalidOid || noted.len() >= LIMIT {
+    INVALIDATED.with_borrow_mut(|relations| {
+        if relation == pg_sys::InvalidOid || relations.len() >= LIMIT {
             ALL.set(true);
         } else {
-            noted.insert(relation);
+            relations.insert(relation);
         }
     });
 }

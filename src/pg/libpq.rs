@@ -17,7 +17,7 @@ use super::encoding;
 
 /// How a wait treats requests to cancel or terminate this session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum InterruptMode {
     /// They end the statement as they should: an ERROR or FATAL unwinds from the wait.
     Interruptible,
     /// The transaction is ending and nothing may be raised: the wait fails with [`Error::Interrupted`].
@@ -72,7 +72,7 @@ pub(crate) type Rows = Vec<Vec<Option<String>>>;
 /// An open connection; closed when dropped.
 pub(crate) struct Connection {
     raw: NonNull<PgConn>,
-    patience: Patience,
+    interrupts: InterruptMode,
 }
 
 impl Connection {
@@ -80,7 +80,7 @@ impl Connection {
     pub(crate) fn open(
         parameters: &[(&str, &str)],
         timeout: Duration,
-        patience: Patience,
+        interrupts: InterruptMode,
     ) -> Result<Connection, Error> {
         let owned = parameters
             .iter()
@@ -103,8 +103,8 @@ impl Connection {
             return Err(Error::no_connection("out of memory"));
         };
         // SAFETY: a live connection.
-        unsafe { tell_sqlstates(raw.as_ptr()) };
-        let connection = Connection { raw, patience };
+        unsafe { enable_verbose_errors(raw.as_ptr()) };
+        let connection = Connection { raw, interrupts };
         connection.finish_opening(timeout)?;
         // SAFETY: an open connection; the processor is a static function that touches nothing.
         unsafe { PQsetNoticeProcessor(raw.as_ptr(), Some(ignore_notice), std::ptr::null_mut()) };
@@ -115,7 +115,7 @@ impl Connection {
         let deadline = Instant::now() + timeout;
         // SAFETY: `raw` is a live connection, as in every call below.
         if unsafe { PQstatus(self.raw.as_ptr()) } == CONNECTION_BAD {
-            return Err(self.refusal());
+            return Err(self.connect_error());
         }
         let mut direction = pg_sys::WL_SOCKET_WRITEABLE;
         loop {
@@ -125,7 +125,7 @@ impl Connection {
                 PGRES_POLLING_OK => return Ok(()),
                 PGRES_POLLING_READING => pg_sys::WL_SOCKET_READABLE,
                 PGRES_POLLING_WRITING => pg_sys::WL_SOCKET_WRITEABLE,
-                _ => return Err(self.refusal()),
+                _ => return Err(self.connect_error()),
             };
         }
     }
@@ -215,10 +215,12 @@ impl Connection {
                 // SAFETY: this process's latch.
                 unsafe { pg_sys::ResetLatch(pg_sys::MyLatch) };
             }
-            match self.patience {
-                Patience::Interruptible => super::server::check_for_interrupts(),
-                Patience::Held if super::server::interrupt_requested() => return Err(Error::Interrupted),
-                Patience::Held => {}
+            match self.interrupts {
+                InterruptMode::Interruptible => super::server::check_for_interrupts(),
+                InterruptMode::Held if super::server::interrupt_requested() => {
+                    return Err(Error::Interrupted);
+                }
+                InterruptMode::Held => {}
             }
             if ready & direction != 0 {
                 return Ok(());
@@ -231,9 +233,9 @@ impl Connection {
         unsafe { message_of(self.raw.as_ptr()) }
     }
 
-    fn refusal(&self) -> Error {
+    fn connect_error(&self) -> Error {
         // SAFETY: a live connection.
-        unsafe { refusal_of(self.raw.as_ptr()) }
+        unsafe { connect_error_of(self.raw.as_ptr()) }
     }
 }
 
@@ -253,7 +255,7 @@ impl Drop for Connection {
 ///
 /// # Safety
 /// A live connection.
-pub(super) unsafe fn tell_sqlstates(raw: *mut PgConn) {
+pub(super) unsafe fn enable_verbose_errors(raw: *mut PgConn) {
     // SAFETY: the caller's promise.
     unsafe { PQsetErrorVerbosity(raw, PQERRORS_VERBOSE) };
 }
@@ -274,7 +276,7 @@ pub(super) unsafe fn message_of(raw: *const PgConn) -> String {
 ///
 /// # Safety
 /// A live connection.
-pub(super) unsafe fn refusal_of(raw: *const PgConn) -> Error {
+pub(super) unsafe fn connect_error_of(raw: *const PgConn) -> Error {
     // SAFETY: the caller's promise; the text is copied at once.
     let (sqlstate, message) = read_message(&encoding::decode_either(
         unsafe { CStr::from_ptr(PQerrorMessage(raw)) }.to_bytes(),
@@ -287,7 +289,7 @@ fn read_message(text: &str) -> (Option<String>, String) {
     let mut sqlstate = None;
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
-        let is_place = line.rsplit_once(".c:").is_some_and(|(_, number)| {
+        let is_location = line.rsplit_once(".c:").is_some_and(|(_, number)| {
             !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
         });
         let words: Vec<&str> = line
@@ -300,7 +302,7 @@ fn read_message(text: &str) -> (Option<String>, String) {
                 _ => true,
             })
             .collect();
-        if !is_place && !words.is_empty() {
+        if !is_location && !words.is_empty() {
             lines.push(words.join(" "));
         }
     }

@@ -67,10 +67,11 @@ pub(super) fn install() {
 
 /// A message, detail or hint of the error that was just caught, given pgrx's copy of it.
 pub(crate) fn original(copy: &str) -> String {
-    remembered(copy.as_bytes()).map_or_else(|| copy.to_owned(), |bytes| encoding::decode(bytes.as_bytes()))
+    saved_original(copy.as_bytes())
+        .map_or_else(|| copy.to_owned(), |bytes| encoding::decode(bytes.as_bytes()))
 }
 
-fn remembered(copy: &[u8]) -> Option<CString> {
+fn saved_original(copy: &[u8]) -> Option<CString> {
     LAST_ERROR.with_borrow(|texts| {
         let same = |text: &&CString| text.to_string_lossy().as_bytes() == copy;
         texts.iter().find(same).cloned()
@@ -130,7 +131,7 @@ unsafe extern "C-unwind" fn on_message(_argument: *mut c_void) {
                 continue;
             };
             let converted = || encoding::c_string(found.to_str().ok().filter(|_| is_ours)?).ok();
-            let right = remembered(found.to_bytes()).or_else(converted);
+            let right = saved_original(found.to_bytes()).or_else(converted);
             if let Some(right) = &right {
                 replace(c"%s".as_ptr(), right.as_ptr());
             }

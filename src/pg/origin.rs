@@ -53,7 +53,7 @@ impl Origin {
 
     /// Whether this is a tablesync origin. None if it is not pg_ha's, so that its number may later be reused. In a
     /// transaction.
-    pub(crate) fn is_of_copies(self) -> Option<bool> {
+    pub(crate) fn is_tablesync_origin(self) -> Option<bool> {
         let name = OriginName::parse(&self.name()?)?;
         Some(name.kind == OriginKind::Copy)
     }
@@ -87,7 +87,7 @@ impl Origin {
         if !REGISTERED.replace(true) {
             // Registered after the process connected to its database, so that it runs before the transaction that a
             // FATAL error interrupts is aborted.
-            super::bgworker::at_exit(|_| Origin::stamp_nothing(), 0);
+            super::bgworker::at_exit(|_| Origin::clear_session_origin(), 0);
         }
     }
 
@@ -96,7 +96,7 @@ impl Origin {
     /// set only at commit, see [`crate::logical::apply::exec::commit`] and [`super::xact::abort`].
     ///
     /// The session must have set up this origin.
-    pub(crate) fn mark_changes(self) {
+    pub(crate) fn set_session_origin(self) {
         // SAFETY: a variable of this process; what ends the transaction takes it back.
         unsafe { pg_sys::replorigin_session_origin = self.0 };
     }
@@ -124,7 +124,7 @@ impl Origin {
     }
 
     /// Clears the session's origin: later commits and aborts of this process are local.
-    pub(crate) fn stamp_nothing() {
+    pub(crate) fn clear_session_origin() {
         // SAFETY: variables of this process (replication/origin.h), read when a transaction ends.
         unsafe {
             pg_sys::replorigin_session_origin = 0;
@@ -145,7 +145,7 @@ impl Origin {
             pg_sys::replorigin_session_origin_lsn = 0;
             pg_sys::replorigin_session_origin_timestamp = timestamp;
             pg_sys::CommitTransactionCommand();
-            Origin::stamp_nothing();
+            Origin::clear_session_origin();
             pg_sys::replorigin_session_reset();
         }
     }
@@ -158,19 +158,19 @@ const SIGNATURE: u16 = 0xFFFE;
 
 /// Overrides the session's origin until it is dropped. An error restores it too: it may abort only a subtransaction,
 /// and later changes must have their origin.
-struct Marked {
+struct SessionOriginGuard {
     before: u16,
 }
 
-impl Marked {
-    fn begin(mark: u16) -> Marked {
+impl SessionOriginGuard {
+    fn begin(mark: u16) -> SessionOriginGuard {
         // SAFETY: a variable of this process.
         let before = unsafe { (&raw mut pg_sys::replorigin_session_origin).replace(mark) };
-        Marked { before }
+        SessionOriginGuard { before }
     }
 }
 
-impl Drop for Marked {
+impl Drop for SessionOriginGuard {
     fn drop(&mut self) {
         // SAFETY: a variable of this process.
         unsafe { pg_sys::replorigin_session_origin = self.before };
@@ -183,7 +183,7 @@ pub(super) fn signed<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: a variable of this process.
     let is_own = unsafe { pg_sys::replorigin_session_origin } == 0;
     // Else it belongs to what is being applied.
-    let _until_done = is_own.then(|| Marked::begin(SIGNATURE));
+    let _until_done = is_own.then(|| SessionOriginGuard::begin(SIGNATURE));
     work()
 }
 
@@ -208,13 +208,13 @@ pub(crate) fn of_changes() -> Option<Origin> {
 
 /// Runs `work` with its writes marked as local, in a transaction that applies another node's changes.
 pub(crate) fn as_local<R>(work: impl FnOnce() -> R) -> R {
-    let _until_done = Marked::begin(0);
+    let _until_done = SessionOriginGuard::begin(0);
     work()
 }
 
 /// Runs `work` with its writes marked as not replicated, in a transaction that applies another node's changes.
 pub(crate) fn unsent<R>(work: impl FnOnce() -> R) -> R {
-    let _until_done = Marked::begin(pg_sys::DoNotReplicateId as u16);
+    let _until_done = SessionOriginGuard::begin(pg_sys::DoNotReplicateId as u16);
     work()
 }
 

@@ -177,7 +177,7 @@ pub(crate) fn session_sql() -> String {
 
 /// The first statement of a controller's peer connection to a server of this version. It must be fast and need no
 /// snapshot, so it is only the part of [`session_sql`] that `ha.control` depends on.
-pub(crate) fn link_sql(server_version: i32) -> Option<&'static str> {
+pub(crate) fn control_connection_sql(server_version: i32) -> Option<&'static str> {
     (server_version >= 170_000).then_some("SET transaction_timeout = 0")
 }
 

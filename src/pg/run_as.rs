@@ -106,14 +106,14 @@ impl Error {
 #[derive(Clone, Copy)]
 enum Deferred {
     Nothing,
-    Of(Actor),
+    Of(ApplyUser),
     /// Of several users, some of them restricted. Only where the server records the role of each deferred trigger.
-    Mixed(Actor),
+    Mixed(ApplyUser),
 }
 
 /// The role as which a table's changes are applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Actor {
+pub(crate) struct ApplyUser {
     user: pg_sys::Oid,
     /// Its code must be kept from the worker's rights.
     pub(crate) restricted: bool,
@@ -131,7 +131,7 @@ pub(crate) enum Operation {
 
 /// The apply user's privileges on a table.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rights {
+pub(crate) struct TablePrivileges {
     held: pg_sys::AclMode,
     /// Policies apply to it.
     row_security: bool,
@@ -140,7 +140,7 @@ pub(crate) struct Rights {
 /// The previous user and settings, restored by [`SavedUserContext::end`] or by an abort.
 #[must_use]
 #[derive(Clone, Copy)]
-pub(crate) struct Acting {
+pub(crate) struct SavedUserContext {
     user: pg_sys::Oid,
     context: c_int,
     settings: c_int,
@@ -164,22 +164,22 @@ fn role_name(role: pg_sys::Oid) -> String {
     }
 }
 
-impl Actor {
+impl ApplyUser {
     /// A number that no role has: it may do what PUBLIC may.
-    pub(crate) const NOBODY: Actor = Actor {
+    pub(crate) const NOBODY: ApplyUser = ApplyUser {
         user: pg_sys::Oid::from_u32(1),
         restricted: true,
     };
 
     /// Whether this is the current user.
-    pub(crate) fn acts(self) -> bool {
+    pub(crate) fn is_current(self) -> bool {
         // SAFETY: a variable of this process.
         unsafe { pg_sys::GetUserId() == self.user }
     }
 
     /// The worker itself.
-    fn worker() -> Actor {
-        Actor {
+    fn worker() -> ApplyUser {
+        ApplyUser {
             // SAFETY: a variable of this process.
             user: unsafe { pg_sys::GetSessionUserId() },
             restricted: false,
@@ -187,12 +187,12 @@ impl Actor {
     }
 
     /// For tables of this owner. In a transaction.
-    pub(crate) fn for_owner(owner: pg_sys::Oid) -> Actor {
-        let worker = Actor::worker();
+    pub(crate) fn for_owner(owner: pg_sys::Oid) -> ApplyUser {
+        let worker = ApplyUser::worker();
         if RUN_AS.get() == RunAs::SubscriptionOwner || owner == worker.user {
             return worker;
         }
-        Actor {
+        ApplyUser {
             user: owner,
             // SAFETY: catalog look-ups.
             restricted: !unsafe { compat::can_set_role(owner, worker.user) },
@@ -205,7 +205,7 @@ impl Actor {
     }
 
     /// Switches to this user. None of the user's code may run before.
-    pub(crate) fn begin(self) -> Acting {
+    pub(crate) fn begin(self) -> SavedUserContext {
         let (mut user, mut context) = (pg_sys::InvalidOid, 0);
         // SAFETY: in a transaction, whose abort takes back both the user and the level of settings.
         unsafe {
@@ -216,7 +216,7 @@ impl Actor {
                 0
             };
             SetUserIdAndSecContext(self.user, restriction);
-            Acting {
+            SavedUserContext {
                 user,
                 context,
                 settings: NewGUCNestLevel(),
@@ -225,7 +225,7 @@ impl Actor {
     }
 
     /// This user's privileges on a relation. In a transaction.
-    pub(crate) fn rights(self, relation: pg_sys::Oid) -> Rights {
+    pub(crate) fn rights(self, relation: pg_sys::Oid) -> TablePrivileges {
         let all = pg_sys::ACL_SELECT
             | pg_sys::ACL_INSERT
             | pg_sys::ACL_UPDATE
@@ -233,7 +233,7 @@ impl Actor {
             | pg_sys::ACL_TRUNCATE;
         // SAFETY: catalog look-ups.
         unsafe {
-            Rights {
+            TablePrivileges {
                 held: pg_sys::pg_class_aclmask(
                     relation,
                     self.user,
@@ -259,7 +259,7 @@ impl Actor {
             Deferred::Nothing => Deferred::Of(self),
             Deferred::Of(other) if other == self => return Ok(()),
             Deferred::Of(other) | Deferred::Mixed(other) if other.restricted || self.restricted => {
-                if !compat::NOTES_WHO_DEFERS {
+                if !compat::RECORDS_DEFERRED_TRIGGER_ROLE {
                     return Err(Error::DeferredOwners {
                         table: table.to_owned(),
                         user: self.name(),
@@ -275,7 +275,7 @@ impl Actor {
     }
 }
 
-impl Acting {
+impl SavedUserContext {
     /// Restores the previous user and settings.
     pub(crate) fn end(self) {
         // SAFETY: pairs with `Actor::begin`, in the same transaction.
@@ -295,9 +295,9 @@ impl Acting {
     }
 }
 
-impl Rights {
+impl TablePrivileges {
     /// Whether the actor may do this to the table, without policies in the way.
-    pub(crate) fn check(self, actor: Actor, table: &str, operation: Operation) -> Result<(), Error> {
+    pub(crate) fn check(self, apply_user: ApplyUser, table: &str, operation: Operation) -> Result<(), Error> {
         let (wanted, what) = match operation {
             Operation::Read => (pg_sys::ACL_SELECT, "SELECT"),
             Operation::Insert => (pg_sys::ACL_INSERT | pg_sys::ACL_SELECT, "INSERT and SELECT"),
@@ -309,14 +309,14 @@ impl Rights {
         if self.held & wanted != wanted {
             return Err(Error::NotAllowed {
                 table: table.to_owned(),
-                user: actor.name(),
+                user: apply_user.name(),
                 what,
             });
         }
         if self.row_security {
             return Err(Error::RowSecurity {
                 table: table.to_owned(),
-                user: actor.name(),
+                user: apply_user.name(),
             });
         }
         Ok(())
@@ -333,11 +333,11 @@ pub(crate) fn as_owner_of<T>(
 ) -> Result<T, Error> {
     // SAFETY: a catalog look-up.
     let owner = unsafe { owner_of(relation) }.ok_or_else(|| Error::MissingTable(table.to_owned()))?;
-    let actor = Actor::for_owner(owner);
-    actor.rights(relation).check(actor, table, operation)?;
-    let acting = actor.begin();
+    let apply_user = ApplyUser::for_owner(owner);
+    apply_user.rights(relation).check(apply_user, table, operation)?;
+    let saved_user = apply_user.begin();
     let result = work();
-    acting.end();
+    saved_user.end();
     Ok(result)
 }
 
@@ -366,7 +366,7 @@ pub(crate) fn defers() -> bool {
 }
 
 /// Resets the deferred trigger state. Called for every new transaction.
-pub(crate) fn forget_deferred() {
+pub(crate) fn reset_deferred() {
     DEFERRED.set(Deferred::Nothing);
 }
 
@@ -375,14 +375,16 @@ pub(crate) fn forget_deferred() {
 /// from 16 on a subtransaction that a trigger rolls back would advance the origin there, whatever became of the rest.
 /// What they raise ends the transaction.
 pub(crate) fn fire_deferred() {
-    let acting = match DEFERRED.replace(Deferred::Nothing) {
-        Deferred::Of(actor) | Deferred::Mixed(actor) if actor.restricted => Some(actor.begin()),
+    let saved_user = match DEFERRED.replace(Deferred::Nothing) {
+        Deferred::Of(apply_user) | Deferred::Mixed(apply_user) if apply_user.restricted => {
+            Some(apply_user.begin())
+        }
         _ => None,
     };
     // SAFETY: in a transaction, outside of any query, as in the commit that follows.
     unsafe { pg_sys::AfterTriggerFireDeferred() };
-    if let Some(acting) = acting {
-        acting.end();
+    if let Some(saved_user) = saved_user {
+        saved_user.end();
     }
 }
 

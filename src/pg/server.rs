@@ -102,8 +102,8 @@ pub(crate) fn version_number() -> u32 {
 pub(crate) fn running_version() -> u32 {
     static FOUND: OnceLock<u32> = OnceLock::new();
     *FOUND.get_or_init(|| {
-        let told = setting("server_version_num").and_then(|number| number.parse().ok());
-        told.unwrap_or(pg_sys::PG_VERSION_NUM)
+        let reported = setting("server_version_num").and_then(|number| number.parse().ok());
+        reported.unwrap_or(pg_sys::PG_VERSION_NUM)
     })
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn program(name: &str) -> PathBuf {
 }
 
 /// Whether the postmaster has been asked to end while these requests are held back ([`crate::group::restart::HeldRequests`]).
-pub(crate) fn asked_to_end() -> bool {
+pub(crate) fn shutdown_signal_pending() -> bool {
     // SAFETY: reads this process's pending signals into a set of its own.
     unsafe {
         let mut pending: libc::sigset_t = std::mem::zeroed();

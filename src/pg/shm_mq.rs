@@ -7,10 +7,10 @@
 use pgrx::pg_sys;
 
 /// A batch is sent when it reaches this size.
-const ENOUGH: usize = 16 * 1024;
+const BATCH_BYTES: usize = 16 * 1024;
 
 /// A larger buffer is freed after use, so that one large message does not hold memory forever.
-const MOST_KEPT: usize = 1024 * 1024;
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 
 /// The size of each message's length prefix.
 const LENGTH: usize = core::mem::size_of::<u32>();
@@ -20,7 +20,7 @@ pub(crate) struct Sender {
     handle: *mut pg_sys::shm_mq_handle,
     segment: *mut pg_sys::dsm_segment,
     /// The pending batch.
-    gathered: Vec<u8>,
+    batch: Vec<u8>,
 }
 
 /// The applier's end.
@@ -33,7 +33,7 @@ pub(crate) struct Receiver {
 
 /// The result of an attempt to send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Sent {
+pub(crate) enum SendResult {
     Done,
     /// The queue is full. Try again with the same message when the latch is set.
     Full,
@@ -42,7 +42,7 @@ pub(crate) enum Sent {
 }
 
 /// The result of an attempt to receive.
-pub(crate) enum Taken<'a> {
+pub(crate) enum ReceiveResult<'a> {
     Message(&'a [u8]),
     Empty,
     Detached,
@@ -62,7 +62,7 @@ impl Sender {
             let sender = Sender {
                 handle,
                 segment,
-                gathered: Vec::with_capacity(2 * ENOUGH),
+                batch: Vec::with_capacity(2 * BATCH_BYTES),
             };
             (sender, pg_sys::dsm_segment_handle(segment))
         }
@@ -70,39 +70,39 @@ impl Sender {
 
     /// Adds a message to the batch, and sends the batch unless `more` messages follow. After `Full` the message is
     /// still queued: call [`Self::flush`] until it succeeds.
-    pub(crate) fn send(&mut self, header: &[u8], payload: &[u8], more: bool) -> Sent {
+    pub(crate) fn send(&mut self, header: &[u8], payload: &[u8], more: bool) -> SendResult {
         let length = u32::try_from(header.len() + payload.len()).unwrap_or(u32::MAX);
-        self.gathered.extend_from_slice(&length.to_le_bytes());
-        self.gathered.extend_from_slice(header);
-        self.gathered.extend_from_slice(payload);
-        if more && self.gathered.len() < ENOUGH {
-            return Sent::Done;
+        self.batch.extend_from_slice(&length.to_le_bytes());
+        self.batch.extend_from_slice(header);
+        self.batch.extend_from_slice(payload);
+        if more && self.batch.len() < BATCH_BYTES {
+            return SendResult::Done;
         }
         self.flush()
     }
 
     /// Sends the batch without waiting. After `Full`, call it again when the latch is set, before sending anything
     /// else.
-    pub(crate) fn flush(&mut self) -> Sent {
-        if self.gathered.is_empty() {
-            return Sent::Done;
+    pub(crate) fn flush(&mut self) -> SendResult {
+        if self.batch.is_empty() {
+            return SendResult::Done;
         }
         let mut part = pg_sys::shm_mq_iovec {
-            data: self.gathered.as_ptr().cast(),
-            len: self.gathered.len(),
+            data: self.batch.as_ptr().cast(),
+            len: self.batch.len(),
         };
         // SAFETY: the handle is attached; the part lives through the call, and the queue copies it. What it could copy of
         // it at an earlier try is the same now. force_flush: the other side reads on.
         match unsafe { pg_sys::shm_mq_sendv(self.handle, &mut part, 1, true, true) } {
             pg_sys::shm_mq_result::SHM_MQ_SUCCESS => {
-                self.gathered.clear();
-                if self.gathered.capacity() > MOST_KEPT {
-                    self.gathered = Vec::new();
+                self.batch.clear();
+                if self.batch.capacity() > MAX_RETAINED_BYTES {
+                    self.batch = Vec::new();
                 }
-                Sent::Done
+                SendResult::Done
             }
-            pg_sys::shm_mq_result::SHM_MQ_WOULD_BLOCK => Sent::Full,
-            _ => Sent::Detached,
+            pg_sys::shm_mq_result::SHM_MQ_WOULD_BLOCK => SendResult::Full,
+            _ => SendResult::Detached,
         }
     }
 }
@@ -129,21 +129,21 @@ impl Receiver {
     }
 
     /// The next message, if there is one; valid until the next call.
-    pub(crate) fn take(&mut self) -> Taken<'_> {
+    pub(crate) fn take(&mut self) -> ReceiveResult<'_> {
         if self.rest.1 == 0 {
             let (mut length, mut data) = (0, core::ptr::null_mut());
             // SAFETY: the handle is attached.
             match unsafe { pg_sys::shm_mq_receive(self.handle, &mut length, &mut data, true) } {
                 pg_sys::shm_mq_result::SHM_MQ_SUCCESS => self.rest = (data.cast_const().cast(), length),
-                pg_sys::shm_mq_result::SHM_MQ_WOULD_BLOCK => return Taken::Empty,
-                _ => return Taken::Detached,
+                pg_sys::shm_mq_result::SHM_MQ_WOULD_BLOCK => return ReceiveResult::Empty,
+                _ => return ReceiveResult::Detached,
             }
         }
         // SAFETY: `data` stays readable until the next receive, which comes only once nothing is left of it.
         let rest = unsafe { core::slice::from_raw_parts(self.rest.0, self.rest.1) };
         let (message, rest) = first(rest);
         self.rest = (rest.as_ptr(), rest.len());
-        Taken::Message(message)
+        ReceiveResult::Message(message)
     }
 }
 

@@ -14,7 +14,7 @@ use super::{bgworker, compat};
 /// Invalidates a slot as the server does when `max_slot_wal_keep_size` is exceeded. It retains no more WAL or dead
 /// tuples and is durably "lost", so a client gets an error. Fails, leaving the slot unchanged, if it is active or
 /// missing.
-pub(crate) fn end(name: &str) -> Result<(), String> {
+pub(crate) fn invalidate(name: &str) -> Result<(), String> {
     let c_name = CString::new(name).map_err(|error| error.to_string())?;
     let before = Cell::new(None);
     let ended = bgworker::catch(|| {

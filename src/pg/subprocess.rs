@@ -67,16 +67,16 @@ static RUNNING: AtomicI32 = AtomicI32::new(0);
 
 /// A running child. It is killed and reaped when this value is dropped or this process exits. If the postmaster is a
 /// container's first process, it would take a killed orphan for a crashed backend and end all sessions.
-pub(crate) struct Running(Child);
+pub(crate) struct ChildGuard(Child);
 
-impl Running {
-    pub(crate) fn new(child: Child) -> Running {
+impl ChildGuard {
+    pub(crate) fn new(child: Child) -> ChildGuard {
         static REGISTERED: AtomicBool = AtomicBool::new(false);
         RUNNING.store(child.id().cast_signed(), Ordering::Release);
         if !REGISTERED.swap(true, Ordering::AcqRel) {
             super::bgworker::at_exit(|_| end_running(), 0);
         }
-        Running(child)
+        ChildGuard(child)
     }
 
     pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
@@ -88,7 +88,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         end_running();
     }
@@ -107,7 +107,7 @@ fn end_running() {
 
 /// Makes the kernel kill the child when this process exits for any reason, since nothing would reap it. Signals that
 /// are blocked here are unblocked in the child.
-pub(crate) fn end_with_us(command: &mut Command) {
+pub(crate) fn kill_on_parent_exit(command: &mut Command) {
     let us = std::process::id();
     // SAFETY: in the child between fork and exec, with system calls alone.
     unsafe {

@@ -158,9 +158,9 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
         // SAFETY: the caller's promise.
         unsafe { (*list).length }
     };
-    (0..count).map(move |place| {
+    (0..count).map(move |index| {
         // SAFETY: the caller's promise; a list has as many elements as its length says.
-        unsafe { (*(*list).elements.add(place as usize)).ptr_value }
+        unsafe { (*(*list).elements.add(index as usize)).ptr_value }
     })
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgrx::pg_sys;
 
-use super::libpq::nonblocking::Wants;
+use super::libpq::nonblocking::SocketInterest;
 use super::{compat, latch};
 
 /// What ended a wait.
@@ -16,7 +16,7 @@ pub(crate) struct Woken {
 }
 
 /// Waits until one of them is ready, the latch is set, or `timeout` is over. The latch is reset. Raises nothing.
-pub(crate) fn wait(sockets: &[(i32, Wants)], timeout: Duration) -> Woken {
+pub(crate) fn wait(sockets: &[(i32, SocketInterest)], timeout: Duration) -> Woken {
     let mut woken = Woken::default();
     let milliseconds = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX).min(60_000);
     let capacity = sockets.len() + 2;
@@ -42,8 +42,8 @@ pub(crate) fn wait(sockets: &[(i32, Wants)], timeout: Duration) -> Woken {
         );
         for (index, (socket, wants)) in sockets.iter().enumerate() {
             let events = match wants {
-                Wants::Read => pg_sys::WL_SOCKET_READABLE,
-                Wants::Write => pg_sys::WL_SOCKET_WRITEABLE,
+                SocketInterest::Read => pg_sys::WL_SOCKET_READABLE,
+                SocketInterest::Write => pg_sys::WL_SOCKET_WRITEABLE,
             };
             // The position in what was given travels as a number, never as a pointer.
             pg_sys::AddWaitEventToSet(

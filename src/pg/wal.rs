@@ -165,7 +165,7 @@ pub(crate) fn wake_recovery() {
 }
 
 /// Whether the walreceiver has heard from a primary. It counts as streaming even while it is still connecting.
-pub(crate) fn receiver_hears() -> bool {
+pub(crate) fn receiver_is_connected() -> bool {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock, which is 0 until a primary
     // has said something.
     let heard = unsafe {
@@ -178,7 +178,7 @@ pub(crate) fn receiver_hears() -> bool {
 
 /// Ends the walreceiver, if one runs. The startup process starts another one unless it has read by then that there is
 /// nobody to stream from.
-pub(crate) fn end_receiver() {
+pub(crate) fn terminate_receiver() {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock: a receiver that has
     // just ended gets no signal, or one that its successor tolerates.
     let pid = unsafe {
@@ -198,7 +198,7 @@ pub(crate) fn cancel_reads() {
     // ignores it.
     let cancelled = bgworker::catch(|| unsafe { pg_sys::CancelDBBackends(pg_sys::InvalidOid, reason, true) });
     if cancelled.is_err() {
-        let_go();
+        release_after_error();
     }
 }
 
@@ -372,7 +372,7 @@ pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
         pg_sys::ReplicationSlotRelease();
     });
     made.map_err(|caught| {
-        let_go();
+        release_after_error();
         caught.describe()
     })
 }
@@ -386,7 +386,7 @@ pub(crate) fn drop_slot(name: &str) -> Result<(), String> {
     // SAFETY: raises if the slot is active, rather than waiting.
     let dropped = bgworker::catch(|| unsafe { pg_sys::ReplicationSlotDrop(c_name.as_ptr(), true) });
     dropped.map_err(|caught| {
-        let_go();
+        release_after_error();
         caught.describe()
     })
 }
@@ -407,13 +407,13 @@ pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> Result<(), String> {
         pg_sys::ReplicationSlotRelease();
     });
     moved.map_err(|caught| {
-        let_go();
+        release_after_error();
         caught.describe()
     })
 }
 
 /// Releases LWLocks and the slot after an error. Outside a transaction no abort does that.
-pub(crate) fn let_go() {
+pub(crate) fn release_after_error() {
     // SAFETY: gives back what this process holds, if anything.
     unsafe {
         pg_sys::LWLockReleaseAll();
@@ -424,7 +424,7 @@ pub(crate) fn let_go() {
 }
 
 /// Ends a walsender.
-pub(crate) fn end_sender(sender: &Sender) {
+pub(crate) fn terminate_sender(sender: &Sender) {
     super::latch::terminate(sender.pid);
 }
 
@@ -447,7 +447,7 @@ pub(crate) fn reserve_timeline(current: Timeline, next: Timeline) -> std::io::Re
 }
 
 /// Removes the reserved timelines after which none follows that was used. Before the server starts.
-pub(crate) fn forget_reserved_timelines() -> std::io::Result<()> {
+pub(crate) fn remove_reserved_timelines() -> std::io::Result<()> {
     let Some(own) = own_timeline() else { return Ok(()) };
     let directory = server::data_directory().join("pg_wal");
     let mut last = last_known_timeline(own);

@@ -47,16 +47,16 @@ pub(crate) enum StreamError {
 pub(crate) struct Connection {
     /// Dropped before the raw connection, which closes the socket.
     waiting: Option<SocketWait>,
-    link: Rc<Link>,
+    raw: Rc<RawConnection>,
     socket: pg_sys::pgsocket,
 }
 
 /// Sends status updates to the provider. Usable while a received payload is still borrowed.
 pub(crate) struct StatusSender {
-    link: Rc<Link>,
+    raw: Rc<RawConnection>,
 }
 
-struct Link {
+struct RawConnection {
     functions: &'static pg_sys::WalReceiverFunctionsType,
     connection: *mut pg_sys::WalReceiverConn,
 }
@@ -65,7 +65,7 @@ struct Link {
 /// is gone, within about wal_receiver_timeout. A stream notices by itself; but while rows are copied the provider may be
 /// silent for as long as it reads, and only its kernel distinguishes a provider that works from one that cannot be
 /// reached. The string's own keepalive options and application name take precedence.
-fn completed(dsn: &str, application_name: &str) -> Result<String, ConninfoError> {
+fn complete_conninfo(dsn: &str, application_name: &str) -> Result<String, ConninfoError> {
     let mut parameters = Conninfo::parse(dsn)?;
     pinned_settings::pin_connection(&mut parameters)?;
     if parameters.get("service").is_none() {
@@ -94,8 +94,8 @@ impl Connection {
             CString::new(pg_ha_model::raw_text::encode(text))
                 .map_err(|_| StreamError::Connect("the connection string contains a zero byte".to_owned()))
         };
-        let dsn =
-            completed(dsn, application_name).map_err(|error| StreamError::Connect(error.to_string()))?;
+        let dsn = complete_conninfo(dsn, application_name)
+            .map_err(|error| StreamError::Connect(error.to_string()))?;
         let (dsn, name) = (text(&dsn)?, text(application_name)?);
         let mut error = core::ptr::null_mut();
         // SAFETY: the library is loaded; both strings are nul-terminated and live through the call.
@@ -105,13 +105,13 @@ impl Connection {
             // SAFETY: on failure the library leaves a palloc'd message.
             return Err(StreamError::Connect(unsafe { message(error) }));
         }
-        let link = Rc::new(Link {
+        let raw = Rc::new(RawConnection {
             functions,
             connection,
         });
         let mut connection = Connection {
             waiting: None,
-            link,
+            raw,
             socket: pg_sys::PGINVALID_SOCKET as pg_sys::pgsocket,
         };
         connection.command(&pinned_settings::session_sql())?;
@@ -182,14 +182,14 @@ impl Connection {
     ) -> Result<R, StreamError> {
         let command = encoding::c_string(command)
             .map_err(|_| StreamError::Connect("command contains a zero byte".to_owned()))?;
-        let Some(exec) = self.link.functions.walrcv_exec else {
+        let Some(exec) = self.raw.functions.walrcv_exec else {
             return Err(missing("walrcv_exec"));
         };
         // SAFETY: the connection is open and not streaming; the result is freed below, after it was read.
         unsafe {
             let result = pg_sys::ffi::pg_guard_ffi_boundary(|| {
                 exec(
-                    self.link.connection,
+                    self.raw.connection,
                     command.as_ptr(),
                     types.len() as i32,
                     types.as_ptr(),
@@ -210,8 +210,8 @@ impl Connection {
 
     /// The next piece of a copy, once it has arrived: its address and length, valid until the next call. None at the
     /// end. Raises what the provider or the connection went wrong with.
-    pub(crate) fn copied(&mut self) -> Result<Option<(*const u8, usize)>, StreamError> {
-        let Some(receive) = self.link.functions.walrcv_receive else {
+    pub(crate) fn next_copy_chunk(&mut self) -> Result<Option<(*const u8, usize)>, StreamError> {
+        let Some(receive) = self.raw.functions.walrcv_receive else {
             return Err(missing("walrcv_receive"));
         };
         loop {
@@ -219,7 +219,7 @@ impl Connection {
             // SAFETY: the connection is open and copying; the buffer belongs to it until the next call.
             let length = unsafe {
                 pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                    receive(self.link.connection, &mut buffer, &mut self.socket)
+                    receive(self.raw.connection, &mut buffer, &mut self.socket)
                 })
             };
             match usize::try_from(length) {
@@ -232,14 +232,14 @@ impl Connection {
 
     /// The next message, if one has arrived. Its payload is valid until the next call.
     pub(crate) fn receive(&mut self) -> Result<Received<'_>, StreamError> {
-        let Some(receive) = self.link.functions.walrcv_receive else {
+        let Some(receive) = self.raw.functions.walrcv_receive else {
             return Err(missing("walrcv_receive"));
         };
         let mut buffer = core::ptr::null_mut();
         // SAFETY: the connection is open and streaming; the buffer belongs to it until the next call.
         let bytes = unsafe {
             let length = pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                receive(self.link.connection, &mut buffer, &mut self.socket)
+                receive(self.raw.connection, &mut buffer, &mut self.socket)
             });
             match length {
                 0 => return Ok(Received::Nothing),
@@ -266,7 +266,7 @@ impl Connection {
     /// A handle for sending status updates.
     pub(crate) fn status_sender(&self) -> StatusSender {
         StatusSender {
-            link: Rc::clone(&self.link),
+            raw: Rc::clone(&self.raw),
         }
     }
 }
@@ -280,7 +280,7 @@ impl StatusSender {
         applied: u64,
         reply: bool,
     ) -> Result<(), StreamError> {
-        let Some(send) = self.link.functions.walrcv_send else {
+        let Some(send) = self.raw.functions.walrcv_send else {
             return Err(missing("walrcv_send"));
         };
         let mut status = [0u8; 34];
@@ -293,14 +293,14 @@ impl StatusSender {
         // SAFETY: the connection is open; the bytes are copied before the call returns.
         unsafe {
             pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                send(self.link.connection, status.as_ptr().cast(), status.len() as i32);
+                send(self.raw.connection, status.as_ptr().cast(), status.len() as i32);
             });
         }
         Ok(())
     }
 }
 
-impl Drop for Link {
+impl Drop for RawConnection {
     fn drop(&mut self) {
         if let Some(disconnect) = self.functions.walrcv_disconnect {
             // SAFETY: closed once; the pointer is not used again.

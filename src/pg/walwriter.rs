@@ -18,7 +18,7 @@ use pgrx::pg_sys;
 use super::compat;
 
 /// Shortest time between two wake-ups, in microseconds.
-const PAUSE: i64 = 5_000;
+const WAKE_INTERVAL: i64 = 5_000;
 
 /// When a commit of this process was last allowed to wake the WAL writer.
 static WOKEN: AtomicI64 = AtomicI64::new(i64::MIN);
@@ -33,7 +33,7 @@ pub(crate) fn hold_back() -> bool {
     let now = super::now();
     // A clock regression wakes it too.
     let since = now.wrapping_sub(WOKEN.load(Relaxed));
-    let hold = (0..PAUSE).contains(&since);
+    let hold = (0..WAKE_INTERVAL).contains(&since);
     if hold {
         set_latch(true);
     } else {

@@ -16,13 +16,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{PgTryBuilder, pg_sys};
 
-use super::error::{Answer, Report};
+use super::error::{Report, SqlResult};
 use super::origin::Origin;
 
 type Closure = Box<dyn FnOnce()>;
-type Check = Box<dyn FnOnce() -> Answer<()>>;
+type Check = Box<dyn FnOnce() -> SqlResult<()>>;
 
-enum Moment {
+enum Callback {
     BeforeCommit(Check),
     AfterCommit(Closure),
     OnAbort(Closure),
@@ -30,7 +30,7 @@ enum Moment {
 
 struct Entry {
     subtransaction: pg_sys::SubTransactionId,
-    moment: Moment,
+    callback: Callback,
 }
 
 thread_local! {
@@ -42,28 +42,28 @@ thread_local! {
 static ENTERED: AtomicBool = AtomicBool::new(false);
 
 /// Runs before the commit becomes durable and may refuse it. In order of registration.
-pub(crate) fn before_commit(check: impl FnOnce() -> Answer<()> + 'static) {
-    add(Moment::BeforeCommit(Box::new(check)));
+pub(crate) fn before_commit(check: impl FnOnce() -> SqlResult<()> + 'static) {
+    add(Callback::BeforeCommit(Box::new(check)));
 }
 
 /// Runs once the commit is durable and visible. In order of registration.
 pub(crate) fn after_commit(closure: impl FnOnce() + 'static) {
-    add(Moment::AfterCommit(Box::new(closure)));
+    add(Callback::AfterCommit(Box::new(closure)));
 }
 
 /// Runs when the transaction, or the subtransaction that registered it, rolls back. Last registered first.
 pub(crate) fn on_abort(closure: impl FnOnce() + 'static) {
-    add(Moment::OnAbort(Box::new(closure)));
+    add(Callback::OnAbort(Box::new(closure)));
 }
 
-fn add(moment: Moment) {
+fn add(callback: Callback) {
     // SAFETY: callable at any time; reads this process's transaction state.
     let subtransaction = unsafe { pg_sys::GetCurrentSubTransactionId() };
     ENTERED.store(true, Relaxed);
     ENTRIES.with_borrow_mut(|entries| {
         entries.push(Entry {
             subtransaction,
-            moment,
+            callback,
         });
     });
 }
@@ -81,7 +81,7 @@ fn take(wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
 pub(crate) fn abort() {
     // From 16 on an abort advances the session's origin to the position that is set: a transaction that failed in its
     // own commit would count as applied, and be lost.
-    Origin::stamp_nothing();
+    Origin::clear_session_origin();
     // SAFETY: safe in any transaction state; it is what PostgreSQL's own main loops do after an error.
     unsafe {
         pg_sys::AbortOutOfAnyTransaction();
@@ -129,8 +129,8 @@ pub(crate) fn run_closures(event: pg_sys::XactEvent::Type) {
         .raise(),
         pg_sys::XactEvent::XACT_EVENT_COMMIT => {
             for entry in take(|_| true) {
-                if let Moment::AfterCommit(closure) = entry.moment {
-                    contained(closure);
+                if let Callback::AfterCommit(closure) = entry.callback {
+                    run_catching_errors(closure);
                 }
             }
         }
@@ -140,8 +140,8 @@ pub(crate) fn run_closures(event: pg_sys::XactEvent::Type) {
 }
 
 fn before_commit_now() {
-    for entry in take(|entry| matches!(entry.moment, Moment::BeforeCommit(_))) {
-        if let Moment::BeforeCommit(check) = entry.moment
+    for entry in take(|entry| matches!(entry.callback, Callback::BeforeCommit(_))) {
+        if let Callback::BeforeCommit(check) = entry.callback
             && let Err(report) = check()
         {
             report.raise();
@@ -151,8 +151,8 @@ fn before_commit_now() {
 
 fn abort_now(entries: Vec<Entry>) {
     for entry in entries.into_iter().rev() {
-        if let Moment::OnAbort(closure) = entry.moment {
-            contained(closure);
+        if let Callback::OnAbort(closure) = entry.callback {
+            run_catching_errors(closure);
         }
     }
 }
@@ -180,7 +180,7 @@ pub(crate) fn on_subtransaction_event(
 }
 
 /// Runs a closure that must not disturb the end of a transaction.
-fn contained(closure: Closure) {
+fn run_catching_errors(closure: Closure) {
     // An ERROR resets the holdoff counts to 0, but the code that ends the transaction decrements the old values.
     // SAFETY: variables of this process.
     let held = unsafe { (pg_sys::InterruptHoldoffCount, pg_sys::QueryCancelHoldoffCount) };

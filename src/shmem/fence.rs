@@ -8,7 +8,7 @@ use crate::pg::boottime;
 
 /// Why commits are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum ClosedReason {
     /// The server is a member of a group and has not been confirmed as its primary since it started.
     Starting,
     /// The permission of the group's quorum was not renewed in time.
@@ -25,24 +25,27 @@ pub(crate) enum Reason {
     NotAMember,
 }
 
-impl Reason {
-    const ALL: [Reason; 7] = [
-        Reason::Starting,
-        Reason::LeaseLapsed,
-        Reason::Deposed,
-        Reason::Switchover,
-        Reason::PostmasterGone,
-        Reason::SynchronizationPending,
-        Reason::NotAMember,
+impl ClosedReason {
+    const ALL: [ClosedReason; 7] = [
+        ClosedReason::Starting,
+        ClosedReason::LeaseLapsed,
+        ClosedReason::Deposed,
+        ClosedReason::Switchover,
+        ClosedReason::PostmasterGone,
+        ClosedReason::SynchronizationPending,
+        ClosedReason::NotAMember,
     ];
 
-    fn from_number(number: u32) -> Reason {
+    fn from_number(number: u32) -> ClosedReason {
         let index = usize::try_from(number).unwrap_or_default();
-        Reason::ALL.get(index).copied().unwrap_or(Reason::Starting)
+        ClosedReason::ALL
+            .get(index)
+            .copied()
+            .unwrap_or(ClosedReason::Starting)
     }
 
     fn number(self) -> u32 {
-        Reason::ALL
+        ClosedReason::ALL
             .iter()
             .position(|reason| *reason == self)
             .and_then(|index| u32::try_from(index).ok())
@@ -50,21 +53,21 @@ impl Reason {
     }
 
     /// The DETAIL of the error for a fenced commit.
-    pub(crate) fn sentence(self) -> &'static str {
+    pub(crate) fn detail(self) -> &'static str {
         match self {
-            Reason::Starting => {
+            ClosedReason::Starting => {
                 "It has not yet been confirmed as primary by a quorum of its group since it started."
             }
-            Reason::LeaseLapsed => {
+            ClosedReason::LeaseLapsed => {
                 "Its lease has lapsed: it cannot reach a quorum of its group, which may choose another primary."
             }
-            Reason::Deposed => "Its group has chosen another primary, or is about to.",
-            Reason::Switchover => "Another member of its group is taking over in a switchover.",
-            Reason::PostmasterGone => "The postmaster has exited.",
-            Reason::SynchronizationPending => {
+            ClosedReason::Deposed => "Its group has chosen another primary, or is about to.",
+            ClosedReason::Switchover => "Another member of its group is taking over in a switchover.",
+            ClosedReason::PostmasterGone => "The postmaster has exited.",
+            ClosedReason::SynchronizationPending => {
                 "Its recovered WAL is not yet on as many standbys as the group's sync policy requires."
             }
-            Reason::NotAMember => {
+            ClosedReason::NotAMember => {
                 "Its data belongs to a group of which this server, as configured, is not a member."
             }
         }
@@ -77,12 +80,12 @@ const OPEN: u64 = 0;
 const CLOSED: u64 = 1;
 
 /// None: commits may go on. Else why they may not.
-pub(crate) fn closed(fence: &layout::Fence) -> Option<Reason> {
+pub(crate) fn closed(fence: &layout::Fence) -> Option<ClosedReason> {
     match fence.writable_until.load(Acquire) {
         OPEN => None,
-        CLOSED => Some(Reason::from_number(fence.reason.load(Acquire))),
+        CLOSED => Some(ClosedReason::from_number(fence.reason.load(Acquire))),
         until if boottime::now_ms() < until => None,
-        _ => Some(Reason::LeaseLapsed),
+        _ => Some(ClosedReason::LeaseLapsed),
     }
 }
 
@@ -97,7 +100,7 @@ pub(crate) fn is_open(fence: &layout::Fence) -> bool {
 }
 
 /// Refuses all commits from now on.
-pub(crate) fn close(fence: &layout::Fence, reason: Reason) {
+pub(crate) fn close(fence: &layout::Fence, reason: ClosedReason) {
     fence.reason.store(reason.number(), Release);
     fence.writable_until.store(CLOSED, Release);
 }

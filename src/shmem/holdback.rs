@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering::Acquire;
 
-use pg_ha_failover::slots::{self, Hold};
+use pg_ha_failover::slots::{self, Holdback};
 use pg_ha_model::{Lsn, NodeId, slot_name};
 
 use super::layout::{Area, HoldsView, MAX_HOLDS, MAX_MEMBERS};
@@ -18,15 +18,15 @@ pub(crate) enum Released {
 }
 
 /// Replaces the rules.
-pub(crate) fn publish(area: &Area, holds: &[Hold]) {
+pub(crate) fn publish(area: &Area, holds: &[Holdback]) {
     let mut view = HoldsView {
         known: 1,
         ..HoldsView::default()
     };
     view.count = holds.len().min(MAX_HOLDS) as u32;
-    for (place, hold) in view.holds.iter_mut().zip(holds) {
-        place.required = hold.required;
-        for (standby, node) in place.standbys.iter_mut().zip(&hold.standbys) {
+    for (entry, hold) in view.holds.iter_mut().zip(holds) {
+        entry.required = hold.required;
+        for (standby, node) in entry.standbys.iter_mut().zip(&hold.standbys) {
             *standby = node.get().into();
         }
     }
@@ -34,7 +34,7 @@ pub(crate) fn publish(area: &Area, holds: &[Hold]) {
 }
 
 /// None: the controller of a group of several has not published them yet.
-fn holds(area: &Area) -> Option<Vec<Hold>> {
+fn holds(area: &Area) -> Option<Vec<Holdback>> {
     let view = area.holds.read(|view| *view);
     if view.known == 0 && fence::closed(&area.fence).is_some() {
         return None;
@@ -42,7 +42,7 @@ fn holds(area: &Area) -> Option<Vec<Hold>> {
     let holds = view.holds.iter().take(view.count as usize);
     Some(
         holds
-            .map(|hold| Hold {
+            .map(|hold| Holdback {
                 required: hold.required,
                 standbys: nodes(&hold.standbys).collect(),
             })
@@ -81,8 +81,8 @@ pub(crate) fn awaited(area: &Area, pid: i32) -> Vec<NodeId> {
     let waiting = area
         .held_senders
         .iter()
-        .find(|place| place.pid.load(Acquire) == pid);
-    let position = waiting.map_or(0, |place| place.position.load(Acquire));
+        .find(|entry| entry.pid.load(Acquire) == pid);
+    let position = waiting.map_or(0, |entry| entry.position.load(Acquire));
     if pid == 0 || position == 0 {
         return awaited;
     }

@@ -28,7 +28,7 @@ pub(crate) struct Area {
     /// Process id of the supervisor, 0 while there is none.
     pub(crate) supervisor_pid: AtomicI32,
     /// Process id of the cleanup worker, 0 while there is none.
-    pub(crate) cleaner_pid: AtomicI32,
+    pub(crate) cleanup_worker_pid: AtomicI32,
     /// Grows with every committed change of the ha.* catalogs.
     pub(crate) catalog_generation: AtomicU64,
     /// The generation that the supervisor has last acted on.
@@ -47,21 +47,21 @@ pub(crate) struct Area {
     /// The origin of that transaction; 0 = any node.
     pub(crate) held_origins: [AtomicU32; MAX_SUBSCRIPTIONS],
     /// For each node: the applied watermark that it last reported.
-    pub(crate) told_settled: [AtomicI64; MAX_NODES + 1],
+    pub(crate) reported_watermarks: [AtomicI64; MAX_NODES + 1],
     /// For each node: the newest version that it reported to have fetched ahead of its streams.
-    pub(crate) told_ahead: [AtomicI64; MAX_NODES + 1],
+    pub(crate) reported_ahead: [AtomicI64; MAX_NODES + 1],
     /// For each node: the time of the newest transaction that it reported to have quarantined.
-    pub(crate) told_gap: [AtomicI64; MAX_NODES + 1],
+    pub(crate) reported_gaps: [AtomicI64; MAX_NODES + 1],
     /// The newest version of a row that was fetched from another node.
-    pub(crate) learned: AtomicI64,
+    pub(crate) newest_fetched: AtomicI64,
     /// All changes of all origins up to this time are applied here.
-    pub(crate) settled: AtomicI64,
+    pub(crate) applied_watermark: AtomicI64,
     /// All nodes have reported that they have applied everything up to this time.
-    pub(crate) acknowledged: AtomicI64,
+    pub(crate) cluster_watermark: AtomicI64,
     /// Tombstones up to this time were pruned early.
-    pub(crate) forgotten: AtomicI64,
+    pub(crate) force_pruned: AtomicI64,
     /// The same for each origin; index 0 is for unknown origins.
-    pub(crate) forgotten_of: [AtomicI64; MAX_NODES + 1],
+    pub(crate) force_pruned_by_origin: [AtomicI64; MAX_NODES + 1],
     /// The newest commit time here, local or applied, and whether it is known since the server started; see
     /// [`crate::logical::clock`].
     pub(crate) clock_floor: AtomicI64,
@@ -69,7 +69,7 @@ pub(crate) struct Area {
     /// 1 if this node knows no other group, so that no other node writes its rows.
     pub(crate) clock_alone: AtomicU32,
     /// Which tables have conflict metadata, see [`super::tombstone_hints`].
-    pub(crate) memory: Memory,
+    pub(crate) tombstone_hints: TombstoneHints,
     /// Recent version vectors of other nodes, see [`super::seen_history`].
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
     pub(crate) fence: Fence,
@@ -108,29 +108,29 @@ pub(crate) struct SeenEntry {
 }
 
 /// The number of hash buckets for tables in the tombstone hints.
-pub(crate) const MEMORY_PLACES: usize = 4096;
+pub(crate) const HINT_BUCKETS: usize = 4096;
 
 /// Counters that show, without a catalog lookup, which tables may have conflict metadata.
 #[repr(C)]
-pub(crate) struct Memory {
+pub(crate) struct TombstoneHints {
     /// 1 once the counters below include the metadata from before the server started.
     pub(crate) counted: AtomicU32,
     /// Which deletes need tombstones: 0 = not decided yet, so all; 1 = none; 2 = local ones; 3 = all.
     pub(crate) wanted: AtomicU32,
     /// How many subscriptions are being created; meanwhile all deletes need tombstones.
-    pub(crate) beginning: AtomicU32,
+    pub(crate) subscriptions_in_creation: AtomicU32,
     /// By table: how many tombstones were recorded; 0 = none exists.
-    pub(crate) deaths: [AtomicU64; MEMORY_PLACES],
+    pub(crate) tombstones: [AtomicU64; HINT_BUCKETS],
     /// By table: how many row versions were recorded; 0 = none exists. Those from table copies do not count.
-    pub(crate) versions: [AtomicU64; MEMORY_PLACES],
+    pub(crate) versions: [AtomicU64; HINT_BUCKETS],
     /// 0: no row of any table is parked.
-    pub(crate) any_waiting: AtomicU32,
+    pub(crate) any_parked: AtomicU32,
     /// By table: how often one of its rows was parked; 0 = none is.
-    pub(crate) waiting: [AtomicU64; MEMORY_PLACES],
+    pub(crate) parked: [AtomicU64; HINT_BUCKETS],
     /// By table: rows that were gone when they were fetched from a provider had been deleted by this time.
-    pub(crate) left_out: [AtomicI64; MEMORY_PLACES],
+    pub(crate) skipped_until: [AtomicI64; HINT_BUCKETS],
     /// Process id of the unpark worker, 0 while there is none.
-    pub(crate) returner_pid: AtomicI32,
+    pub(crate) unpark_worker_pid: AtomicI32,
 }
 
 /// Until when this server may acknowledge commits; see [`super::fence`].
@@ -184,7 +184,7 @@ pub(crate) struct MemberView {
     pub(crate) server_version_num: u32,
     pub(crate) extension_version: Text<32>,
     /// Why it cannot be reached, or rejects requests.
-    pub(crate) trouble: Text<512>,
+    pub(crate) last_error: Text<512>,
 }
 
 /// Most logical slots that are copied to standbys: they have to fit into one packet of the controller.
@@ -209,10 +209,10 @@ pub(crate) struct SlotView {
 impl SlotsView {
     pub(crate) fn show(&mut self, slots: &[(&str, Vec<NodeId>)]) {
         self.count = slots.len().min(MAX_SLOTS) as u32;
-        for (place, (name, nodes)) in self.slots.iter_mut().zip(slots) {
-            *place = SlotView::default();
-            place.name.set(name);
-            for (copy, node) in place.copies.iter_mut().zip(nodes) {
+        for (entry, (name, nodes)) in self.slots.iter_mut().zip(slots) {
+            *entry = SlotView::default();
+            entry.name.set(name);
+            for (copy, node) in entry.copies.iter_mut().zip(nodes) {
                 *copy = node.get().into();
             }
         }
@@ -311,11 +311,11 @@ pub(crate) struct Subscription {
     pub(crate) applier_pid: AtomicI32,
     /// The catalog generation (`Area::catalog_generation`) as of which the running applier knows which tables are
     /// being copied; 0 before it has read them.
-    pub(crate) gates_generation: AtomicU64,
+    pub(crate) sync_state_generation: AtomicU64,
     /// 1 while the provider's commits wait for this subscription.
     pub(crate) synchronous: AtomicU32,
     /// 1 when a tablesync worker waits for the applier to report its position.
-    pub(crate) handover: AtomicU32,
+    pub(crate) sync_requested: AtomicU32,
     /// Grows when a quarantined transaction is retried or discarded.
     pub(crate) exceptions_generation: AtomicU64,
     /// The end LSN of a failed transaction that spans many frames: it is buffered when it is received again.

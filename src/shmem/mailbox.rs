@@ -39,9 +39,9 @@ pub(crate) enum Error {
 }
 
 /// A mailbox that this session holds; given back when dropped, also by an ERROR that unwinds.
-struct Held(&'static Mailbox);
+struct MailboxGuard(&'static Mailbox);
 
-impl Drop for Held {
+impl Drop for MailboxGuard {
     fn drop(&mut self) {
         for from in [FILLING, SENT, ANSWERED] {
             if self.0.state.compare_exchange(from, FREE, AcqRel, Acquire).is_ok() {
@@ -61,7 +61,7 @@ impl Drop for Held {
 }
 
 /// Asks the controller and waits for its answer, interruptibly.
-pub(crate) fn ask(message: &[u8], timeout: Duration) -> Result<Vec<u8>, Error> {
+pub(crate) fn call(message: &[u8], timeout: Duration) -> Result<Vec<u8>, Error> {
     let area = super::area().ok_or(Error::NoController)?;
     let controller = || area.controller_pid.load(Acquire);
     if controller() == 0 {
@@ -76,7 +76,7 @@ pub(crate) fn ask(message: &[u8], timeout: Duration) -> Result<Vec<u8>, Error> {
                 .compare_exchange(FREE, FILLING, AcqRel, Acquire)
                 .is_ok()
         })
-        .map(Held)
+        .map(MailboxGuard)
         .ok_or(Error::Full)?;
     if !mailbox.0.content.put(message) {
         return Err(Error::TooLong);
@@ -137,7 +137,7 @@ pub(crate) fn is_awaited(taken: Taken) -> bool {
 }
 
 /// Answers a message. For the controller. An answer that is too long becomes an empty one, which no caller accepts.
-pub(crate) fn answer(taken: Taken, answer: &[u8]) {
+pub(crate) fn respond(taken: Taken, respond: &[u8]) {
     let Some(mailbox) = super::area().and_then(|area| area.mailboxes.get(taken.0)) else {
         return;
     };
@@ -145,8 +145,8 @@ pub(crate) fn answer(taken: Taken, answer: &[u8]) {
         let _free = mailbox.state.compare_exchange(ABANDONED, FREE, AcqRel, Acquire);
         return;
     }
-    let length = if mailbox.content.put(answer) {
-        answer.len()
+    let length = if mailbox.content.put(respond) {
+        respond.len()
     } else {
         0
     };

@@ -15,15 +15,15 @@ fn key(node: NodeId, origin: NodeId) -> u32 {
 }
 
 fn find(node: NodeId, origin: NodeId, take: bool) -> Option<&'static SeenHistory> {
-    let places = &super::area()?.seen_histories;
+    let histories = &super::area()?.seen_histories;
     let key = key(node, origin);
-    for place in places {
-        match place.key.load(Acquire) {
-            found if found == key => return Some(place),
+    for candidate in histories {
+        match candidate.key.load(Acquire) {
+            found if found == key => return Some(candidate),
             0 if !take => return None,
-            0 => match place.key.compare_exchange(0, key, AcqRel, Acquire) {
-                Ok(_) => return Some(place),
-                Err(found) if found == key => return Some(place),
+            0 => match candidate.key.compare_exchange(0, key, AcqRel, Acquire) {
+                Ok(_) => return Some(candidate),
+                Err(found) if found == key => return Some(candidate),
                 Err(_) => {}
             },
             _ => {}
@@ -33,16 +33,16 @@ fn find(node: NodeId, origin: NodeId, take: bool) -> Option<&'static SeenHistory
 }
 
 /// Records that the node's commit at `at` was the first to report the origin as applied up to `reached`.
-pub(crate) fn told(node: NodeId, origin: NodeId, at: PgTimestamp, reached: PgTimestamp) {
+pub(crate) fn record(node: NodeId, origin: NodeId, at: PgTimestamp, reached: PgTimestamp) {
     let Some(history) = find(node, origin, true) else {
         return;
     };
     let written = history.written.load(Acquire);
-    let place = |number: u64| &history.entries[number as usize % SEEN_ENTRIES];
-    if written > 0 && place(written - 1).reached.load(Acquire) >= reached.0 {
+    let entry_at = |number: u64| &history.entries[number as usize % SEEN_ENTRIES];
+    if written > 0 && entry_at(written - 1).reached.load(Acquire) >= reached.0 {
         return;
     }
-    let entry = place(written);
+    let entry = entry_at(written);
     entry.reached.store(0, Release);
     entry.at.store(at.0, Release);
     entry.reached.store(reached.0, Release);
@@ -58,12 +58,12 @@ pub(crate) fn saw(node: NodeId, at: PgTimestamp, origin: NodeId, change: PgTimes
     for number in (written.saturating_sub(SEEN_ENTRIES as u64)..written).rev() {
         let entry = &history.entries[number as usize % SEEN_ENTRIES];
         let reached = entry.reached.load(Acquire);
-        let told_at = entry.at.load(Acquire);
+        let recorded_at = entry.at.load(Acquire);
         // The ring buffer wrapped around meanwhile.
         if reached == 0 || entry.reached.load(Acquire) != reached {
             return false;
         }
-        if told_at <= at.0 {
+        if recorded_at <= at.0 {
             return change.0 <= reached;
         }
         if reached < change.0 {

@@ -53,7 +53,7 @@ pub(crate) fn find(id: i32) -> Option<&'static Subscription> {
     super::area()?
         .subscriptions
         .iter()
-        .find(|place| place.id.load(Acquire) == id)
+        .find(|entry| entry.id.load(Acquire) == id)
 }
 
 /// Finds or claims an entry. None when all are taken.
@@ -64,25 +64,25 @@ pub(crate) fn claim(
     slot_name: &str,
     provider: &str,
 ) -> Option<usize> {
-    let places = &super::area()?.subscriptions;
-    let known = places.iter().position(|place| place.id.load(Acquire) == id);
+    let entries = &super::area()?.subscriptions;
+    let known = entries.iter().position(|entry| entry.id.load(Acquire) == id);
     let index = known.or_else(|| {
-        places
+        entries
             .iter()
-            .position(|place| place.id.load(Acquire) == 0 && !place.has_workers())
+            .position(|entry| entry.id.load(Acquire) == 0 && !entry.has_workers())
     })?;
-    let place = &places[index];
+    let entry = &entries[index];
     if known.is_none() {
         super::watermarks::hold_back(index, None, None);
-        place.reset();
+        entry.reset();
     }
-    place.provider_node.store(provider_node, Relaxed);
-    place.text.write(|text| {
+    entry.provider_node.store(provider_node, Relaxed);
+    entry.text.write(|text| {
         text.name.set(name);
         text.slot_name.set(slot_name);
         text.provider.set(provider);
     });
-    place.id.store(id, Release);
+    entry.id.store(id, Release);
     Some(index)
 }
 
@@ -90,8 +90,8 @@ pub(crate) fn claim(
 /// no longer be applied, so they stop holding back the watermarks.
 pub(crate) fn release(index: usize) {
     super::watermarks::hold_back(index, None, None);
-    if let Some(place) = super::area().and_then(|area| area.subscriptions.get(index)) {
-        place.id.store(0, Release);
+    if let Some(entry) = super::area().and_then(|area| area.subscriptions.get(index)) {
+        entry.id.store(0, Release);
     }
 }
 
@@ -99,8 +99,8 @@ impl Subscription {
     fn reset(&self) {
         self.set_status(Status::Initializing);
         self.wanted.store(0, Relaxed);
-        self.gates_generation.store(0, Relaxed);
-        self.handover.store(0, Relaxed);
+        self.sync_state_generation.store(0, Relaxed);
+        self.sync_requested.store(0, Relaxed);
         self.synchronous.store(0, Relaxed);
         self.failed_in_applier.store(0, Relaxed);
         for position in [
@@ -180,14 +180,14 @@ impl Subscription {
     }
 
     /// Asks the receiver and the applier to end.
-    pub(crate) fn wake_stream_to_end(&self) {
+    pub(crate) fn terminate_stream(&self) {
         latch::terminate(self.receiver_pid.load(Acquire));
         latch::terminate(self.applier_pid.load(Acquire));
     }
 
     /// Asks all workers to end.
-    pub(crate) fn wake_workers_to_end(&self) {
-        self.wake_stream_to_end();
+    pub(crate) fn terminate_workers(&self) {
+        self.terminate_stream();
         for copy in tablesync::of(self.id.load(Acquire)) {
             latch::terminate(copy.pid.load(Acquire));
         }

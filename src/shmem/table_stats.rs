@@ -13,10 +13,10 @@ pub(crate) fn counters(subscription_id: i32, relation: u32) -> Option<&'static T
     let start = key.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 40;
     let limit = guc::max_tracked_tables().clamp(1, MAX_TABLES);
     for step in 0..limit {
-        let place = &tables[(start as usize + step) % limit];
-        match place.key.compare_exchange(0, key, AcqRel, Acquire) {
-            Ok(_) => return Some(place),
-            Err(found) if found == key => return Some(place),
+        let entry = &tables[(start as usize + step) % limit];
+        match entry.key.compare_exchange(0, key, AcqRel, Acquire) {
+            Ok(_) => return Some(entry),
+            Err(found) if found == key => return Some(entry),
             Err(_) => {}
         }
     }
@@ -30,16 +30,16 @@ pub(crate) fn all() -> Vec<(i32, u32, u64, u64, u64, u64)> {
     };
     area.tables
         .iter()
-        .filter_map(|place| {
-            let key = place.key.load(Acquire);
+        .filter_map(|entry| {
+            let key = entry.key.load(Acquire);
             (key != 0).then(|| {
                 (
                     (key >> 32) as i32,
                     key as u32,
-                    place.inserted.load(Relaxed),
-                    place.updated.load(Relaxed),
-                    place.deleted.load(Relaxed),
-                    place.conflicts.load(Relaxed),
+                    entry.inserted.load(Relaxed),
+                    entry.updated.load(Relaxed),
+                    entry.deleted.load(Relaxed),
+                    entry.conflicts.load(Relaxed),
                 )
             })
         })

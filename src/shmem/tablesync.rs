@@ -24,32 +24,32 @@ use crate::pg;
 
 /// How far a copy is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Phase {
+pub(crate) enum SyncPhase {
     Starting,
     Copying,
     Indexing,
     CatchingUp,
     Waiting,
-    Handing,
+    Finishing,
 }
 
-impl Phase {
-    const ALL: [Phase; 6] = [
-        Phase::Starting,
-        Phase::Copying,
-        Phase::Indexing,
-        Phase::CatchingUp,
-        Phase::Waiting,
-        Phase::Handing,
+impl SyncPhase {
+    const ALL: [SyncPhase; 6] = [
+        SyncPhase::Starting,
+        SyncPhase::Copying,
+        SyncPhase::Indexing,
+        SyncPhase::CatchingUp,
+        SyncPhase::Waiting,
+        SyncPhase::Finishing,
     ];
 
     /// The name in `ha.copy_states()`.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Phase::Starting => "starting",
-            Phase::Copying => "copying",
-            Phase::Indexing => "indexing",
-            Phase::CatchingUp | Phase::Waiting | Phase::Handing => "catchup",
+            SyncPhase::Starting => "starting",
+            SyncPhase::Copying => "copying",
+            SyncPhase::Indexing => "indexing",
+            SyncPhase::CatchingUp | SyncPhase::Waiting | SyncPhase::Finishing => "catchup",
         }
     }
 }
@@ -87,17 +87,17 @@ pub(crate) fn led_by(index: usize) -> Vec<&'static RunningCopy> {
 /// Claims an entry; None when all are taken. `leader`: the entry of the table whose worker copies this one too. Only
 /// the supervisor calls this.
 pub(crate) fn claim(subscription_id: i32, table_id: i32, leader: Option<usize>) -> Option<usize> {
-    let places = &super::area()?.copies;
-    let index = places.iter().position(|copy| copy.key.load(Acquire) == 0)?;
-    let copy = &places[index];
+    let entries = &super::area()?.copies;
+    let index = entries.iter().position(|copy| copy.key.load(Acquire) == 0)?;
+    let copy = &entries[index];
     copy.pid.store(0, Relaxed);
     copy.leader
-        .store(leader.map_or(0, |place| place as u32 + 1), Relaxed);
+        .store(leader.map_or(0, |leader_index| leader_index as u32 + 1), Relaxed);
     copy.target.store(0, Relaxed);
     copy.rows.store(0, Relaxed);
     copy.bytes.store(0, Relaxed);
     copy.started_at.store(pg::now(), Relaxed);
-    copy.set_phase(Phase::Starting);
+    copy.set_phase(SyncPhase::Starting);
     copy.key.store(key(subscription_id, table_id), Release);
     Some(index)
 }
@@ -111,20 +111,25 @@ impl RunningCopy {
         self.key.load(Acquire) as u32 as i32
     }
 
-    pub(crate) fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> SyncPhase {
         let number = self.phase.load(Acquire) as usize;
-        Phase::ALL.get(number).copied().unwrap_or(Phase::Starting)
+        SyncPhase::ALL.get(number).copied().unwrap_or(SyncPhase::Starting)
     }
 
-    pub(crate) fn set_phase(&self, phase: Phase) {
+    pub(crate) fn set_phase(&self, phase: SyncPhase) {
         self.phase.store(phase as u32, Release);
     }
 
     /// The applier's response to a waiting worker: it has stopped at `position`.
-    pub(crate) fn hand_over_at(&self, position: u64) -> bool {
+    pub(crate) fn finish_at(&self, position: u64) -> bool {
         self.target.store(position, Release);
         self.phase
-            .compare_exchange(Phase::Waiting as u32, Phase::Handing as u32, AcqRel, Acquire)
+            .compare_exchange(
+                SyncPhase::Waiting as u32,
+                SyncPhase::Finishing as u32,
+                AcqRel,
+                Acquire,
+            )
             .is_ok()
     }
 

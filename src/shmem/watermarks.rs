@@ -7,22 +7,22 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
 use pg_ha_model::{NodeId, PgTimestamp};
-use pg_ha_replication::conflict::types::{COMMITS_APART, surely_before};
+use pg_ha_replication::conflict::types::{COMMIT_ORDER_MARGIN, surely_before};
 
 use super::layout::Area;
 
-fn read(place: Option<&AtomicI64>) -> PgTimestamp {
-    match place.map_or(0, |place| place.load(Acquire)) {
+fn read(cell: Option<&AtomicI64>) -> PgTimestamp {
+    match cell.map_or(0, |cell| cell.load(Acquire)) {
         0 => PgTimestamp::BEGIN,
         time => PgTimestamp(time),
     }
 }
 
 fn of_node(
-    places: impl FnOnce(&'static Area) -> &'static [AtomicI64],
+    cells: impl FnOnce(&'static Area) -> &'static [AtomicI64],
     node: NodeId,
 ) -> Option<&'static AtomicI64> {
-    super::area().and_then(|area| places(area).get(usize::from(node.get())))
+    super::area().and_then(|area| cells(area).get(usize::from(node.get())))
 }
 
 /// The commit time up to which an origin is applied; [`PgTimestamp::BEGIN`] while unknown.
@@ -42,19 +42,19 @@ pub(crate) fn surely_reached(origin: NodeId, time: PgTimestamp) -> bool {
 
 /// The time up to which an origin is certainly applied, allowing for commits with close timestamps that are in its WAL
 /// in the opposite order.
-pub(crate) fn settled_of(origin: NodeId) -> PgTimestamp {
+pub(crate) fn applied_watermark_of(origin: NodeId) -> PgTimestamp {
     let reached = reached(origin);
     if reached == PgTimestamp::BEGIN {
         return reached;
     }
     let floor = read(of_node(|area| &area.floors, origin)).min(reached);
-    floor.max(PgTimestamp(reached.0.saturating_sub(COMMITS_APART)))
+    floor.max(PgTimestamp(reached.0.saturating_sub(COMMIT_ORDER_MARGIN)))
 }
 
 /// Whether a commit of an origin is certainly applied. An origin has sent all its commits up to the watermark that it
 /// reported, and that watermark is known even if the origin has been silent since the server started.
 pub(crate) fn has_applied(origin: NodeId, time: PgTimestamp) -> bool {
-    time <= settled_of(origin).max(told_settled(origin))
+    time <= applied_watermark_of(origin).max(reported_watermark(origin))
         && held_back(origin).is_none_or(|oldest| time < oldest)
 }
 
@@ -77,144 +77,151 @@ pub(crate) fn any_held() -> Option<PgTimestamp> {
 
 /// Sets the oldest quarantined transaction of the subscription with this entry; None: there is none. Call it before
 /// later transactions count as applied. `origin`: its origin, or None if the subscription delivers several.
-pub(crate) fn hold_back(place: usize, oldest: Option<PgTimestamp>, origin: Option<NodeId>) {
+pub(crate) fn hold_back(shmem_index: usize, oldest: Option<PgTimestamp>, origin: Option<NodeId>) {
     let Some(area) = super::area() else { return };
-    if let (Some(time), Some(of)) = (area.held_back.get(place), area.held_origins.get(place)) {
+    if let (Some(time), Some(of)) = (
+        area.held_back.get(shmem_index),
+        area.held_origins.get(shmem_index),
+    ) {
         of.store(origin.map_or(0, |origin| u32::from(origin.get())), Release);
         time.store(oldest.map_or(0, |time| time.0), Release);
     }
 }
 
 /// The commit time of the oldest quarantined transaction of the subscription with this entry, as last published.
-pub(crate) fn held_by(place: usize) -> Option<PgTimestamp> {
-    let time = super::area()?.held_back.get(place)?.load(Acquire);
+pub(crate) fn held_by(shmem_index: usize) -> Option<PgTimestamp> {
+    let time = super::area()?.held_back.get(shmem_index)?.load(Acquire);
     (time != 0).then_some(PgTimestamp(time))
 }
 
 /// Updates the hold on behalf of an applier that is not running, unless an applier has changed it from `held`.
-pub(crate) fn hold_less(place: usize, held: PgTimestamp, oldest: Option<PgTimestamp>) {
-    if let Some(time) = super::area().and_then(|area| area.held_back.get(place)) {
+pub(crate) fn relax_hold(shmem_index: usize, held: PgTimestamp, oldest: Option<PgTimestamp>) {
+    if let Some(time) = super::area().and_then(|area| area.held_back.get(shmem_index)) {
         let _ = time.compare_exchange(held.0, oldest.map_or(0, |time| time.0), AcqRel, Acquire);
     }
 }
 
 /// The newest applied commit time of any origin.
 pub(crate) fn newest_reached() -> PgTimestamp {
-    let newest = super::area().and_then(|area| area.reached.iter().map(|place| place.load(Acquire)).max());
+    let newest = super::area().and_then(|area| area.reached.iter().map(|cell| cell.load(Acquire)).max());
     PgTimestamp(newest.unwrap_or_default())
 }
 
 /// Everything of an origin up to here is applied.
 pub(crate) fn reach(origin: NodeId, time: PgTimestamp) {
-    if let Some(place) = of_node(|area| &area.reached, origin) {
-        place.fetch_max(time.0, AcqRel);
+    if let Some(cell) = of_node(|area| &area.reached, origin) {
+        cell.fetch_max(time.0, AcqRel);
     }
 }
 
 /// Records an origin's report that it has sent all its commits up to this time.
-pub(crate) fn tell_floor(origin: NodeId, time: PgTimestamp) {
+pub(crate) fn set_reported_floor(origin: NodeId, time: PgTimestamp) {
     reach(origin, time);
-    if let Some(place) = of_node(|area| &area.floors, origin) {
-        place.fetch_max(time.0, AcqRel);
+    if let Some(cell) = of_node(|area| &area.floors, origin) {
+        cell.fetch_max(time.0, AcqRel);
     }
 }
 
 /// The applied watermark that a node has reported.
-pub(crate) fn told_settled(node: NodeId) -> PgTimestamp {
-    read(of_node(|area| &area.told_settled, node))
+pub(crate) fn reported_watermark(node: NodeId) -> PgTimestamp {
+    read(of_node(|area| &area.reported_watermarks, node))
 }
 
 /// Raises [`reported_watermark`].
-pub(crate) fn tell_settled(node: NodeId, time: PgTimestamp) {
-    if let Some(place) = of_node(|area| &area.told_settled, node) {
-        place.fetch_max(time.0, AcqRel);
+pub(crate) fn set_reported_watermark(node: NodeId, time: PgTimestamp) {
+    if let Some(cell) = of_node(|area| &area.reported_watermarks, node) {
+        cell.fetch_max(time.0, AcqRel);
     }
 }
 
 /// The newest version that a node reported to have fetched. Its writes may depend on rows as new as this, which its
 /// version vector does not cover.
-pub(crate) fn told_ahead(node: NodeId) -> PgTimestamp {
-    read(of_node(|area| &area.told_ahead, node))
+pub(crate) fn reported_ahead(node: NodeId) -> PgTimestamp {
+    read(of_node(|area| &area.reported_ahead, node))
 }
 
 /// Raises [`reported_ahead`].
-pub(crate) fn tell_ahead(node: NodeId, time: PgTimestamp) {
-    if let Some(place) = of_node(|area| &area.told_ahead, node) {
-        place.fetch_max(time.0, AcqRel);
+pub(crate) fn set_reported_ahead(node: NodeId, time: PgTimestamp) {
+    if let Some(cell) = of_node(|area| &area.reported_ahead, node) {
+        cell.fetch_max(time.0, AcqRel);
     }
 }
 
 /// The time of a transaction that a node has quarantined. The node may lack it until its watermark reaches this time.
-pub(crate) fn told_gap(node: NodeId) -> PgTimestamp {
-    read(of_node(|area| &area.told_gap, node))
+pub(crate) fn reported_gap(node: NodeId) -> PgTimestamp {
+    read(of_node(|area| &area.reported_gaps, node))
 }
 
 /// Raises [`reported_gap`].
-pub(crate) fn tell_gap(node: NodeId, time: PgTimestamp) {
-    if let Some(place) = of_node(|area| &area.told_gap, node) {
-        place.fetch_max(time.0, AcqRel);
+pub(crate) fn set_reported_gap(node: NodeId, time: PgTimestamp) {
+    if let Some(cell) = of_node(|area| &area.reported_gaps, node) {
+        cell.fetch_max(time.0, AcqRel);
     }
 }
 
 /// Records the version of a fetched row. Later local writes have seen it and must be newer: it belongs to the clock
 /// floor.
-pub(crate) fn learn(time: PgTimestamp) {
+pub(crate) fn record_fetched(time: PgTimestamp) {
     if let Some(area) = super::area() {
-        area.learned.fetch_max(time.0, AcqRel);
+        area.newest_fetched.fetch_max(time.0, AcqRel);
     }
 }
 
 /// The applied watermark: all origins are applied here up to this time, so every change still to arrive is newer.
-pub(crate) fn settled() -> PgTimestamp {
-    read(super::area().map(|area| &area.settled))
+pub(crate) fn applied_watermark() -> PgTimestamp {
+    read(super::area().map(|area| &area.applied_watermark))
 }
 
 /// The cluster watermark: all nodes had everything up to this time, so the writer of any change still to arrive knew
 /// it.
-pub(crate) fn acknowledged() -> PgTimestamp {
-    read(super::area().map(|area| &area.acknowledged))
+pub(crate) fn cluster_watermark() -> PgTimestamp {
+    read(super::area().map(|area| &area.cluster_watermark))
 }
 
 /// Publishes both watermarks, for the supervisor.
-pub(crate) fn settle(settled: PgTimestamp, acknowledged: PgTimestamp) {
+pub(crate) fn publish(applied: PgTimestamp, cluster: PgTimestamp) {
     if let Some(area) = super::area() {
-        area.settled.store(settled.0.max(0), Release);
-        area.acknowledged.store(acknowledged.0.max(0), Release);
+        area.applied_watermark.store(applied.0.max(0), Release);
+        area.cluster_watermark.store(cluster.0.max(0), Release);
     }
 }
 
 /// Tombstones up to this time were pruned although older changes may still arrive; [`PgTimestamp::BEGIN`]: never.
-pub(crate) fn forgotten() -> PgTimestamp {
-    read(super::area().map(|area| &area.forgotten))
+pub(crate) fn force_pruned() -> PgTimestamp {
+    read(super::area().map(|area| &area.force_pruned))
 }
 
 /// The newest force-pruned tombstone among those for which `knew` returns false. Its argument `None` is an unknown
 /// origin.
-pub(crate) fn forgotten_unless(knew: impl Fn(Option<NodeId>, PgTimestamp) -> bool) -> PgTimestamp {
-    let Some(area) = super::area().filter(|area| area.forgotten.load(Acquire) != 0) else {
+pub(crate) fn force_pruned_unless(knew: impl Fn(Option<NodeId>, PgTimestamp) -> bool) -> PgTimestamp {
+    let Some(area) = super::area().filter(|area| area.force_pruned.load(Acquire) != 0) else {
         return PgTimestamp::BEGIN;
     };
-    let unknown = area.forgotten_of.iter().enumerate().filter_map(|(origin, time)| {
-        let time = PgTimestamp(time.load(Acquire));
-        (time.0 != 0 && !knew(NodeId::new(origin as u32).ok(), time)).then_some(time)
-    });
+    let unknown = area
+        .force_pruned_by_origin
+        .iter()
+        .enumerate()
+        .filter_map(|(origin, time)| {
+            let time = PgTimestamp(time.load(Acquire));
+            (time.0 != 0 && !knew(NodeId::new(origin as u32).ok(), time)).then_some(time)
+        });
     unknown.max().unwrap_or(PgTimestamp::BEGIN)
 }
 
 /// Whether a delete was applied here and its tombstone may have been force-pruned since.
-pub(crate) fn may_be_forgotten(origin: NodeId, time: PgTimestamp) -> bool {
-    let forgotten = read(of_node(|area| &area.forgotten_of, origin));
+pub(crate) fn may_be_force_pruned(origin: NodeId, time: PgTimestamp) -> bool {
+    let pruned_until = read(of_node(|area| &area.force_pruned_by_origin, origin));
     // A table copy includes its provider's force-pruned times, which may cover deletes that have not arrived here yet.
     let reached = read(of_node(|area| &area.reached, origin));
-    time <= forgotten && (reached == PgTimestamp::BEGIN || time <= reached)
+    time <= pruned_until && (reached == PgTimestamp::BEGIN || time <= reached)
 }
 
 /// Records that an origin's tombstones up to this time are about to be force-pruned, or were before the server started.
 /// `origin`: 0 if it is unknown.
-pub(crate) fn forget(origin: u16, time: PgTimestamp) {
+pub(crate) fn set_force_pruned(origin: u16, time: PgTimestamp) {
     let Some(area) = super::area() else { return };
-    if let Some(place) = area.forgotten_of.get(usize::from(origin)) {
-        place.fetch_max(time.0, AcqRel);
+    if let Some(cell) = area.force_pruned_by_origin.get(usize::from(origin)) {
+        cell.fetch_max(time.0, AcqRel);
     }
-    area.forgotten.fetch_max(time.0, AcqRel);
+    area.force_pruned.fetch_max(time.0, AcqRel);
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, GroupSettings, GroupState, HISTORY_MAX, Handover, HistoryRow, MEMBERS_MAX, Member, MemberChange,
-    MemberId, MemberKind, Reign, Schedule, SettingError, Standing, SyncRule, TEXT_MAX_BYTES, WalEnd,
+    Command, GroupSettings, GroupState, HISTORY_MAX, HistoryRow, MEMBERS_MAX, Member, MemberChange, MemberId,
+    MemberKind, PrimaryState, RaftRole, Schedule, SettingError, Switchover, SyncRule, TEXT_MAX_BYTES, WalEnd,
 };
 use pg_ha_model::{Epoch, Lsn, NodeId, NodeNameError, PgTimestamp, Timeline, validate_node_name};
 use thiserror::Error;
@@ -14,7 +14,7 @@ const COVERAGE_MAX: usize = 7;
 
 /// Why a command changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum CommandError {
     /// The command is for another epoch.
     #[error("request is for epoch {wanted}, but the group is in epoch {found}")]
     OtherEpoch {
@@ -25,7 +25,7 @@ pub enum Refusal {
     },
     /// The group is not in the state that the command requires.
     #[error("{0}")]
-    NotNow(&'static str),
+    WrongState(&'static str),
     /// There is no such member.
     #[error("member {0} does not exist")]
     NoMember(NodeId),
@@ -43,7 +43,7 @@ pub enum Refusal {
     Setting(#[from] SettingError),
     /// A text or list is too long.
     #[error("{what} exceeds the limit of {limit}")]
-    TooMuch {
+    LimitExceeded {
         /// The quantity that is too large.
         what: &'static str,
         /// The limit.
@@ -56,7 +56,7 @@ pub enum Refusal {
 
 /// The parameters for bootstrapping a group, or a new generation of one.
 #[derive(Debug, Clone)]
-pub struct Founding {
+pub struct Bootstrap {
     /// The group's id: any number that no other group has.
     pub group: u64,
     /// 1; one higher for a group of one that lost its state.
@@ -72,45 +72,45 @@ pub struct Founding {
 }
 
 /// The state of a group with one member, which is its primary.
-pub fn found(founding: Founding) -> Result<GroupState, Refusal> {
-    let mut member = founding.member;
-    member.standing = Standing::Voter;
+pub fn bootstrap(params: Bootstrap) -> Result<GroupState, CommandError> {
+    let mut member = params.member;
+    member.raft_role = RaftRole::Voter;
     member.kind = MemberKind::Data;
     check_member(&member)?;
     let node = member.id.node;
     let epoch = Epoch {
-        generation: founding.generation.max(1),
+        generation: params.generation.max(1),
         number: 1,
     };
     let settings = GroupSettings::default();
     Ok(GroupState {
-        group: founding.group,
+        group: params.group,
         founder: member.id,
         incarnations: BTreeMap::from([(node, member.id.incarnation)]),
         detached: Vec::new(),
         epoch,
-        reign: Reign::Confirmed {
+        primary_state: PrimaryState::Confirmed {
             node,
-            timeline: founding.wal.timeline,
+            timeline: params.wal.timeline,
         },
-        reason: founding.reason.clone(),
-        last_timeline: founding.wal.timeline,
+        reason: params.reason.clone(),
+        last_timeline: params.wal.timeline,
         coverage: vec![SyncRule::alone(settings.sync_policy, node)],
         floor: WalEnd::default(),
         sync_plan: 0,
         lease_ceiling: settings.lease_duration,
         settings,
         paused: false,
-        handover: None,
+        switchover: None,
         schedule: None,
         history: vec![HistoryRow {
             epoch,
             node,
             node_name: member.name.clone(),
-            timeline: founding.wal.timeline,
-            start: founding.wal.lsn,
-            started_at: founding.at,
-            reason: founding.reason,
+            timeline: params.wal.timeline,
+            start: params.wal.lsn,
+            started_at: params.at,
+            reason: params.reason,
         }],
         members: BTreeMap::from([(node, member)]),
     })
@@ -118,16 +118,25 @@ pub fn found(founding: Founding) -> Result<GroupState, Refusal> {
 
 /// A forced promotion without a quorum: a new generation of the group, in which `node` is the only member, under a new
 /// incarnation, and chosen as primary. Commits that only others have are lost.
-pub fn force(state: &GroupState, node: NodeId, wal: WalEnd, reason: &str) -> Result<GroupState, Refusal> {
-    let mut member = state.members.get(&node).cloned().ok_or(Refusal::NoMember(node))?;
+pub fn force(
+    state: &GroupState,
+    node: NodeId,
+    wal: WalEnd,
+    reason: &str,
+) -> Result<GroupState, CommandError> {
+    let mut member = state
+        .members
+        .get(&node)
+        .cloned()
+        .ok_or(CommandError::NoMember(node))?;
     if member.kind == MemberKind::Witness {
-        return Err(Refusal::NotNow("cannot promote a witness"));
+        return Err(CommandError::WrongState("cannot promote a witness"));
     }
     let mut next = state.clone();
     let incarnation = next.incarnations.entry(node).or_insert(0);
     *incarnation = incarnation.saturating_add(1);
     member.id.incarnation = *incarnation;
-    member.standing = Standing::Voter;
+    member.raft_role = RaftRole::Voter;
     next.founder = member.id;
     next.detached = state
         .members
@@ -147,7 +156,7 @@ pub fn force(state: &GroupState, node: NodeId, wal: WalEnd, reason: &str) -> Res
         ..state.clone()
     }
     .forced_timeline(node);
-    next.reign = Reign::Chosen {
+    next.primary_state = PrimaryState::Chosen {
         node,
         timeline,
         at_least: wal,
@@ -156,22 +165,22 @@ pub fn force(state: &GroupState, node: NodeId, wal: WalEnd, reason: &str) -> Res
     };
     next.last_timeline = timeline;
     next.coverage = vec![rule];
-    next.handover = None;
+    next.switchover = None;
     next.schedule = None;
     next.reason = text(reason)?;
     Ok(next)
 }
 
 /// Applies a command. After an error the state is unchanged.
-pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
+pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::AddLearner(member) => add_learner(state, member),
         Command::PromoteLearner(id) => {
-            let member = known(state, *id)?;
-            if member.standing == Standing::Voter {
-                return Err(Refusal::NotNow("member is already a voter"));
+            let member = member_mut(state, *id)?;
+            if member.raft_role == RaftRole::Voter {
+                return Err(CommandError::WrongState("member is already a voter"));
             }
-            member.standing = Standing::Voter;
+            member.raft_role = RaftRole::Voter;
             Ok(())
         }
         Command::RemoveMember(id) => remove_member(state, *id),
@@ -192,12 +201,12 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
         Command::AmendChoice { epoch, rule } => {
             check_epoch(state, *epoch)?;
             check_rule(state, rule)?;
-            match &mut state.reign {
-                Reign::Chosen { node, rule: old, .. } if *node == rule.primary => {
+            match &mut state.primary_state {
+                PrimaryState::Chosen { node, rule: old, .. } if *node == rule.primary => {
                     *old = rule.clone();
                     Ok(())
                 }
-                _ => Err(Refusal::NotNow("node is not the chosen primary")),
+                _ => Err(CommandError::WrongState("node is not the chosen primary")),
             }
         }
         Command::Confirm {
@@ -209,45 +218,47 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
             rule,
         } => confirm(state, *epoch, *node, *timeline, *start, *at, rule),
         Command::PlanSync { epoch, plan, rule } => {
-            reigning(state, *epoch, rule)?;
+            check_confirmed_rule(state, *epoch, rule)?;
             plan_sync(state, *plan, rule)
         }
-        Command::SettleSync {
+        Command::FinishSync {
             epoch,
             plan,
             since,
             rule,
         } => {
-            reigning(state, *epoch, rule)?;
+            check_confirmed_rule(state, *epoch, rule)?;
             if *plan != state.sync_plan {
-                return Err(Refusal::NotNow("another sync rule has been planned since"));
+                return Err(CommandError::WrongState(
+                    "another sync rule has been planned since",
+                ));
             }
             if state.coverage.len() < 2 || state.coverage.last() != Some(rule) {
-                return Err(Refusal::NotNow("sync rule is not the last one planned"));
+                return Err(CommandError::WrongState("sync rule is not the last one planned"));
             }
             replace_coverage(state, rule, *since);
             Ok(())
         }
-        Command::BeginHandover { epoch, target } => begin_handover(state, *epoch, *target),
-        Command::FenceHandover { epoch, end } => {
+        Command::BeginSwitchover { epoch, target } => begin_switchover(state, *epoch, *target),
+        Command::FenceSwitchover { epoch, end } => {
             check_epoch(state, *epoch)?;
-            match &mut state.handover {
-                Some(handover) if handover.fenced.is_none() => {
-                    handover.fenced = Some(*end);
+            match &mut state.switchover {
+                Some(switchover) if switchover.fenced.is_none() => {
+                    switchover.fenced = Some(*end);
                     Ok(())
                 }
-                _ => Err(Refusal::NotNow(
+                _ => Err(CommandError::WrongState(
                     "no switchover is waiting for the primary's fence",
                 )),
             }
         }
-        Command::CancelHandover { epoch } => {
+        Command::CancelSwitchover { epoch } => {
             check_epoch(state, *epoch)?;
             state
-                .handover
+                .switchover
                 .take()
                 .map(|_| ())
-                .ok_or(Refusal::NotNow("no switchover is in progress"))
+                .ok_or(CommandError::WrongState("no switchover is in progress"))
         }
         Command::SetSchedule(schedule) => {
             if let Some((Some(target), _)) = schedule {
@@ -269,9 +280,9 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), Refusal> {
     }
 }
 
-fn text(text: &str) -> Result<String, Refusal> {
+fn text(text: &str) -> Result<String, CommandError> {
     if text.len() > TEXT_MAX_BYTES {
-        return Err(Refusal::TooMuch {
+        return Err(CommandError::LimitExceeded {
             what: "text length",
             limit: TEXT_MAX_BYTES,
         });
@@ -279,89 +290,96 @@ fn text(text: &str) -> Result<String, Refusal> {
     Ok(text.to_owned())
 }
 
-fn check_member(member: &Member) -> Result<(), Refusal> {
+fn check_member(member: &Member) -> Result<(), CommandError> {
     validate_node_name(&member.name)?;
     text(&member.dsn)?;
     text(&member.region)?;
     if member.id.incarnation == 0 {
-        return Err(Refusal::OtherIncarnation(member.id));
+        return Err(CommandError::OtherIncarnation(member.id));
     }
     Ok(())
 }
 
-fn check_epoch(state: &GroupState, epoch: Epoch) -> Result<(), Refusal> {
+fn check_epoch(state: &GroupState, epoch: Epoch) -> Result<(), CommandError> {
     if state.epoch == epoch {
         return Ok(());
     }
-    Err(Refusal::OtherEpoch {
+    Err(CommandError::OtherEpoch {
         wanted: epoch,
         found: state.epoch,
     })
 }
 
-fn known(state: &mut GroupState, id: MemberId) -> Result<&mut Member, Refusal> {
+fn member_mut(state: &mut GroupState, id: MemberId) -> Result<&mut Member, CommandError> {
     state
         .members
         .get_mut(&id.node)
         .filter(|member| member.id == id)
-        .ok_or(Refusal::OtherIncarnation(id))
+        .ok_or(CommandError::OtherIncarnation(id))
 }
 
-fn electable(state: &GroupState, node: NodeId) -> Result<(), Refusal> {
+fn electable(state: &GroupState, node: NodeId) -> Result<(), CommandError> {
     match state.members.get(&node) {
-        None => Err(Refusal::NoMember(node)),
-        Some(member) if !member.data_voter() => Err(Refusal::NotNow("member cannot become primary")),
+        None => Err(CommandError::NoMember(node)),
+        Some(member) if !member.data_voter() => Err(CommandError::WrongState("member cannot become primary")),
         Some(_) => Ok(()),
     }
 }
 
-fn check_rule(state: &GroupState, rule: &SyncRule) -> Result<(), Refusal> {
+fn check_rule(state: &GroupState, rule: &SyncRule) -> Result<(), CommandError> {
     if !rule.is_sound() {
-        return Err(Refusal::Rule("its standbys and required count are inconsistent"));
+        return Err(CommandError::Rule(
+            "its standbys and required count are inconsistent",
+        ));
     }
     for node in rule.standbys.iter().chain([&rule.primary]) {
         if !state.members.get(node).is_some_and(Member::data_voter) {
-            return Err(Refusal::Rule("it names a member that has no vote or no data"));
+            return Err(CommandError::Rule(
+                "it names a member that has no vote or no data",
+            ));
         }
     }
     Ok(())
 }
 
 /// Checks that a rule is valid and belongs to the confirmed primary.
-fn reigning(state: &GroupState, epoch: Epoch, rule: &SyncRule) -> Result<(), Refusal> {
+fn check_confirmed_rule(state: &GroupState, epoch: Epoch, rule: &SyncRule) -> Result<(), CommandError> {
     check_epoch(state, epoch)?;
     check_rule(state, rule)?;
     if state.confirmed() != Some(rule.primary) {
-        return Err(Refusal::NotNow(
+        return Err(CommandError::WrongState(
             "sync rule does not belong to the confirmed primary",
         ));
     }
     Ok(())
 }
 
-fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), Refusal> {
+fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), CommandError> {
     check_member(member)?;
-    if member.standing != Standing::Learner {
-        return Err(Refusal::NotNow("a new member must join as a learner"));
+    if member.raft_role != RaftRole::Learner {
+        return Err(CommandError::WrongState("a new member must join as a learner"));
     }
     if let Some(old) = state.members.get(&member.id.node) {
-        return Err(Refusal::Duplicate(format!("member {} already exists", old.id)));
+        return Err(CommandError::Duplicate(format!(
+            "member {} already exists",
+            old.id
+        )));
     }
     if let Some(other) = state.members.values().find(|other| other.name == member.name) {
-        return Err(Refusal::Duplicate(format!(
+        return Err(CommandError::Duplicate(format!(
             "member {} already has the name \"{}\"",
             other.id, other.name
         )));
     }
     if state.members.len() >= MEMBERS_MAX {
-        return Err(Refusal::TooMuch {
+        return Err(CommandError::LimitExceeded {
             what: "number of members",
             limit: MEMBERS_MAX,
         });
     }
     let last = state.incarnations.get(&member.id.node).copied().unwrap_or(0);
     if member.id.incarnation <= last {
-        return Err(Refusal::OtherIncarnation(member.id));
+        return Err(CommandError::OtherIncarnation(member.id));
     }
     state.incarnations.insert(member.id.node, member.id.incarnation);
     state.detached.retain(|other| other.id.node != member.id.node);
@@ -370,34 +388,34 @@ fn add_learner(state: &mut GroupState, member: &Member) -> Result<(), Refusal> {
 }
 
 /// Replaces a member with its next incarnation, as a learner. Its other properties stay.
-fn renew_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
+fn renew_member(state: &mut GroupState, id: MemberId) -> Result<(), CommandError> {
     let schedule = state.schedule;
-    let mut member = known(state, id)?.clone();
+    let mut member = member_mut(state, id)?.clone();
     remove_member(state, id)?;
     let incarnation = state.incarnations.entry(id.node).or_insert(id.incarnation);
     *incarnation = incarnation.saturating_add(1);
     member.id.incarnation = *incarnation;
-    member.standing = Standing::Learner;
+    member.raft_role = RaftRole::Learner;
     state.members.insert(id.node, member);
     state.schedule = schedule;
     Ok(())
 }
 
-fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
-    let votes = known(state, id)?.standing == Standing::Voter;
+fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), CommandError> {
+    let votes = member_mut(state, id)?.raft_role == RaftRole::Voter;
     if state.primary() == Some(id.node) {
-        return Err(Refusal::NotNow("cannot remove the primary"));
+        return Err(CommandError::WrongState("cannot remove the primary"));
     }
     if votes && state.voters().count() == 1 {
-        return Err(Refusal::NotNow("cannot remove the last voter"));
+        return Err(CommandError::WrongState("cannot remove the last voter"));
     }
     let needed = |rule: &SyncRule| rule.primary == id.node || rule.standbys.contains(&id.node);
-    let chosen = match &state.reign {
-        Reign::Chosen { rule, .. } => needed(rule),
+    let chosen = match &state.primary_state {
+        PrimaryState::Chosen { rule, .. } => needed(rule),
         _ => false,
     };
     if chosen || state.coverage.iter().any(needed) {
-        return Err(Refusal::NotNow(
+        return Err(CommandError::WrongState(
             "cannot remove a member that is in the sync set: acknowledged commits may exist only on it",
         ));
     }
@@ -411,8 +429,8 @@ fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn set_member(state: &mut GroupState, node: NodeId, change: &MemberChange) -> Result<(), Refusal> {
-    let member = state.members.get_mut(&node).ok_or(Refusal::NoMember(node))?;
+fn set_member(state: &mut GroupState, node: NodeId, change: &MemberChange) -> Result<(), CommandError> {
+    let member = state.members.get_mut(&node).ok_or(CommandError::NoMember(node))?;
     match change {
         MemberChange::Dsn(dsn) => member.dsn = text(dsn)?,
         MemberChange::Region(region) => member.region = text(region)?,
@@ -424,16 +442,21 @@ fn set_member(state: &mut GroupState, node: NodeId, change: &MemberChange) -> Re
     Ok(())
 }
 
-fn depose(state: &mut GroupState, epoch: Epoch, wanted: Option<NodeId>, reason: &str) -> Result<(), Refusal> {
+fn depose(
+    state: &mut GroupState,
+    epoch: Epoch,
+    wanted: Option<NodeId>,
+    reason: &str,
+) -> Result<(), CommandError> {
     check_epoch(state, epoch)?;
-    if matches!(state.reign, Reign::Vacant { .. }) {
-        return Err(Refusal::NotNow("epoch has no primary"));
+    if matches!(state.primary_state, PrimaryState::Vacant { .. }) {
+        return Err(CommandError::WrongState("epoch has no primary"));
     }
     state.reason = text(reason)?;
-    let handover = state.handover.take();
-    state.reign = Reign::Vacant {
-        clean: handover.and_then(|handover| handover.fenced),
-        wanted: wanted.or(handover.and_then(|handover| handover.target)),
+    let switchover = state.switchover.take();
+    state.primary_state = PrimaryState::Vacant {
+        clean: switchover.and_then(|switchover| switchover.fenced),
+        wanted: wanted.or(switchover.and_then(|switchover| switchover.target)),
     };
     state.epoch.number = state.epoch.number.saturating_add(1);
     Ok(())
@@ -446,20 +469,20 @@ fn choose(
     at_least: WalEnd,
     source: Option<NodeId>,
     rule: &SyncRule,
-) -> Result<(), Refusal> {
+) -> Result<(), CommandError> {
     check_epoch(state, epoch)?;
-    if !matches!(state.reign, Reign::Vacant { .. }) {
-        return Err(Refusal::NotNow("epoch already has a primary"));
+    if !matches!(state.primary_state, PrimaryState::Vacant { .. }) {
+        return Err(CommandError::WrongState("epoch already has a primary"));
     }
     electable(state, node)?;
     check_rule(state, rule)?;
     if rule.primary != node || source == Some(node) {
-        return Err(Refusal::Rule("it does not belong to the chosen node"));
+        return Err(CommandError::Rule("it does not belong to the chosen node"));
     }
     state.last_timeline = state.last_timeline.max(at_least.timeline);
     let timeline = state.next_timeline();
     state.last_timeline = timeline;
-    state.reign = Reign::Chosen {
+    state.primary_state = PrimaryState::Chosen {
         node,
         timeline,
         at_least,
@@ -477,10 +500,10 @@ fn confirm(
     start: Lsn,
     at: PgTimestamp,
     rule: &SyncRule,
-) -> Result<(), Refusal> {
+) -> Result<(), CommandError> {
     check_epoch(state, epoch)?;
-    let since = match &state.reign {
-        Reign::Chosen {
+    let since = match &state.primary_state {
+        PrimaryState::Chosen {
             node: chosen,
             timeline: reserved,
             rule: agreed,
@@ -488,12 +511,12 @@ fn confirm(
             ..
         } if *chosen == node && *reserved == timeline && agreed == rule => *at_least,
         _ => {
-            return Err(Refusal::NotNow(
+            return Err(CommandError::WrongState(
                 "confirmation does not match the chosen node, timeline and sync rule",
             ));
         }
     };
-    state.reign = Reign::Confirmed { node, timeline };
+    state.primary_state = PrimaryState::Confirmed { node, timeline };
     replace_coverage(state, rule, since);
     state.lease_ceiling = state.settings.lease_duration;
     let excess = (state.history.len() + 1).saturating_sub(HISTORY_MAX);
@@ -524,26 +547,33 @@ fn replace_coverage(state: &mut GroupState, rule: &SyncRule, since: WalEnd) {
 }
 
 /// The rule becomes the last one, whether or not it is known already.
-fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), Refusal> {
+fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), CommandError> {
     if plan != state.sync_plan {
-        return Err(Refusal::NotNow("another sync rule has been planned since"));
+        return Err(CommandError::WrongState(
+            "another sync rule has been planned since",
+        ));
     }
     // Commits continue while a switchover is prepared, so the sync set must be able to change.
-    if state.handover.is_some_and(|handover| handover.fenced.is_some()) {
-        return Err(Refusal::NotNow("cannot change the sync set during a switchover"));
+    if state
+        .switchover
+        .is_some_and(|switchover| switchover.fenced.is_some())
+    {
+        return Err(CommandError::WrongState(
+            "cannot change the sync set during a switchover",
+        ));
     }
     if state.coverage.last() == Some(rule) {
-        return Err(Refusal::NotNow("sync rule is already planned"));
+        return Err(CommandError::WrongState("sync rule is already planned"));
     }
     let known = state.coverage.contains(rule);
     // A primary that has lost all its standbys must be able to go on.
-    let room = if rule.required == 0 {
+    let limit = if rule.required == 0 {
         COVERAGE_MAX + 1
     } else {
         COVERAGE_MAX
     };
-    if !known && state.coverage.len() >= room {
-        return Err(Refusal::NotNow("too many sync rules are planned"));
+    if !known && state.coverage.len() >= limit {
+        return Err(CommandError::WrongState("too many sync rules are planned"));
     }
     state.coverage.retain(|old| old != rule);
     state.coverage.push(rule.clone());
@@ -551,20 +581,26 @@ fn plan_sync(state: &mut GroupState, plan: u64, rule: &SyncRule) -> Result<(), R
     Ok(())
 }
 
-fn begin_handover(state: &mut GroupState, epoch: Epoch, target: Option<NodeId>) -> Result<(), Refusal> {
+fn begin_switchover(
+    state: &mut GroupState,
+    epoch: Epoch,
+    target: Option<NodeId>,
+) -> Result<(), CommandError> {
     check_epoch(state, epoch)?;
     let Some(primary) = state.confirmed() else {
-        return Err(Refusal::NotNow("cannot switch over without a confirmed primary"));
+        return Err(CommandError::WrongState(
+            "cannot switch over without a confirmed primary",
+        ));
     };
-    if state.handover.is_some() {
-        return Err(Refusal::NotNow("a switchover is already in progress"));
+    if state.switchover.is_some() {
+        return Err(CommandError::WrongState("a switchover is already in progress"));
     }
     if let Some(target) = target {
         electable(state, target)?;
         if target == primary {
-            return Err(Refusal::NotNow("target is already the primary"));
+            return Err(CommandError::WrongState("target is already the primary"));
         }
     }
-    state.handover = Some(Handover { target, fenced: None });
+    state.switchover = Some(Switchover { target, fenced: None });
     Ok(())
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, GroupSettings, GroupState, HISTORY_READABLE, Handover, HistoryRow, MEMBERS_MAX, Member,
-    MemberChange, MemberKind, Reign, Schedule, Standing, SyncPolicy, SyncRule, WalEnd,
+    Command, GroupSettings, GroupState, HISTORY_READABLE, HistoryRow, MEMBERS_MAX, Member, MemberChange,
+    MemberKind, PrimaryState, RaftRole, Schedule, Switchover, SyncPolicy, SyncRule, WalEnd,
 };
 use pg_ha_model::wire::{Reader, WireError, Writer};
 
@@ -26,7 +26,7 @@ fn write_member(writer: &mut Writer, member: &Member) {
         .member(member.id)
         .text(&member.name)
         .bool(member.kind == MemberKind::Witness)
-        .bool(member.standing == Standing::Voter)
+        .bool(member.raft_role == RaftRole::Voter)
         .text(&member.dsn)
         .text(&member.region)
         .u32(member.priority)
@@ -44,10 +44,10 @@ fn read_member(reader: &mut Reader<'_>) -> Result<Member, WireError> {
         } else {
             MemberKind::Data
         },
-        standing: if reader.bool()? {
-            Standing::Voter
+        raft_role: if reader.bool()? {
+            RaftRole::Voter
         } else {
-            Standing::Learner
+            RaftRole::Learner
         },
         dsn: reader.text()?,
         region: reader.text()?,
@@ -193,7 +193,7 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
             writer.epoch(*epoch).u64(*plan);
             write_rule(&mut writer, rule);
         }
-        Command::SettleSync {
+        Command::FinishSync {
             epoch,
             plan,
             since,
@@ -204,13 +204,13 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
             write_wal_end(&mut writer, *since);
             write_rule(&mut writer, rule);
         }
-        Command::BeginHandover { epoch, target } => {
+        Command::BeginSwitchover { epoch, target } => {
             writer = tagged(11);
             writer.epoch(*epoch).option(*target, |writer, node| {
                 writer.node(node);
             });
         }
-        Command::CancelHandover { epoch } => {
+        Command::CancelSwitchover { epoch } => {
             writer = tagged(12);
             writer.epoch(*epoch);
         }
@@ -231,7 +231,7 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
             writer = tagged(15);
             writer.bool(*paused);
         }
-        Command::FenceHandover { epoch, end } => {
+        Command::FenceSwitchover { epoch, end } => {
             writer = tagged(16);
             writer.epoch(*epoch);
             write_wal_end(&mut writer, *end);
@@ -290,24 +290,24 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
             plan: r.u64()?,
             rule: read_rule(r)?,
         },
-        10 => Command::SettleSync {
+        10 => Command::FinishSync {
             epoch: r.epoch()?,
             plan: r.u64()?,
             since: read_wal_end(r)?,
             rule: read_rule(r)?,
         },
-        11 => Command::BeginHandover {
+        11 => Command::BeginSwitchover {
             epoch: r.epoch()?,
             target: r.option(Reader::node)?,
         },
-        12 => Command::CancelHandover { epoch: r.epoch()? },
+        12 => Command::CancelSwitchover { epoch: r.epoch()? },
         13 => Command::SetSchedule(r.option(|r| Ok((r.option(Reader::node)?, r.timestamp()?)))?),
         14 => Command::SetSetting {
             name: r.text()?,
             value: r.text()?,
         },
         15 => Command::SetPaused(r.bool()?),
-        16 => Command::FenceHandover {
+        16 => Command::FenceSwitchover {
             epoch: r.epoch()?,
             end: read_wal_end(r)?,
         },
@@ -330,13 +330,13 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
     });
     w.list(&state.detached, write_member);
     w.epoch(state.epoch);
-    match &state.reign {
-        Reign::Vacant { clean, wanted } => {
+    match &state.primary_state {
+        PrimaryState::Vacant { clean, wanted } => {
             w.u8(0).option(*clean, write_wal_end).option(*wanted, |w, node| {
                 w.node(node);
             });
         }
-        Reign::Chosen {
+        PrimaryState::Chosen {
             node,
             timeline,
             at_least,
@@ -350,7 +350,7 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
             });
             write_rule(w, rule);
         }
-        Reign::Confirmed { node, timeline } => {
+        PrimaryState::Confirmed { node, timeline } => {
             w.u8(2).node(*node).u32(timeline.0);
         }
     }
@@ -365,11 +365,11 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
         .u64(state.settings.lease_duration.0)
         .u64(state.settings.heartbeat_interval.0);
     w.u64(state.lease_ceiling.0).bool(state.paused);
-    w.option(state.handover, |w, handover| {
-        w.option(handover.target, |w, node| {
+    w.option(state.switchover, |w, switchover| {
+        w.option(switchover.target, |w, node| {
             w.node(node);
         })
-        .option(handover.fenced, write_wal_end);
+        .option(switchover.fenced, write_wal_end);
     });
     w.option(state.schedule, |w, schedule| {
         w.option(schedule.target, |w, node| {
@@ -409,19 +409,19 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
         .collect::<BTreeMap<_, _>>();
     let detached = r.list(read_member)?;
     let epoch = r.epoch()?;
-    let reign = match r.u8()? {
-        0 => Reign::Vacant {
+    let primary_state = match r.u8()? {
+        0 => PrimaryState::Vacant {
             clean: r.option(read_wal_end)?,
             wanted: r.option(Reader::node)?,
         },
-        1 => Reign::Chosen {
+        1 => PrimaryState::Chosen {
             node: r.node()?,
             timeline: r.timeline()?,
             at_least: read_wal_end(r)?,
             source: r.option(Reader::node)?,
             rule: read_rule(r)?,
         },
-        2 => Reign::Confirmed {
+        2 => PrimaryState::Confirmed {
             node: r.node()?,
             timeline: r.timeline()?,
         },
@@ -442,8 +442,8 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     };
     let lease_ceiling = r.millis()?;
     let paused = r.bool()?;
-    let handover = r.option(|r| {
-        Ok(Handover {
+    let switchover = r.option(|r| {
+        Ok(Switchover {
             target: r.option(Reader::node)?,
             fenced: r.option(read_wal_end)?,
         })
@@ -471,7 +471,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
             "invalid number of members or history rows",
         ));
     }
-    if !members.values().any(|member| member.standing == Standing::Voter) {
+    if !members.values().any(|member| member.raft_role == RaftRole::Voter) {
         return Err(WireError::Inconsistent("group has no voters"));
     }
     if coverage.is_empty() {
@@ -487,7 +487,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
         incarnations,
         detached,
         epoch,
-        reign,
+        primary_state,
         reason,
         last_timeline,
         coverage,
@@ -496,7 +496,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
         settings,
         lease_ceiling,
         paused,
-        handover,
+        switchover,
         schedule,
         history,
     })

@@ -4,7 +4,7 @@ use pg_ha_model::group::{Command, MemberId};
 use pg_ha_model::wire::WireError;
 use thiserror::Error;
 
-use crate::apply::Refusal;
+use crate::apply::CommandError;
 use crate::record::Record;
 
 /// Raft's timing and log compaction. They should be the same on all members.
@@ -64,7 +64,7 @@ pub enum Applied {
         /// The command.
         command: Command,
         /// Why it changed nothing.
-        refused: Option<Refusal>,
+        rejected: Option<CommandError>,
     },
     /// A snapshot replaced the state.
     Restored {
@@ -86,7 +86,7 @@ pub struct Output {
 
 /// An error of a Raft member. The member continues, except after `Damaged`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Fault {
+pub enum ConsensusError {
     /// A message could not be decoded.
     #[error("could not decode Raft message: {0}")]
     Unreadable(#[from] WireError),
@@ -131,7 +131,7 @@ pub enum Fault {
     NoLeader,
     /// The command would change nothing.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] CommandError),
     /// The Raft library returned an unexpected error.
     #[error("raft: {0}")]
     Raft(String),

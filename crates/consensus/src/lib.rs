@@ -26,8 +26,8 @@ mod message;
 mod node;
 mod record;
 
-pub use apply::{Founding, Refusal, apply, force, found};
+pub use apply::{Bootstrap, CommandError, apply, bootstrap, force};
 pub use encoding::{decode_command, decode_state, encode_command, encode_state};
-pub use event::{Applied, Envelope, Fault, Options, Output, Persist};
-pub use node::{Consensus, founding_records};
+pub use event::{Applied, ConsensusError, Envelope, Options, Output, Persist};
+pub use node::{Consensus, bootstrap_records};
 pub use record::{Entry, Record};

@@ -1,7 +1,7 @@
 //! The in-memory Raft log, which implements raft's `Storage`. Entries are added when their write begins, and raft acts
 //! on them only when they are durable.
 
-use pg_ha_model::group::{GroupState, MemberId, Standing};
+use pg_ha_model::group::{GroupState, MemberId, RaftRole};
 use raft::eraftpb::{ConfState, Entry as RaftEntry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
@@ -12,9 +12,9 @@ use crate::record::{Entry, Record};
 pub(crate) fn conf_state(state: &GroupState) -> ConfState {
     let mut conf = ConfState::default();
     for member in state.members.values() {
-        match member.standing {
-            Standing::Voter => conf.voters.push(member.id.to_u64()),
-            Standing::Learner => conf.learners.push(member.id.to_u64()),
+        match member.raft_role {
+            RaftRole::Voter => conf.voters.push(member.id.to_u64()),
+            RaftRole::Learner => conf.learners.push(member.id.to_u64()),
         }
     }
     conf
@@ -138,8 +138,8 @@ impl Log {
         if index == self.base_index {
             return Some(self.base_term);
         }
-        let place = index.checked_sub(self.first())?;
-        self.entries.get(place as usize).map(|entry| entry.term)
+        let offset = index.checked_sub(self.first())?;
+        self.entries.get(offset as usize).map(|entry| entry.term)
     }
 
     /// The whole log, as the records of a new file.

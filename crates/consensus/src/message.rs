@@ -155,9 +155,9 @@ fn decode_raft(r: &mut Reader<'_>, header: &Header) -> Result<Message, WireError
     {
         return Err(WireError::Inconsistent("index or term is out of range"));
     }
-    for (place, entry) in entries.iter().enumerate() {
+    for (offset, entry) in entries.iter().enumerate() {
         if kind != MessageType::MsgAppend
-            || entry.index != message.index + 1 + place as u64
+            || entry.index != message.index + 1 + offset as u64
             || entry.term > message.term
         {
             return Err(WireError::Inconsistent("entries do not match their message"));

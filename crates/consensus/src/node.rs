@@ -9,22 +9,22 @@ use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole};
 
 use crate::apply::apply;
 use crate::encoding::{decode_command, decode_state, encode_command};
-use crate::event::{Applied, Envelope, Fault, Options, Output, Persist};
+use crate::event::{Applied, ConsensusError, Envelope, Options, Output, Persist};
 use crate::fragment::PAYLOAD_MAX_BYTES;
 use crate::log::{Log, from_raft};
 use crate::message::{self, Body, Header};
 use crate::record::Record;
 
-fn raft_fault(error: raft::Error) -> Fault {
+fn raft_error(error: raft::Error) -> ConsensusError {
     match error {
-        raft::Error::ProposalDropped => Fault::NoLeader,
-        error => Fault::Raft(error.to_string()),
+        raft::Error::ProposalDropped => ConsensusError::NoLeader,
+        error => ConsensusError::Raft(error.to_string()),
     }
 }
 
 /// The part of a `Ready` that waits for its records to become durable.
 #[derive(Debug)]
-struct Waiting {
+struct PendingReady {
     number: u64,
     messages: Vec<Message>,
     snapshot: Option<(u64, GroupState)>,
@@ -32,7 +32,7 @@ struct Waiting {
 }
 
 /// The initial records of a bootstrapped group, or of a new generation after a forced promotion.
-pub fn founding_records(state: &GroupState) -> Vec<Record> {
+pub fn bootstrap_records(state: &GroupState) -> Vec<Record> {
     vec![
         Record::Snapshot {
             index: 1,
@@ -56,8 +56,8 @@ pub struct Consensus {
     state: Option<GroupState>,
     applied: u64,
     /// On a member without state: the group, generation and founder of the last message.
-    heard: Option<(u64, u32, MemberId)>,
-    waiting: VecDeque<Waiting>,
+    peer_group: Option<(u64, u32, MemberId)>,
+    waiting: VecDeque<PendingReady>,
     /// Ticks since a snapshot was sent to a member that has not answered.
     snapshots: BTreeMap<u64, usize>,
     /// Ticks until leadership may be handed away again.
@@ -67,8 +67,12 @@ pub struct Consensus {
 impl Consensus {
     /// A member from its records, in the order in which they were written; without any it waits to be added to a group.
     /// What was decided before is in [`Consensus::state`] at once.
-    pub fn start(me: MemberId, options: Options, records: Vec<Record>) -> Result<(Consensus, Output), Fault> {
-        let log = Log::load(records).map_err(Fault::Damaged)?;
+    pub fn start(
+        me: MemberId,
+        options: Options,
+        records: Vec<Record>,
+    ) -> Result<(Consensus, Output), ConsensusError> {
+        let log = Log::load(records).map_err(ConsensusError::Damaged)?;
         let config = Config {
             id: me.to_u64(),
             election_tick: options.election_ticks.max(options.heartbeat_ticks + 1),
@@ -89,14 +93,14 @@ impl Consensus {
         let state = log.base.clone();
         let applied = log.base_index();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raft = RawNode::new(&config, log, &logger).map_err(raft_fault)?;
+        let raft = RawNode::new(&config, log, &logger).map_err(raft_error)?;
         let mut member = Consensus {
             me,
             options,
             raft,
             state,
             applied,
-            heard: None,
+            peer_group: None,
             waiting: VecDeque::new(),
             snapshots: BTreeMap::new(),
             transfer_in: 0,
@@ -104,7 +108,7 @@ impl Consensus {
         // Nothing is unwritten, so that what was decided before comes out of this.
         let mut output = member.drain()?;
         if member.is_sole_voter() {
-            member.raft.campaign().map_err(raft_fault)?;
+            member.raft.campaign().map_err(raft_error)?;
             let more = member.drain()?;
             output.persist = more.persist;
             output.send.extend(more.send);
@@ -153,16 +157,16 @@ impl Consensus {
     }
 
     /// A step of time; all members' steps should be about equally long.
-    pub fn tick(&mut self) -> Result<Output, Fault> {
+    pub fn tick(&mut self) -> Result<Output, ConsensusError> {
         self.raft.tick();
         self.fix_timeout();
-        self.mend_snapshots();
-        self.leave_primary();
+        self.retry_snapshots();
+        self.move_leadership_off_primary();
         self.drain()
     }
 
     /// Bytes from a peer that the transport knows to be a member.
-    pub fn receive(&mut self, bytes: &[u8]) -> Result<Output, Fault> {
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<Output, ConsensusError> {
         let (header, body) = message::decode(bytes)?;
         self.check_header(&header)?;
         match body {
@@ -171,7 +175,7 @@ impl Consensus {
                 match self.raft.step(*message) {
                     // A member that has left, or that this one has not heard of yet.
                     Ok(()) | Err(raft::Error::StepPeerNotFound) => {}
-                    Err(error) => return Err(raft_fault(error)),
+                    Err(error) => return Err(raft_error(error)),
                 }
             }
             Body::Proposal(command) => {
@@ -186,17 +190,17 @@ impl Consensus {
 
     /// Proposes a command, through the leader where that is another member. There is no promise that it is decided:
     /// look at the state, and propose again.
-    pub fn propose(&mut self, command: &Command) -> Result<Output, Fault> {
+    pub fn propose(&mut self, command: &Command) -> Result<Output, ConsensusError> {
         let bytes = encode_command(command);
-        let state = self.state.as_ref().ok_or(Fault::NoLeader)?;
+        let state = self.state.as_ref().ok_or(ConsensusError::NoLeader)?;
         // Fail at once if the local state already rejects the command.
         apply(&mut state.clone(), command)?;
         if self.raft.raft.state != StateRole::Leader {
             let to = self
                 .leader()
                 .filter(|leader| *leader != self.me)
-                .ok_or(Fault::NoLeader)?;
-            let bytes = message::encode_proposal(&self.header(to).ok_or(Fault::NoLeader)?, &bytes);
+                .ok_or(ConsensusError::NoLeader)?;
+            let bytes = message::encode_proposal(&self.header(to).ok_or(ConsensusError::NoLeader)?, &bytes);
             return Ok(Output {
                 send: vec![Envelope { to, bytes }],
                 ..Output::default()
@@ -204,18 +208,18 @@ impl Consensus {
         }
         if let Some(change) = membership(command) {
             if self.raft.raft.has_pending_conf() {
-                return Err(Fault::NoLeader);
+                return Err(ConsensusError::NoLeader);
             }
             self.raft.propose_conf_change(bytes, change)
         } else {
             self.raft.propose(Vec::new(), bytes)
         }
-        .map_err(raft_fault)?;
+        .map_err(raft_error)?;
         self.drain()
     }
 
     /// Everything up to this number is durable.
-    pub fn persisted(&mut self, number: u64) -> Result<Output, Fault> {
+    pub fn persisted(&mut self, number: u64) -> Result<Output, ConsensusError> {
         self.raft.on_persist_ready(number);
         let mut output = Output::default();
         while self
@@ -249,7 +253,7 @@ impl Consensus {
     fn header(&self, to: MemberId) -> Option<Header> {
         let (group, generation, founder) = match &self.state {
             Some(state) => (state.group, state.epoch.generation, state.founder),
-            None => self.heard?,
+            None => self.peer_group?,
         };
         Some(Header {
             group,
@@ -260,49 +264,49 @@ impl Consensus {
         })
     }
 
-    fn check_header(&mut self, header: &Header) -> Result<(), Fault> {
+    fn check_header(&mut self, header: &Header) -> Result<(), ConsensusError> {
         let expected = self
             .state
             .as_ref()
             .map(|state| state.group)
             .or(self.options.group);
         if let Some(ours) = expected.filter(|ours| *ours != header.group) {
-            return Err(Fault::OtherGroup {
+            return Err(ConsensusError::OtherGroup {
                 found: header.group,
                 ours,
             });
         }
         if header.to != self.me {
-            return Err(Fault::OtherMember(header.to));
+            return Err(ConsensusError::OtherMember(header.to));
         }
         match &self.state {
             Some(state) => {
                 let ours = state.epoch.generation;
                 if header.generation != ours || header.founder != state.founder {
-                    return Err(Fault::OtherGeneration {
+                    return Err(ConsensusError::OtherGeneration {
                         found: header.generation,
                         founder: header.founder,
                         ours,
                     });
                 }
             }
-            None => self.heard = Some((header.group, header.generation, header.founder)),
+            None => self.peer_group = Some((header.group, header.generation, header.founder)),
         }
         Ok(())
     }
 
     /// Checks raft's assumptions about a message, since raft would panic otherwise.
-    fn check(&self, message: &Message, from: MemberId) -> Result<(), Fault> {
+    fn check(&self, message: &Message, from: MemberId) -> Result<(), ConsensusError> {
         let raft = &self.raft.raft;
         let log = &raft.raft_log;
-        let implausible = |what| Err(Fault::Implausible { from, what });
+        let implausible = |what| Err(ConsensusError::Implausible { from, what });
         if message.term < raft.term {
             // raft ignores it.
             return Ok(());
         }
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > log.last_index() => {
-                Err(Fault::Damaged("acknowledged entries are missing"))
+                Err(ConsensusError::Damaged("acknowledged entries are missing"))
             }
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
                 if message.term == raft.term && raft.state == StateRole::Leader =>
@@ -355,7 +359,7 @@ impl Consensus {
     }
 
     /// Reports unanswered snapshots as failed, or raft would wait for a lost one for ever.
-    fn mend_snapshots(&mut self) {
+    fn retry_snapshots(&mut self) {
         let pending: Vec<u64> = self
             .raft
             .raft
@@ -376,7 +380,7 @@ impl Consensus {
     }
 
     /// Transfers leadership from the primary to an up-to-date voter, so that one failure does not remove both roles.
-    fn leave_primary(&mut self) {
+    fn move_leadership_off_primary(&mut self) {
         self.transfer_in = self.transfer_in.saturating_sub(1);
         let raft = &self.raft.raft;
         let Some(state) = &self.state else { return };
@@ -409,7 +413,7 @@ impl Consensus {
     }
 
     /// Transfers leadership to another voter, if this member leads. Transfers are rate-limited.
-    pub fn let_lead(&mut self, node: NodeId) -> Result<Output, Fault> {
+    pub fn transfer_leadership(&mut self, node: NodeId) -> Result<Output, ConsensusError> {
         let target = self
             .state
             .as_ref()
@@ -427,7 +431,7 @@ impl Consensus {
     }
 
     /// Processes all of raft's `Ready` batches.
-    fn drain(&mut self) -> Result<Output, Fault> {
+    fn drain(&mut self) -> Result<Output, ConsensusError> {
         let mut output = Output::default();
         let mut records = Vec::new();
         let mut number = None;
@@ -442,7 +446,7 @@ impl Consensus {
                 self.raft
                     .mut_store()
                     .replace(index, term, state.clone())
-                    .map_err(Fault::Damaged)?;
+                    .map_err(ConsensusError::Damaged)?;
                 records.push(Record::Snapshot {
                     index,
                     term,
@@ -452,7 +456,10 @@ impl Consensus {
             }
             for entry in ready.entries() {
                 let entry = from_raft(entry);
-                self.raft.mut_store().append(&entry).map_err(Fault::Damaged)?;
+                self.raft
+                    .mut_store()
+                    .append(&entry)
+                    .map_err(ConsensusError::Damaged)?;
                 records.push(Record::Entry(entry));
             }
             if let Some(hard) = ready.hs() {
@@ -465,7 +472,7 @@ impl Consensus {
             }
             let now = ready.take_messages();
             self.envelopes(now, &mut output);
-            let waiting = Waiting {
+            let waiting = PendingReady {
                 number: ready.number(),
                 messages: ready.take_persisted_messages(),
                 snapshot,
@@ -507,7 +514,7 @@ impl Consensus {
     }
 
     /// Applies the entries and sends the messages that waited for a write.
-    fn release(&mut self, waiting: Waiting, output: &mut Output) -> Result<(), Fault> {
+    fn release(&mut self, waiting: PendingReady, output: &mut Output) -> Result<(), ConsensusError> {
         if let Some((index, state)) = waiting.snapshot {
             self.state = Some(state);
             self.applied = index;
@@ -529,7 +536,7 @@ impl Consensus {
         Ok(())
     }
 
-    fn apply_entry(&mut self, raft: &RaftEntry, output: &mut Output) -> Result<(), Fault> {
+    fn apply_entry(&mut self, raft: &RaftEntry, output: &mut Output) -> Result<(), ConsensusError> {
         let entry = from_raft(raft);
         if entry.command.is_empty() {
             return Ok(());
@@ -538,27 +545,27 @@ impl Consensus {
         let state = self
             .state
             .as_mut()
-            .ok_or(Fault::Damaged("the initial snapshot is missing"))?;
+            .ok_or(ConsensusError::Damaged("the initial snapshot is missing"))?;
         let change = membership(&command).filter(|_| raft.get_entry_type() != EntryType::EntryNormal);
         if change.is_none() && membership(&command).is_some() {
             // raft made an ordinary entry of it, since another change was under way: it has no effect.
             return Ok(());
         }
-        let refused = apply(state, &command).err();
-        if let (Some(change), None) = (change, &refused) {
-            self.raft.apply_conf_change(&change).map_err(raft_fault)?;
+        let rejected = apply(state, &command).err();
+        if let (Some(change), None) = (change, &rejected) {
+            self.raft.apply_conf_change(&change).map_err(raft_error)?;
             if let Command::RenewMember(old) = &command
                 && let Some(member) = state.members.get(&old.node)
             {
                 // The new one has no vote, so that both together change a single vote.
                 let joins = conf_change(ConfChangeType::AddLearnerNode, member.id);
-                self.raft.apply_conf_change(&joins).map_err(raft_fault)?;
+                self.raft.apply_conf_change(&joins).map_err(raft_error)?;
             }
         }
         output.applied.push(Applied::Command {
             index: entry.index,
             command,
-            refused,
+            rejected,
         });
         Ok(())
     }

@@ -2,11 +2,11 @@
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 use pg_ha_consensus::{
-    Consensus, Founding, Options, Record, apply, decode_command, decode_state, encode_command, encode_state,
-    found, founding_records,
+    Bootstrap, Consensus, Options, Record, apply, bootstrap, bootstrap_records, decode_command, decode_state,
+    encode_command, encode_state,
 };
 use pg_ha_model::group::{
-    Command, GroupState, Member, MemberChange, MemberId, MemberKind, Standing, SyncPolicy, SyncRule, WalEnd,
+    Command, GroupState, Member, MemberChange, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule, WalEnd,
 };
 use pg_ha_model::{Epoch, Lsn, NodeId, PgTimestamp, Timeline};
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ fn member(number: u32) -> Member {
         },
         name: format!("n{number}"),
         kind: MemberKind::Data,
-        standing: Standing::Learner,
+        raft_role: RaftRole::Learner,
         dsn: "host=a password=b".to_owned(),
         region: "eu".to_owned(),
         priority: 100,
@@ -62,7 +62,7 @@ fn commands() -> Vec<Command> {
             plan: 0,
             rule: rule.clone(),
         },
-        Command::SettleSync {
+        Command::FinishSync {
             epoch,
             plan: 1,
             since: END,
@@ -74,17 +74,17 @@ fn commands() -> Vec<Command> {
             value: "2".to_owned(),
         },
         Command::SetPaused(true),
-        Command::BeginHandover {
+        Command::BeginSwitchover {
             epoch,
             target: Some(node(2)),
         },
-        Command::FenceHandover { epoch, end: END },
+        Command::FenceSwitchover { epoch, end: END },
         Command::Depose {
             epoch,
             wanted: None,
             reason: "why".to_owned(),
         },
-        Command::CancelHandover { epoch },
+        Command::CancelSwitchover { epoch },
         Command::AmendChoice {
             epoch,
             rule: rule.clone(),
@@ -111,7 +111,7 @@ fn commands() -> Vec<Command> {
 
 /// The initial state and the state after each command.
 fn states() -> Vec<GroupState> {
-    let mut state = found(Founding {
+    let mut state = bootstrap(Bootstrap {
         group: 5,
         generation: 1,
         member: member(1),
@@ -132,7 +132,7 @@ fn states() -> Vec<GroupState> {
 }
 
 #[test]
-fn commands_and_states_come_as_they_went() {
+fn commands_and_states_round_trip() {
     for command in commands() {
         assert_eq!(decode_command(&encode_command(&command)), Ok(command));
     }
@@ -155,7 +155,7 @@ fn messages() -> Vec<Vec<u8>> {
     let mut members: Vec<Consensus> = [1, 2]
         .into_iter()
         .map(|number| {
-            Consensus::start(member(number).id, Options::default(), founding_records(&state))
+            Consensus::start(member(number).id, Options::default(), bootstrap_records(&state))
                 .unwrap()
                 .0
         })
@@ -206,14 +206,14 @@ fn a_member_survives_any_message() {
     // Each byte of each kind of message changed in several ways, at a member that has no history and at one that leads.
     for me in [1, 2] {
         for message in messages.iter().step_by(3).take(40) {
-            for place in 0..message.len() {
+            for offset in 0..message.len() {
                 for change in [1, 0x80, 0xFF] {
                     let mut bytes = message.clone();
-                    if let Some(byte) = bytes.get_mut(place) {
+                    if let Some(byte) = bytes.get_mut(offset) {
                         *byte ^= change;
                     }
                     let started =
-                        Consensus::start(member(me).id, Options::default(), founding_records(&state))
+                        Consensus::start(member(me).id, Options::default(), bootstrap_records(&state))
                             .unwrap();
                     let mut target = started.0;
                     let _ = target.receive(&bytes);
@@ -228,7 +228,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn broken_bytes_are_judged(
+    fn corrupt_bytes_never_panic(
         which in any::<prop::sample::Index>(),
         at in any::<prop::sample::Index>(),
         value in any::<u8>(),
@@ -236,14 +236,14 @@ proptest! {
     ) {
         let commands = commands();
         let mut bytes = encode_command(which.get(&commands));
-        let place = at.index(bytes.len());
-        bytes[place] = value;
+        let offset = at.index(bytes.len());
+        bytes[offset] = value;
         let _ = decode_command(&bytes);
         prop_assert!(decode_command(&bytes[..cut.index(bytes.len())]).is_err());
         let states = states();
         let mut bytes = encode_state(which.get(&states));
-        let place = at.index(bytes.len());
-        bytes[place] = value;
+        let offset = at.index(bytes.len());
+        bytes[offset] = value;
         if let Ok(state) = decode_state(&bytes) {
             // Whatever can be read can be worked with.
             for command in &commands {
@@ -254,7 +254,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_judged(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
         let _ = decode_command(&bytes);
         let _ = decode_state(&bytes);
         let _ = Record::decode(&bytes);

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES};
 use pg_ha_consensus::{
-    Applied, Consensus, Fault, Founding, Options, Output, Record, force, found, founding_records,
+    Applied, Bootstrap, Consensus, ConsensusError, Options, Output, Record, bootstrap, bootstrap_records,
+    force,
 };
 use pg_ha_model::group::{
-    Command, GroupState, Member, MemberId, MemberKind, Reign, Standing, SyncRule, WalEnd,
+    Command, GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole, SyncRule, WalEnd,
 };
 use pg_ha_model::{Lsn, NodeId, PgTimestamp, Timeline};
 
@@ -28,7 +29,7 @@ fn member(number: u32, incarnation: u32) -> Member {
         },
         name: format!("n{number}"),
         kind: MemberKind::Data,
-        standing: Standing::Learner,
+        raft_role: RaftRole::Learner,
         dsn: String::new(),
         region: String::new(),
         priority: 100,
@@ -38,8 +39,8 @@ fn member(number: u32, incarnation: u32) -> Member {
     }
 }
 
-fn founded() -> GroupState {
-    found(Founding {
+fn bootstrapped() -> GroupState {
+    bootstrap(Bootstrap {
         group: 77,
         generation: 1,
         member: member(1, 1),
@@ -75,7 +76,7 @@ struct Group {
     disks: BTreeMap<MemberId, Disk>,
     net: VecDeque<(MemberId, MemberId, Vec<u8>)>,
     applied: BTreeMap<MemberId, Vec<Applied>>,
-    cut: Vec<MemberId>,
+    partitioned: Vec<MemberId>,
     delivered: Vec<Vec<u8>>,
     options: Options,
 }
@@ -87,13 +88,13 @@ impl Group {
             disks: BTreeMap::new(),
             net: VecDeque::new(),
             applied: BTreeMap::new(),
-            cut: Vec::new(),
+            partitioned: Vec::new(),
             delivered: Vec::new(),
             options,
         };
         let id = member(1, 1).id;
         let mut disk = Disk::default();
-        disk.append(&founding_records(&founded()));
+        disk.append(&bootstrap_records(&bootstrapped()));
         group.disks.insert(id, disk);
         group.boot(id);
         group
@@ -127,9 +128,9 @@ impl Group {
         }
     }
 
-    fn settle(&mut self) {
+    fn deliver_all(&mut self) {
         while let Some((from, to, bytes)) = self.net.pop_front() {
-            if self.cut.contains(&from) || self.cut.contains(&to) {
+            if self.partitioned.contains(&from) || self.partitioned.contains(&to) {
                 continue;
             }
             let Some(member) = self.members.get_mut(&to) else {
@@ -148,14 +149,14 @@ impl Group {
                 let output = self.members.get_mut(&id).unwrap().tick().unwrap();
                 self.perform(id, output);
             }
-            self.settle();
+            self.deliver_all();
         }
     }
 
     fn leader(&self) -> Option<MemberId> {
         self.members
             .iter()
-            .filter(|(id, member)| member.is_leader() && !self.cut.contains(id))
+            .filter(|(id, member)| member.is_leader() && !self.partitioned.contains(id))
             .max_by_key(|(_, member)| member.term())
             .map(|(id, _)| *id)
     }
@@ -166,11 +167,11 @@ impl Group {
             match self.members.get_mut(&at).unwrap().propose(&command) {
                 Ok(output) => {
                     self.perform(at, output);
-                    self.settle();
+                    self.deliver_all();
                     self.ticks(1);
                     return;
                 }
-                Err(Fault::NoLeader) => self.ticks(1),
+                Err(ConsensusError::NoLeader) => self.ticks(1),
                 Err(fault) => panic!("{command:?}: {fault}"),
             }
         }
@@ -196,7 +197,7 @@ impl Group {
 
 fn three() -> (Group, [MemberId; 3]) {
     let mut group = Group::new(Options::default());
-    group.settle();
+    group.deliver_all();
     let second = group.join(2, 1);
     let third = group.join(3, 1);
     (group, [member(1, 1).id, second, third])
@@ -244,11 +245,11 @@ fn a_member_that_was_away_catches_up_by_snapshot() {
         compact_after: 8,
         ..Options::default()
     });
-    group.settle();
+    group.deliver_all();
     let two = group.join(2, 1);
     let three = group.join(3, 1);
     group.ticks(60);
-    group.cut = vec![three];
+    group.partitioned = vec![three];
     let at = group.leader().unwrap();
     for priority in 0..40 {
         group.decide(
@@ -259,7 +260,7 @@ fn a_member_that_was_away_catches_up_by_snapshot() {
             },
         );
     }
-    group.cut.clear();
+    group.partitioned.clear();
     group.ticks(40);
     assert_eq!(group.state(three).members[&two.node].priority, 39);
     let restored = |applied: &Applied| matches!(applied, Applied::Restored { .. });
@@ -298,7 +299,7 @@ fn a_member_that_lost_its_state_comes_back_as_another_incarnation() {
         .get_mut(&at)
         .unwrap()
         .propose(&Command::AddLearner(member(3, 1)));
-    assert!(matches!(refused, Err(Fault::Refused(_))));
+    assert!(matches!(refused, Err(ConsensusError::Rejected(_))));
     let again = group.join(3, 2);
     assert_eq!(group.state(two).members[&node(3)].id, again);
     assert_eq!(group.state(again).voters().count(), 3);
@@ -314,7 +315,7 @@ fn a_member_without_state_is_renewed_in_one_step() {
     group.decide(at, Command::RenewMember(three));
     let renewed = group.state(two).members[&node(3)].clone();
     assert_eq!(renewed.id, member(3, 2).id);
-    assert_eq!(renewed.standing, Standing::Learner);
+    assert_eq!(renewed.raft_role, RaftRole::Learner);
     assert_eq!(group.state(two).voters().count(), 2);
     // It starts without state and receives a snapshot.
     group.boot(renewed.id);
@@ -334,7 +335,10 @@ fn a_member_without_state_is_renewed_in_one_step() {
         .get_mut(&at)
         .unwrap()
         .propose(&Command::RenewMember(three));
-    assert!(matches!(refused, Err(Fault::Refused(_))), "a second time");
+    assert!(
+        matches!(refused, Err(ConsensusError::Rejected(_))),
+        "a second time"
+    );
 }
 
 #[test]
@@ -349,7 +353,10 @@ fn a_change_of_primary_takes_its_steps() {
     group.decide(two, depose.clone());
     group.ticks(2);
     let refused = group.members.get_mut(&two).unwrap().propose(&depose);
-    assert!(matches!(refused, Err(Fault::Refused(_))), "a second time");
+    assert!(
+        matches!(refused, Err(ConsensusError::Rejected(_))),
+        "a second time"
+    );
     let epoch = group.state(two).epoch;
     let rule = SyncRule::of(pg_ha_model::group::SyncPolicy::Quorum, three.node, &[two.node], 1);
     group.decide(
@@ -367,8 +374,8 @@ fn a_change_of_primary_takes_its_steps() {
     );
     group.ticks(2);
     assert!(matches!(
-        group.state(one).reign,
-        Reign::Chosen {
+        group.state(one).primary_state,
+        PrimaryState::Chosen {
             timeline: Timeline(2),
             ..
         }
@@ -397,7 +404,7 @@ fn a_change_of_primary_takes_its_steps() {
         .get_mut(&one)
         .unwrap()
         .propose(&Command::RemoveMember(two));
-    assert!(matches!(leave, Err(Fault::Refused(_))));
+    assert!(matches!(leave, Err(ConsensusError::Rejected(_))));
 }
 
 #[test]
@@ -415,7 +422,7 @@ fn generations_do_not_mix() {
     assert!(apart.last_timeline > forced.last_timeline.max(Timeline(forced.last_timeline.0 + 8)));
     assert!(forced.last_timeline > Timeline(group.state(two).last_timeline.0 + 8));
     let founder = forced.founder;
-    let (mut lone, _) = Consensus::start(founder, Options::default(), founding_records(&forced)).unwrap();
+    let (mut lone, _) = Consensus::start(founder, Options::default(), bootstrap_records(&forced)).unwrap();
     // Messages of the stale generation are rejected with a specific error.
     group.ticks(1);
     let leader = group.leader().unwrap();
@@ -423,7 +430,7 @@ fn generations_do_not_mix() {
     let heartbeat = output.send.iter().find(|envelope| envelope.to != leader).unwrap();
     assert!(matches!(
         lone.receive(&heartbeat.bytes),
-        Err(Fault::OtherGeneration { .. } | Fault::OtherMember(_))
+        Err(ConsensusError::OtherGeneration { .. } | ConsensusError::OtherMember(_))
     ));
     assert_eq!(lone.state().unwrap().voters().count(), 1);
     let _ = (one, three);
@@ -434,27 +441,27 @@ fn damage_is_noticed() {
     let (group, [_, two, _]) = three();
     let records = group.disks[&two].read();
     let entries: Vec<usize> = (0..records.len())
-        .filter(|place| matches!(records[*place], Record::Entry(_)))
+        .filter(|index| matches!(records[*index], Record::Entry(_)))
         .collect();
     let mut holed = records.clone();
     holed.remove(entries[entries.len() / 2]);
     assert!(matches!(
         Consensus::start(two, Options::default(), holed),
-        Err(Fault::Damaged(_))
+        Err(ConsensusError::Damaged(_))
     ));
 }
 
 /// Lets the third member miss `entries` entries, each with a DSN of `length` bytes, and returns the messages it is then sent.
 fn messages_after_absence(group: &mut Group, away: MemberId, entries: usize, length: usize) -> Vec<Vec<u8>> {
     group.ticks(60);
-    group.cut = vec![away];
+    group.partitioned = vec![away];
     group.ticks(60);
     for round in 0..entries {
         let change = pg_ha_model::group::MemberChange::Dsn(format!("{round:length$}"));
         let node = node(1 + round as u32 % 3);
         group.decide(group.leader().unwrap(), Command::SetMember { node, change });
     }
-    group.cut.clear();
+    group.partitioned.clear();
     group.delivered.clear();
     group.ticks(60);
     assert_eq!(group.state(away), group.state(group.leader().unwrap()));
@@ -474,7 +481,7 @@ fn missed_entries_are_sent_in_messages_that_fit_a_packet() {
 #[test]
 fn a_large_snapshot_is_shortened_for_a_member_that_cannot_reassemble() {
     let snapshot = |dsn_length| {
-        let mut state = founded();
+        let mut state = bootstrapped();
         let mut row = state.history[0].clone();
         row.reason = "r".repeat(200);
         state.history = vec![row; 150];
@@ -484,7 +491,7 @@ fn a_large_snapshot_is_shortened_for_a_member_that_cannot_reassemble() {
             ..Options::default()
         });
         let mut disk = Disk::default();
-        disk.append(&founding_records(&state));
+        disk.append(&bootstrap_records(&state));
         group.disks.insert(member(1, 1).id, disk);
         group.boot(member(1, 1).id);
         group.join(2, 1);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pg_ha_model::group::{Command, GroupState, Member, MemberKind, Reign, SyncRule, WalEnd};
+use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, SyncRule, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
 use crate::impairment::Impairments;
 use crate::lease::with_margin;
 use crate::message::{Report, Status};
-use crate::rejoin::is_part;
+use crate::rejoin::is_in_history;
 use crate::state_table::Condition;
 use crate::sync_set;
 
@@ -17,7 +17,7 @@ const LONG_REPLAY: u64 = 256 << 20;
 
 /// The last status received from a member.
 #[derive(Debug, Clone)]
-pub struct Heard {
+pub struct PeerStatus {
     /// When it was received, by the local clock.
     pub at: Millis,
     /// The status.
@@ -49,7 +49,7 @@ pub enum Obstacle {
         until: Millis,
     },
     /// No reporting member is eligible.
-    NobodyEligible,
+    NoneEligible,
 }
 
 /// A member, as `ha.explain_failover()` shows it.
@@ -72,9 +72,9 @@ pub struct Explanation {
 }
 
 /// The input of the choice: the group's state and this member's knowledge of its peers.
-pub(crate) struct Field<'a> {
+pub(crate) struct FailoverView<'a> {
     pub(crate) state: &'a GroupState,
-    pub(crate) heard: &'a BTreeMap<NodeId, Heard>,
+    pub(crate) peers: &'a BTreeMap<NodeId, PeerStatus>,
     pub(crate) now: Millis,
     /// Since when the epoch has been vacant, as this member has seen it.
     pub(crate) since: Millis,
@@ -83,9 +83,9 @@ pub(crate) struct Field<'a> {
     pub(crate) impairments: &'a Impairments,
 }
 
-impl Field<'_> {
+impl FailoverView<'_> {
     fn report(&self, node: NodeId) -> Option<&Report> {
-        self.heard
+        self.peers
             .get(&node)?
             .status
             .report
@@ -109,8 +109,8 @@ impl Field<'_> {
     }
 
     /// Whether the primary of a rule has stopped for good, and the reports include all WAL that it wrote.
-    fn ended(&self, rule: &SyncRule) -> bool {
-        let Reign::Vacant { clean, .. } = self.state.reign else {
+    fn primary_ended(&self, rule: &SyncRule) -> bool {
+        let PrimaryState::Vacant { clean, .. } = self.state.primary_state else {
             return self.reported(rule.primary);
         };
         self.reported(rule.primary)
@@ -130,22 +130,22 @@ impl Field<'_> {
             && self.report(member.id.node).is_some_and(|report| report.drained)
     }
 
-    pub(crate) fn fresh(&self, node: NodeId) -> bool {
+    pub(crate) fn is_fresh(&self, node: NodeId) -> bool {
         let lease = self.state.settings.lease_duration;
-        self.heard
+        self.peers
             .get(&node)
-            .is_some_and(|heard| self.now.since(heard.at) < lease)
+            .is_some_and(|peer| self.now.since(peer.at) < lease)
     }
 
     fn refuses(&self, node: NodeId) -> bool {
-        self.heard.get(&node).is_some_and(|heard| heard.refused)
+        self.peers.get(&node).is_some_and(|peer| peer.refused)
     }
 
     /// Checks that the reporting members together have every acknowledged commit.
-    fn covered(&self) -> Result<(), Obstacle> {
+    fn check_coverage(&self) -> Result<(), Obstacle> {
         let mut missing: Vec<NodeId> = Vec::new();
         for rule in &self.state.coverage {
-            let enough = rule.covered_by(|node| self.reported(node), self.ended(rule));
+            let enough = rule.covered_by(|node| self.reported(node), self.primary_ended(rule));
             if !enough {
                 missing.extend(rule.standbys.iter().filter(|node| !self.reported(**node)));
                 missing.push(rule.primary);
@@ -171,8 +171,8 @@ impl Field<'_> {
 
     /// Checks that the old primary cannot acknowledge any more commits. Under a sync policy, detached standbys
     /// guarantee that. Under `async`, its lease must have expired.
-    fn guarded(&self) -> Result<(), Obstacle> {
-        let unguarded = |rule: &&SyncRule| rule.is_async() && !self.ended(rule);
+    fn check_lease_expired(&self) -> Result<(), Obstacle> {
+        let unguarded = |rule: &&SyncRule| rule.is_async() && !self.primary_ended(rule);
         if !self.state.coverage.iter().any(|rule| unguarded(&rule)) {
             return Ok(());
         }
@@ -181,8 +181,8 @@ impl Field<'_> {
             .state
             .voters()
             .filter(|member| self.report(member.id.node).is_some())
-            .filter_map(|member| self.heard.get(&member.id.node))
-            .map(|heard| heard.at.saturating_add(with_margin(heard.status.lease_left)))
+            .filter_map(|member| self.peers.get(&member.id.node))
+            .map(|peer| peer.at.saturating_add(with_margin(peer.status.lease_left)))
             .collect();
         voters.sort_unstable();
         if voters.len() < self.state.majority() {
@@ -201,20 +201,20 @@ impl Field<'_> {
 
     /// The furthest position of the primary that any member knows.
     pub(crate) fn known_end(&self) -> WalEnd {
-        self.heard
+        self.peers
             .values()
-            .map(|heard| heard.status.primary_end)
+            .map(|peer| peer.status.primary_end)
             .max()
             .unwrap_or_default()
     }
 
     /// The choice, as a command for the log.
     pub(crate) fn choose(&self) -> Result<Command, Obstacle> {
-        let Reign::Vacant { wanted, .. } = self.state.reign else {
-            return Err(Obstacle::NobodyEligible);
+        let PrimaryState::Vacant { wanted, .. } = self.state.primary_state else {
+            return Err(Obstacle::NoneEligible);
         };
-        self.covered()?;
-        self.guarded()?;
+        self.check_coverage()?;
+        self.check_lease_expired()?;
         let all = |member: &&Member| self.end(member);
         let best = self
             .state
@@ -222,12 +222,12 @@ impl Field<'_> {
             .values()
             .filter_map(|member| all(&member))
             .max()
-            .ok_or(Obstacle::NobodyEligible)?;
+            .ok_or(Obstacle::NoneEligible)?;
         let mut candidates: Vec<(&Member, WalEnd)> = self
             .state
             .members
             .values()
-            .filter(|member| self.may_be(member, wanted))
+            .filter(|member| self.may_be_primary(member, wanted))
             .filter_map(|member| Some((member, self.end(member)?)))
             .filter(|(_, end)| self.lag_allowed(*end, best))
             .filter(|(_, end)| self.can_reach(*end, best))
@@ -240,9 +240,9 @@ impl Field<'_> {
                 // It would have to switch timelines while it fetches the rest.
                 end.timeline != best.timeline,
                 // Subscriptions would have to be re-created.
-                !self.has_copies(member.id.node),
+                !self.has_slot_copies(member.id.node),
                 std::cmp::Reverse(member.priority),
-                self.is_away(member),
+                self.is_in_other_region(member),
                 // Clients cannot write until it has replayed everything.
                 best.lsn.bytes_since(self.replayed(member.id.node)) / LONG_REPLAY,
                 std::cmp::Reverse(end),
@@ -250,8 +250,8 @@ impl Field<'_> {
             )
         };
         candidates.sort_by_key(|(member, end)| rank(member, *end));
-        self.grace(wanted)?;
-        let (member, end) = *candidates.first().ok_or(Obstacle::NobodyEligible)?;
+        self.check_grace_period(wanted)?;
+        let (member, end) = *candidates.first().ok_or(Obstacle::NoneEligible)?;
         let node = member.id.node;
         let holder = self
             .state
@@ -274,30 +274,30 @@ impl Field<'_> {
             || self.state.members.values().any(|member| {
                 self.end(member) == Some(best)
                     && self
-                        .heard
+                        .peers
                         .get(&member.id.node)
-                        .is_some_and(|heard| is_part(end, best.timeline, &heard.status.timelines))
+                        .is_some_and(|peer| is_in_history(end, best.timeline, &peer.status.timelines))
             })
     }
 
     fn replayed(&self, node: NodeId) -> Lsn {
-        self.heard
-            .get(&node)
-            .map_or(Lsn(0), |heard| heard.status.replayed)
+        self.peers.get(&node).map_or(Lsn(0), |peer| peer.status.replayed)
     }
 
-    pub(crate) fn has_copies(&self, node: NodeId) -> bool {
-        self.heard.get(&node).is_some_and(|heard| heard.status.copies)
+    pub(crate) fn has_slot_copies(&self, node: NodeId) -> bool {
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.status.has_slot_copies)
     }
 
     /// Whether a member is in another region than the last primary, and so far from its clients.
-    fn is_away(&self, member: &Member) -> bool {
+    fn is_in_other_region(&self, member: &Member) -> bool {
         let last = self.state.history.last();
-        last.and_then(|reign| self.state.members.get(&reign.node))
+        last.and_then(|row| self.state.members.get(&row.node))
             .is_some_and(|old| !old.region.is_empty() && old.region != member.region)
     }
 
-    fn may_be(&self, member: &Member, wanted: Option<NodeId>) -> bool {
+    fn may_be_primary(&self, member: &Member, wanted: Option<NodeId>) -> bool {
         member.electable() || (member.data_voter() && wanted == Some(member.id.node))
     }
 
@@ -307,7 +307,7 @@ impl Field<'_> {
             .state
             .coverage
             .iter()
-            .any(|rule| rule.is_async() && !self.ended(rule));
+            .any(|rule| rule.is_async() && !self.primary_ended(rule));
         if !unsafe_rule {
             return true;
         }
@@ -321,17 +321,17 @@ impl Field<'_> {
             .state
             .history
             .iter()
-            .filter(|reign| reign.timeline > reached.timeline)
-            .map(|reign| reign.start)
+            .filter(|row| row.timeline > reached.timeline)
+            .map(|row| row.start)
             .min();
         let common = later.map_or(reached.lsn, |fork| fork.min(reached.lsn));
         known.lsn.bytes_since(common) <= self.state.settings.maximum_lag
     }
 
     /// Waits for live members that are about to report, since they may be better candidates.
-    fn grace(&self, wanted: Option<NodeId>) -> Result<(), Obstacle> {
+    fn check_grace_period(&self, wanted: Option<NodeId>) -> Result<(), Obstacle> {
         let heartbeat = self.state.settings.heartbeat_interval;
-        let patience = |node: NodeId| {
+        let grace_end = |node: NodeId| {
             let beats = if wanted == Some(node) { 40 } else { 4 };
             self.since.saturating_add(Millis(heartbeat.0 * beats))
         };
@@ -340,11 +340,11 @@ impl Field<'_> {
             .values()
             .filter(|member| {
                 member.data_voter()
-                    && self.fresh(member.id.node)
+                    && self.is_fresh(member.id.node)
                     && !self.refuses(member.id.node)
                     && self.report(member.id.node).is_none()
             })
-            .map(|member| patience(member.id.node))
+            .map(|member| grace_end(member.id.node))
             .filter(|until| *until > self.now)
             .max()
             .map_or(Ok(()), |until| Err(Obstacle::Grace { until }))
@@ -352,20 +352,24 @@ impl Field<'_> {
 
     /// The chosen node's first sync rule. It names the members that have reported, since they are known to be alive.
     pub(crate) fn first_rule(&self, node: NodeId) -> SyncRule {
-        let there = self
+        let present = self
             .state
             .members
             .values()
-            .filter(|member| self.end(member).is_some() && self.fresh(member.id.node))
+            .filter(|member| self.end(member).is_some() && self.is_fresh(member.id.node))
             .map(|member| member.id.node)
             .collect();
-        sync_set::desired(self.state, node, &there)
+        sync_set::desired(self.state, node, &present)
     }
 
     /// Checks, by the last statuses, that a failover could finish. Otherwise deposing the primary would only do harm.
-    pub(crate) fn could_end(&self, without: NodeId) -> Result<(), String> {
-        let there = |node: NodeId| node != without && self.fresh(node);
-        let votes = self.state.voters().filter(|member| there(member.id.node)).count();
+    pub(crate) fn could_fail_over(&self, without: NodeId) -> Result<(), String> {
+        let present = |node: NodeId| node != without && self.is_fresh(node);
+        let votes = self
+            .state
+            .voters()
+            .filter(|member| present(member.id.node))
+            .count();
         let voters = self.state.voters().count();
         if votes < self.state.majority() {
             return Err(if voters == 2 {
@@ -380,18 +384,18 @@ impl Field<'_> {
             });
         }
         let data = |node: NodeId| {
-            there(node)
+            present(node)
                 && self
-                    .heard
+                    .peers
                     .get(&node)
-                    .is_some_and(|heard| heard.status.end.is_some())
+                    .is_some_and(|peer| peer.status.end.is_some())
         };
         for rule in &self.state.coverage {
             if !rule.covered_by(data, false) {
                 return Err(format!(
                     "acknowledged commits may be on unreachable members: at least {} of {} must be reachable",
                     rule.standbys.len() + 1 - rule.required as usize,
-                    names(self.state, &rule.standbys)
+                    member_names(self.state, &rule.standbys)
                 ));
             }
         }
@@ -404,12 +408,12 @@ impl Field<'_> {
             return Err("no reachable member is eligible to become primary".to_owned());
         }
         let reaches_floor = self
-            .heard
+            .peers
             .iter()
             .filter(|(node, _)| data(**node))
-            .any(|(_, heard)| heard.status.end >= Some(self.state.floor));
+            .any(|(_, peer)| peer.status.end >= Some(self.state.floor));
         if !reaches_floor {
-            return Err(Obstacle::BelowFloor.sentence(self.state));
+            return Err(Obstacle::BelowFloor.describe(self.state));
         }
         Ok(())
     }
@@ -423,12 +427,12 @@ impl Field<'_> {
             .values()
             .map(|member| {
                 let node = member.id.node;
-                let end = self.heard.get(&node).and_then(|heard| heard.status.end);
-                let judged = self.judge(member, primary);
+                let end = self.peers.get(&node).and_then(|peer| peer.status.end);
+                let eligibility = self.eligibility(member, primary);
                 Explanation {
                     node,
-                    eligible: judged.is_ok(),
-                    reason: judged.unwrap_or_else(|why| why),
+                    eligible: eligibility.is_ok(),
+                    reason: eligibility.unwrap_or_else(|why| why),
                     timeline: end.map(|end| end.timeline),
                     flush: end.map(|end| end.lsn),
                     bytes_behind: end.map(|end| known.lsn.bytes_since(end.lsn)),
@@ -439,31 +443,31 @@ impl Field<'_> {
     }
 
     /// Describes an obstacle for users, with advice if waiting will not help.
-    pub(crate) fn sentence(&self, obstacle: &Obstacle) -> String {
-        let sentence = obstacle.sentence(self.state);
+    pub(crate) fn describe(&self, obstacle: &Obstacle) -> String {
+        let description = obstacle.describe(self.state);
         let Obstacle::NotCovered { missing } = obstacle else {
-            return sentence;
+            return description;
         };
         // The member has reported, but has lost WAL that it once had.
         let has_lost = |node: &&NodeId| {
             self.report(**node).is_some_and(|report| report.end.is_none())
                 && self
-                    .heard
+                    .peers
                     .get(node)
-                    .is_some_and(|heard| heard.status.condition != Condition::Recovering)
+                    .is_some_and(|peer| peer.status.condition != Condition::Recovering)
         };
         let lost: Vec<NodeId> = missing.iter().filter(has_lost).copied().collect();
         if lost.is_empty() {
-            return sentence;
+            return description;
         }
         format!(
-            "{sentence}. The WAL position of {} is not reliable: if no other member returns, call \
+            "{description}. The WAL position of {} is not reliable: if no other member returns, call \
              ha.promote(force => true) on the member that should become primary",
-            names(self.state, &lost)
+            member_names(self.state, &lost)
         )
     }
 
-    fn judge(&self, member: &Member, primary: Option<NodeId>) -> Result<String, String> {
+    fn eligibility(&self, member: &Member, primary: Option<NodeId>) -> Result<String, String> {
         let node = member.id.node;
         let because = |why: &str| Err(why.to_owned());
         if member.kind == MemberKind::Witness {
@@ -481,16 +485,16 @@ impl Field<'_> {
         if member.nofailover {
             return because("its tag nofailover is set");
         }
-        if !self.fresh(node) {
+        if !self.is_fresh(node) {
             return because("it has not responded within lease_duration");
         }
         if let Some(impairment) = self.impairments.get(&node) {
             return because(&impairment.reason);
         }
-        let status = self.heard.get(&node).map(|heard| &heard.status);
+        let status = self.peers.get(&node).map(|peer| &peer.status);
         let Some(end) = status.and_then(|status| status.end) else {
             return because(match status.map(|status| status.condition) {
-                Some(Condition::Attached | Condition::Stray | Condition::Cut) => {
+                Some(Condition::Attached | Condition::WrongUpstream | Condition::Detached) => {
                     "its data was restored or re-cloned, and it has not caught up with the primary since"
                 }
                 Some(Condition::Diverged) => "it must be re-cloned",
@@ -504,15 +508,17 @@ impl Field<'_> {
             return because("automatic failover is paused");
         }
         match primary {
-            Some(primary) => self.could_end(primary)?,
-            None => self.covered().map_err(|obstacle| self.sentence(&obstacle))?,
+            Some(primary) => self.could_fail_over(primary)?,
+            None => self
+                .check_coverage()
+                .map_err(|obstacle| self.describe(&obstacle))?,
         }
         self.can_record_failover(primary)?;
         Ok("it could become primary".to_owned())
     }
 }
 
-pub(crate) fn names(state: &GroupState, nodes: &[NodeId]) -> String {
+pub(crate) fn member_names(state: &GroupState, nodes: &[NodeId]) -> String {
     let name = |node: &NodeId| {
         state
             .members
@@ -529,11 +535,11 @@ pub(crate) fn names(state: &GroupState, nodes: &[NodeId]) -> String {
 
 impl Obstacle {
     /// The message for users.
-    pub fn sentence(&self, state: &GroupState) -> String {
+    pub fn describe(&self, state: &GroupState) -> String {
         match self {
             Obstacle::NotCovered { missing } => format!(
                 "acknowledged commits may be on members that have not reported: {}",
-                names(state, missing)
+                member_names(state, missing)
             ),
             Obstacle::BelowFloor => {
                 "no reporting member has all commits that were acknowledged under an earlier sync policy"
@@ -542,7 +548,7 @@ impl Obstacle {
             Obstacle::NoMajority => "a majority of the voters has not reported yet".to_owned(),
             Obstacle::Lease { .. } => "the old primary's lease may not have expired".to_owned(),
             Obstacle::Grace { .. } => "waiting for reports from reachable members".to_owned(),
-            Obstacle::NobodyEligible => "no reporting member is eligible to become primary".to_owned(),
+            Obstacle::NoneEligible => "no reporting member is eligible to become primary".to_owned(),
         }
     }
 }

@@ -6,11 +6,11 @@ use pg_ha_model::Millis;
 
 /// The boot ids seen for one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Lives {
+pub struct CloneDetector {
     /// The boot id that last responded at the member's address, and when.
-    home: Option<(u64, Millis)>,
+    at_address: Option<(u64, Millis)>,
     /// Another boot id that claimed to be the member, and when it first did.
-    stranger: Option<(u64, Millis)>,
+    claimant: Option<(u64, Millis)>,
 }
 
 /// The result of checking a sender's claim to be a member.
@@ -21,40 +21,40 @@ pub enum Claim {
     /// The member may have restarted. The next response from its address decides.
     Unclear,
     /// Another server, while the member is running.
-    Stranger,
+    Duplicate,
 }
 
-impl Lives {
+impl CloneDetector {
     /// Records a response from the member's address.
-    pub fn answered(&mut self, life: u64, now: Millis) {
-        self.home = Some((life, now));
-        if self.stranger.is_some_and(|(stranger, _)| stranger == life) {
-            self.stranger = None;
+    pub fn record_response(&mut self, boot_id: u64, now: Millis) {
+        self.at_address = Some((boot_id, now));
+        if self.claimant.is_some_and(|(claimant, _)| claimant == boot_id) {
+            self.claimant = None;
         }
     }
 
     /// The boot id that last answered at the member's address, and when.
     pub fn last_answer(&self) -> Option<(u64, Millis)> {
-        self.home
+        self.at_address
     }
 
     /// Checks a request sent as this member. A response from its address within `recent` shows that it is running.
-    pub fn asks(&mut self, life: u64, now: Millis, recent: Millis) -> Claim {
+    pub fn check_claim(&mut self, boot_id: u64, now: Millis, recent: Millis) -> Claim {
         let Some((_, answered)) = self
-            .home
-            .filter(|(home, at)| *home != life && now.since(*at) < recent)
+            .at_address
+            .filter(|(at_address, at)| *at_address != boot_id && now.since(*at) < recent)
         else {
             return Claim::Member;
         };
-        let since = match self.stranger {
-            Some((stranger, since)) if stranger == life => since,
+        let since = match self.claimant {
+            Some((claimant, since)) if claimant == boot_id => since,
             _ => {
-                self.stranger = Some((life, now));
+                self.claimant = Some((boot_id, now));
                 now
             }
         };
         match answered > since {
-            true => Claim::Stranger,
+            true => Claim::Duplicate,
             false => Claim::Unclear,
         }
     }
@@ -67,29 +67,35 @@ mod tests {
     const RECENT: Millis = Millis(400);
 
     #[test]
-    fn who_starts_again_is_the_member() {
-        let mut lives = Lives::default();
-        assert_eq!(lives.asks(1, Millis(0), RECENT), Claim::Member);
-        lives.answered(1, Millis(100));
-        assert_eq!(lives.asks(2, Millis(200), RECENT), Claim::Unclear);
-        lives.answered(2, Millis(300));
-        assert_eq!(lives.asks(2, Millis(310), RECENT), Claim::Member);
+    fn a_restarted_controller_is_the_member() {
+        let mut detector = CloneDetector::default();
+        assert_eq!(detector.check_claim(1, Millis(0), RECENT), Claim::Member);
+        detector.record_response(1, Millis(100));
+        assert_eq!(detector.check_claim(2, Millis(200), RECENT), Claim::Unclear);
+        detector.record_response(2, Millis(300));
+        assert_eq!(detector.check_claim(2, Millis(310), RECENT), Claim::Member);
         // Its address cannot be reached from here.
-        assert_eq!(lives.asks(3, Millis(700), RECENT), Claim::Member);
+        assert_eq!(detector.check_claim(3, Millis(700), RECENT), Claim::Member);
     }
 
     #[test]
-    fn a_clone_is_a_stranger_while_the_member_is_there() {
-        let mut lives = Lives::default();
-        lives.answered(1, Millis(0));
-        assert_eq!(lives.asks(2, Millis(10), RECENT), Claim::Unclear);
+    fn a_clone_is_a_duplicate_while_the_member_responds() {
+        let mut detector = CloneDetector::default();
+        detector.record_response(1, Millis(0));
+        assert_eq!(detector.check_claim(2, Millis(10), RECENT), Claim::Unclear);
         for now in 1..100 {
-            lives.answered(1, Millis(now * 100));
-            assert_eq!(lives.asks(2, Millis(now * 100 + 10), RECENT), Claim::Stranger);
-            assert_eq!(lives.asks(1, Millis(now * 100 + 20), RECENT), Claim::Member);
+            detector.record_response(1, Millis(now * 100));
+            assert_eq!(
+                detector.check_claim(2, Millis(now * 100 + 10), RECENT),
+                Claim::Duplicate
+            );
+            assert_eq!(
+                detector.check_claim(1, Millis(now * 100 + 20), RECENT),
+                Claim::Member
+            );
         }
         assert_eq!(
-            lives.asks(2, Millis(10_400), RECENT),
+            detector.check_claim(2, Millis(10_400), RECENT),
             Claim::Member,
             "the member is gone"
         );

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use pg_ha_model::group::{Command, GroupState, MemberId, Reign, SyncRule, WalEnd};
+use pg_ha_model::group::{Command, GroupState, MemberId, PrimaryState, SyncRule, WalEnd};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
-use crate::candidate::{Explanation, Field, Heard};
+use crate::candidate::{Explanation, FailoverView, PeerStatus};
 use crate::event::{Action, FenceReason, Input, Order};
-use crate::health::{Sight, Watch};
+use crate::health::{HealthMonitor, PrimaryHealth};
 use crate::impairment::Impairments;
 use crate::lease::{Grantor, Holder, grants};
 use crate::message::{Message, ServerRole, ServerStatus, Standby, Status, Upstream};
-use crate::rejoin::{is_part, mend};
-use crate::stale_data::Proof;
-use crate::state_table::{Condition, Duty, Word, duty};
-use crate::switchover::Stage;
+use crate::rejoin::{choose_method, is_in_history};
+use crate::stale_data::DataCheck;
+use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
+use crate::switchover::SwitchoverStage;
 
 /// The policy of one member.
 #[derive(Debug)]
@@ -25,14 +25,14 @@ pub struct Controller {
     pub(crate) wall: PgTimestamp,
     pub(crate) state: Option<GroupState>,
     pub(crate) leading: bool,
-    pub(crate) out: bool,
+    pub(crate) removed: bool,
     pub(crate) server: ServerStatus,
     pub(crate) ticket: u64,
     pub(crate) holder: Holder,
     pub(crate) grantor: Option<Grantor>,
     started: Millis,
-    watch: Watch,
-    pub(crate) heard: BTreeMap<NodeId, Heard>,
+    watch: HealthMonitor,
+    pub(crate) peers: BTreeMap<NodeId, PeerStatus>,
     pub(crate) primary_end: WalEnd,
     /// The first position that a primary has announced since this controller started.
     pub(crate) first_primary_end: Option<WalEnd>,
@@ -43,9 +43,9 @@ pub struct Controller {
     pub(crate) fence: Option<FenceReason>,
     fence_ticket: u64,
     pub(crate) opened: Option<(Epoch, Millis)>,
-    pub(crate) proof: Proof,
+    pub(crate) proof: DataCheck,
     /// The sync rule in force, when it came into force, and the end of the WAL at that time.
-    pub(crate) names: Option<(SyncRule, Millis, Lsn)>,
+    pub(crate) active_rule: Option<(SyncRule, Millis, Lsn)>,
     /// Whether `synchronous_standby_names` has matched one of the group's rules since the server became primary.
     pub(crate) names_known: bool,
     /// When each standby was last seen streaming from here.
@@ -62,14 +62,14 @@ pub struct Controller {
     /// Members that reported lost state, and when.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
     /// The progress of this epoch's chosen node (received, replayed, sent to standbys), and when it last advanced.
-    pub(crate) underway: (Option<Epoch>, [Lsn; 3], Millis),
+    pub(crate) chosen_progress: (Option<Epoch>, [Lsn; 3], Millis),
     /// On the leader: since when it has not seen the primary write.
     pub(crate) unseen_since: Option<Millis>,
     /// On the leader: the stage of the running switchover.
-    pub(crate) handover_since: Option<Stage>,
+    pub(crate) switchover_stage: Option<SwitchoverStage>,
     /// The checkpoint requested for a switchover: the epoch, the time, and the end of the WAL at that time.
     pub(crate) checkpoint: Option<(Epoch, Millis, Lsn)>,
-    last_note: String,
+    last_logged: String,
     pub(crate) actions: Vec<Action>,
 }
 
@@ -83,14 +83,14 @@ impl Controller {
             wall: PgTimestamp(0),
             state: None,
             leading: false,
-            out: false,
+            removed: false,
             server: ServerStatus::unknown(),
             ticket: 0,
             holder: Holder::default(),
             grantor: None,
             started: now,
-            watch: Watch::new(now),
-            heard: BTreeMap::new(),
+            watch: HealthMonitor::new(now),
+            peers: BTreeMap::new(),
             primary_end: WalEnd::default(),
             first_primary_end: None,
             since: now,
@@ -98,8 +98,8 @@ impl Controller {
             fence: None,
             fence_ticket: 0,
             opened: None,
-            proof: Proof::Missing,
-            names: None,
+            proof: DataCheck::Unchecked,
+            active_rule: None,
             names_known: false,
             streaming: BTreeMap::new(),
             last_renewal: None,
@@ -111,11 +111,11 @@ impl Controller {
             impairments: Impairments::new(),
             caught_up: Vec::new(),
             stateless: BTreeMap::new(),
-            underway: (None, [Lsn(0); 3], now),
+            chosen_progress: (None, [Lsn(0); 3], now),
             unseen_since: None,
-            handover_since: None,
+            switchover_stage: None,
             checkpoint: None,
-            last_note: String::new(),
+            last_logged: String::new(),
             actions: Vec::new(),
         }
     }
@@ -131,7 +131,7 @@ impl Controller {
         match input {
             Input::Tick => {}
             Input::Group { state, leading } => self.group(*state, leading),
-            Input::Superseded => self.out = true,
+            Input::Superseded => self.removed = true,
             Input::Stateless(id) => {
                 self.stateless.insert(id, self.now);
             }
@@ -141,8 +141,8 @@ impl Controller {
                 if self.primary() == Some(node) {
                     self.watch.probed(probe);
                 }
-                if let Some(heard) = self.heard.get_mut(&node) {
-                    heard.refused = probe == crate::health::Probe::Refused;
+                if let Some(peer) = self.peers.get_mut(&node) {
+                    peer.refused = probe == crate::health::Probe::Refused;
                 }
             }
             Input::Impaired(impairments) => self.impairments = impairments,
@@ -158,63 +158,68 @@ impl Controller {
     }
 
     /// This member's role according to the Raft log.
-    pub fn word(&self) -> Word {
+    pub fn assigned_role(&self) -> AssignedRole {
         let Some(state) = &self.state else {
-            return if self.out { Word::Out } else { Word::Silent };
+            return if self.removed {
+                AssignedRole::Removed
+            } else {
+                AssignedRole::Unknown
+            };
         };
-        if self.out || !state.members.contains_key(&self.me) {
-            return Word::Out;
+        if self.removed || !state.members.contains_key(&self.me) {
+            return AssignedRole::Removed;
         }
-        match &state.reign {
-            Reign::Vacant { .. } => Word::Vacant,
-            Reign::Chosen { node, .. } if *node == self.me => Word::ChosenMe,
-            Reign::Chosen { .. } => Word::ChosenOther,
-            Reign::Confirmed { node, .. } if *node != self.me => Word::ReignOther,
-            Reign::Confirmed { .. } if state.handover.is_some() => Word::HandoverMe,
-            Reign::Confirmed { .. } => Word::ReignMe,
+        match &state.primary_state {
+            PrimaryState::Vacant { .. } => AssignedRole::Vacant,
+            PrimaryState::Chosen { node, .. } if *node == self.me => AssignedRole::ChosenMe,
+            PrimaryState::Chosen { .. } => AssignedRole::ChosenOther,
+            PrimaryState::Confirmed { node, .. } if *node != self.me => AssignedRole::ConfirmedOther,
+            PrimaryState::Confirmed { .. } if state.switchover.is_some() => AssignedRole::SwitchoverMe,
+            PrimaryState::Confirmed { .. } => AssignedRole::ConfirmedMe,
         }
     }
 
     /// The condition of the local server.
     pub fn condition(&self) -> Condition {
-        let reigning = self.state.as_ref().and_then(GroupState::confirmed);
+        let confirmed_primary = self.state.as_ref().and_then(GroupState::confirmed);
         match self.server.role {
             ServerRole::Absent => Condition::NoData,
             ServerRole::Down => Condition::Down,
             ServerRole::Stopping => Condition::Stopping,
-            ServerRole::Mending => Condition::Mending,
+            ServerRole::Rejoining => Condition::Rejoining,
             // After a rewind it needs WAL to become consistent at all.
-            ServerRole::Recovering if self.server.wal_gone.is_some() && self.server.wal_gone == reigning => {
+            ServerRole::Recovering
+                if self.server.wal_gone.is_some() && self.server.wal_gone == confirmed_primary =>
+            {
                 Condition::Diverged
             }
             ServerRole::Recovering => Condition::Recovering,
             ServerRole::Primary => {
-                let mine = match self.state.as_ref().map(|state| &state.reign) {
-                    Some(Reign::Chosen { node, timeline, .. } | Reign::Confirmed { node, timeline })
-                        if *node == self.me =>
-                    {
-                        Some(*timeline)
-                    }
+                let mine = match self.state.as_ref().map(|state| &state.primary_state) {
+                    Some(
+                        PrimaryState::Chosen { node, timeline, .. }
+                        | PrimaryState::Confirmed { node, timeline },
+                    ) if *node == self.me => Some(*timeline),
                     _ => None,
                 };
                 if mine == Some(self.server.end.timeline) {
-                    Condition::Rightful
+                    Condition::Primary
                 } else {
-                    Condition::Wrongful
+                    Condition::StalePrimary
                 }
             }
             ServerRole::Standby if self.is_diverged() => Condition::Diverged,
             ServerRole::Standby => match self.server.upstream {
-                Upstream::Nobody => Condition::Cut,
+                Upstream::Detached => Condition::Detached,
                 Upstream::Node(node) if self.named_upstream() == Some(node) => Condition::Attached,
-                Upstream::Node(_) | Upstream::Unknown => Condition::Stray,
+                Upstream::Node(_) | Upstream::Unknown => Condition::WrongUpstream,
             },
         }
     }
 
     /// The state table's action for this member.
-    pub fn duty(&self) -> Duty {
-        duty(self.condition(), self.word())
+    pub fn target_action(&self) -> TargetAction {
+        target_action(self.condition(), self.assigned_role())
     }
 
     /// Whether commits are permitted, and until when.
@@ -226,13 +231,13 @@ impl Controller {
     }
 
     /// How this member sees the primary.
-    pub fn sight(&self) -> Sight {
+    pub fn primary_health(&self) -> PrimaryHealth {
         let Some(state) = &self.state else {
-            return Sight::Unclear;
+            return PrimaryHealth::Unclear;
         };
         let settings = &state.settings;
         self.watch
-            .sight(self.now, settings.heartbeat_interval, settings.lease_duration)
+            .health(self.now, settings.heartbeat_interval, settings.lease_duration)
     }
 
     /// For how long, by this member's clock, a lease that it granted may still be in use somewhere.
@@ -242,19 +247,19 @@ impl Controller {
     }
 
     /// The last status received from a member, and when.
-    pub fn heard(&self, node: NodeId) -> Option<(Millis, &Status)> {
-        self.heard.get(&node).map(|heard| (heard.at, &heard.status))
+    pub fn peer_status(&self, node: NodeId) -> Option<(Millis, &Status)> {
+        self.peers.get(&node).map(|peer| (peer.at, &peer.status))
     }
 
     /// Each member's eligibility with the reason, as far as this member knows.
     pub fn explain(&self) -> Vec<Explanation> {
-        self.field().map(|field| field.explain()).unwrap_or_default()
+        self.view().map(|view| view.explain()).unwrap_or_default()
     }
 
-    pub(crate) fn field(&self) -> Option<Field<'_>> {
-        Some(Field {
+    pub(crate) fn view(&self) -> Option<FailoverView<'_>> {
+        Some(FailoverView {
             state: self.state.as_ref()?,
-            heard: &self.heard,
+            peers: &self.peers,
             now: self.now,
             since: self.since,
             failures: &self.failures,
@@ -274,10 +279,10 @@ impl Controller {
 
     /// The upstream that the log assigns to this standby.
     fn named_upstream(&self) -> Option<NodeId> {
-        match &self.state.as_ref()?.reign {
-            Reign::Vacant { .. } => None,
-            Reign::Chosen { node, source, .. } if *node == self.me => *source,
-            Reign::Chosen { node, .. } | Reign::Confirmed { node, .. } => Some(*node),
+        match &self.state.as_ref()?.primary_state {
+            PrimaryState::Vacant { .. } => None,
+            PrimaryState::Chosen { node, source, .. } if *node == self.me => *source,
+            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => Some(*node),
         }
     }
 
@@ -290,11 +295,11 @@ impl Controller {
         let Some(primary) = state.primary().filter(|node| *node != self.me) else {
             return false;
         };
-        self.heard.get(&primary).is_some_and(|heard| {
-            heard.status.epoch == state.epoch
-                && heard.status.condition == Condition::Rightful
-                && heard.status.end.is_some_and(|current| {
-                    !is_part(self.server.end, current.timeline, &heard.status.timelines)
+        self.peers.get(&primary).is_some_and(|peer| {
+            peer.status.epoch == state.epoch
+                && peer.status.condition == Condition::Primary
+                && peer.status.end.is_some_and(|current| {
+                    !is_in_history(self.server.end, current.timeline, &peer.status.timelines)
                 })
         })
     }
@@ -303,18 +308,18 @@ impl Controller {
     /// only if the confirmation needs it, because too few other standbys follow.
     fn is_needed(&self) -> bool {
         let Some(state) = &self.state else { return false };
-        let Reign::Chosen { rule, .. } = &state.reign else {
+        let PrimaryState::Chosen { rule, .. } = &state.primary_state else {
             return true;
         };
-        let patience = Millis(state.settings.lease_duration.0 / 2);
+        let delay = Millis(state.settings.lease_duration.0 / 2);
         let follows = |node: NodeId| {
-            self.heard.get(&node).is_some_and(|heard| {
-                heard.status.epoch == state.epoch && heard.status.condition == Condition::Attached
+            self.peers.get(&node).is_some_and(|peer| {
+                peer.status.epoch == state.epoch && peer.status.condition == Condition::Attached
             })
         };
         let needed =
-            rule.standbys.contains(&self.me) && !rule.met_by(|node| node != self.me && follows(node));
-        needed && self.now.since(self.since) > patience
+            rule.standbys.contains(&self.me) && !rule.satisfied_by(|node| node != self.me && follows(node));
+        needed && self.now.since(self.since) > delay
     }
 
     fn group(&mut self, state: GroupState, leading: bool) {
@@ -333,7 +338,7 @@ impl Controller {
             .state
             .as_ref()
             .is_none_or(|old| old.confirmed() != state.confirmed());
-        self.lease_for_company(&state);
+        self.grant_transition_lease(&state);
         // A new voter does not know which leases others granted before.
         let votes = |state: &GroupState| state.voters().any(|member| member.id.node == self.me);
         let begins = votes(&state) && self.state.as_ref().is_some_and(|old| !votes(old));
@@ -341,28 +346,28 @@ impl Controller {
             grantor.grant(self.now, state.lease_ceiling);
         }
         if let Some(old) = &self.state {
-            self.note_change(old.clone(), &state);
+            self.record_change(old.clone(), &state);
         }
         if changed || confirmed {
             self.since = self.now;
             self.unseen_since = None;
-            self.watch = Watch::new(self.now);
+            self.watch = HealthMonitor::new(self.now);
         }
-        if state.handover.is_none() {
+        if state.switchover.is_none() {
             self.checkpoint = None;
         }
         self.state = Some(state);
     }
 
     /// Records depositions and failed promotions, for damping and ranking.
-    fn note_change(&mut self, old: GroupState, new: &GroupState) {
+    fn record_change(&mut self, old: GroupState, new: &GroupState) {
         if new.epoch != old.epoch {
             if old.confirmed().is_some() {
                 self.deposed.push(self.now);
                 let excess = self.deposed.len().saturating_sub(16);
                 self.deposed.drain(..excess);
             }
-            if let Reign::Chosen { node, .. } = old.reign {
+            if let PrimaryState::Chosen { node, .. } = old.primary_state {
                 *self.failures.entry(node).or_insert(0) += 1;
             }
         }
@@ -373,20 +378,20 @@ impl Controller {
 
     /// Whether a streaming standby is alive. Its connection survives a silent loss of its machine or network. The
     /// standby then sends no status and does not confirm the WAL that commits wait for.
-    fn answers(&self, standby: &Standby, end: Lsn) -> bool {
+    fn is_responsive(&self, standby: &Standby, end: Lsn) -> bool {
         let known = self
             .server
             .standbys
             .iter()
             .find(|known| known.node == standby.node);
         let waits = standby.flushed < end && known.is_some_and(|known| known.flushed == standby.flushed);
-        !waits || self.field().is_none_or(|field| field.fresh(standby.node))
+        !waits || self.view().is_none_or(|view| view.is_fresh(standby.node))
     }
 
     pub(crate) fn server(&mut self, server: ServerStatus) {
         if server.role == ServerRole::Primary {
             for standby in &server.standbys {
-                if self.answers(standby, server.end.lsn) {
+                if self.is_responsive(standby, server.end.lsn) {
                     self.streaming.insert(standby.node, self.now);
                 }
             }
@@ -395,16 +400,16 @@ impl Controller {
                 self.names_known = false;
             }
             let same = |(rule, _, _): &(SyncRule, Millis, Lsn)| server.names.as_ref() == Some(rule);
-            if !self.names.as_ref().is_some_and(same) {
-                self.names = server.names.clone().map(|rule| (rule, self.now, server.end.lsn));
+            if !self.active_rule.as_ref().is_some_and(same) {
+                self.active_rule = server.names.clone().map(|rule| (rule, self.now, server.end.lsn));
             }
         } else {
-            self.names = None;
+            self.active_rule = None;
             self.names_known = false;
             self.streaming.clear();
         }
         self.server = server;
-        self.prove();
+        self.check_for_stale_data();
     }
 
     fn message(&mut self, from: NodeId, message: Message) {
@@ -425,15 +430,15 @@ impl Controller {
                         self.first_primary_end.get_or_insert(end);
                     }
                     if holding {
-                        if self.sight() == Sight::Gone {
+                        if self.primary_health() == PrimaryHealth::Gone {
                             // If the primary is lost again, that is logged again.
-                            self.last_note.clear();
+                            self.last_logged.clear();
                         }
                         self.watch.writing(self.now);
                     }
                 }
                 let longest = state.settings.lease_duration;
-                if self.out || duration > longest || !grants(state, epoch, from, self.me) {
+                if self.removed || duration > longest || !grants(state, epoch, from, self.me) {
                     return;
                 }
                 if let Some(grantor) = &mut self.grantor {
@@ -471,9 +476,9 @@ impl Controller {
                     self.primary_end = self.primary_end.max(end);
                     self.first_primary_end.get_or_insert(end);
                 }
-                self.heard.insert(
+                self.peers.insert(
                     from,
-                    Heard {
+                    PeerStatus {
                         at: self.now,
                         status: *status,
                         refused: false,
@@ -484,7 +489,7 @@ impl Controller {
     }
 
     /// Grants this member's own lease request, by the same rules as any other.
-    pub(crate) fn grant_myself(&mut self, request: &Message) {
+    pub(crate) fn grant_to_self(&mut self, request: &Message) {
         let Message::Renew {
             epoch,
             sequence,
@@ -509,45 +514,52 @@ impl Controller {
     }
 
     fn decide(&mut self) {
-        let duty = match self.duty() {
-            Duty::Lead | Duty::HandOver if self.is_set_back() => Duty::Demote,
+        let target = match self.target_action() {
+            TargetAction::Lead | TargetAction::Switchover if self.has_stale_data() => TargetAction::Demote,
             // The primary accepts commits until it is ready to switch over.
-            Duty::HandOver if self.proof != Proof::Given || self.prepares_handover() => Duty::Lead,
-            duty => duty,
+            TargetAction::Switchover if self.proof != DataCheck::Passed || self.prepares_switchover() => {
+                TargetAction::Lead
+            }
+            target => target,
         };
         let busy = self.server.done < self.ticket;
-        match duty {
-            Duty::Wait | Duty::Vote | Duty::Report | Duty::Settle | Duty::Lead | Duty::HandOver => {}
-            Duty::Resign => self.resign(),
+        match target {
+            TargetAction::Wait
+            | TargetAction::Vote
+            | TargetAction::Report
+            | TargetAction::SeekConfirmation
+            | TargetAction::Lead
+            | TargetAction::Switchover => {}
+            TargetAction::Resign => self.resign(),
             _ if busy => {}
-            Duty::Cut => {
+            TargetAction::Detach => {
                 // A recovering standby may be detached already.
-                if self.server.upstream != Upstream::Nobody {
-                    self.order(Order::Cut);
+                if self.server.upstream != Upstream::Detached {
+                    self.order(Order::Detach);
                 }
             }
-            Duty::Demote => self.order(Order::Demote),
-            Duty::Promote => self.promote(),
-            Duty::Follow => {
+            TargetAction::Demote => self.order(Order::Demote),
+            TargetAction::Promote => self.promote(),
+            TargetAction::Follow => {
                 if let Some(node) = self.named_upstream()
                     && self.server.upstream != Upstream::Node(node)
                 {
                     self.order(Order::Follow(node));
                 }
             }
-            Duty::Mend => {
+            TargetAction::Rejoin => {
                 if let Some(source) = self.primary().filter(|_| self.is_needed()) {
-                    let how = mend(self.server.mend_failures, self.is_comparable());
-                    self.order(Order::Mend { how, source });
+                    let how = choose_method(self.server.rejoin_failures, self.is_comparable());
+                    self.order(Order::Rejoin { method: how, source });
                 }
             }
         }
-        let permitted = self.permitted(duty);
+        let permitted = self.permitted(target);
         self.set_fence(permitted);
-        self.reign(duty);
+        self.act_as_primary(target);
         self.lead();
-        self.tell_helpless();
-        self.tell(duty);
+        self.log_missing_majority();
+        self.send_status(target);
     }
 
     /// Ends the epoch: the server is no longer a primary, or did not become one again after a restart.
@@ -565,12 +577,12 @@ impl Controller {
 
     fn promote(&mut self) {
         let Some(state) = &self.state else { return };
-        let Reign::Chosen {
+        let PrimaryState::Chosen {
             timeline,
             at_least,
             source,
             ..
-        } = &state.reign
+        } = &state.primary_state
         else {
             return;
         };
@@ -620,10 +632,10 @@ impl Controller {
     }
 
     /// Logs a message, unless it is the same as the last one.
-    pub(crate) fn note(&mut self, text: String) {
-        if self.last_note != text {
-            self.last_note = text.clone();
-            self.actions.push(Action::Note(text));
+    pub(crate) fn log_once(&mut self, text: String) {
+        if self.last_logged != text {
+            self.last_logged = text.clone();
+            self.actions.push(Action::Log(text));
         }
     }
 

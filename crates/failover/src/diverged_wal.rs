@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_fork_is_ones_own() {
+    fn segments_after_the_fork_have_diverged() {
         let segment = |timeline, start: u64| Segment {
             start: Lsn(start * 16 * MEGABYTE),
             timeline: Timeline(timeline),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_makes_way() {
+    fn the_oldest_saved_wal_is_evicted_first() {
         assert_eq!(to_remove(&[], 50, 10), 0);
         assert_eq!(to_remove(&[30, 30, 30], 10, 100), 0);
         assert_eq!(to_remove(&[30, 30, 30], 11, 100), 1);

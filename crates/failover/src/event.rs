@@ -6,7 +6,7 @@ use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp, Timeline};
 use crate::health::Probe;
 use crate::impairment::Impairments;
 use crate::message::{Message, ServerStatus};
-use crate::rejoin::Mend;
+use crate::rejoin::RejoinMethod;
 
 /// An observation.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ pub enum Input {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order {
     /// Stop streaming, durably and with archive restore off.
-    Cut,
+    Detach,
     /// Stream from this node, durably.
     Follow(NodeId),
     /// Become primary on this timeline and on no other.
@@ -68,11 +68,11 @@ pub enum Order {
     /// Restart as a detached standby. Any lease is void from then on.
     Demote,
     /// Shut down cleanly, so that the last record reaches the standbys, and start as a detached standby.
-    HandOver,
+    Switchover,
     /// Rewind or re-clone from this node. Diverged WAL is saved first.
-    Mend {
+    Rejoin {
         /// The method.
-        how: Mend,
+        method: RejoinMethod,
         /// The member to copy from.
         source: NodeId,
     },
@@ -92,13 +92,13 @@ pub enum FenceReason {
     /// The recovered WAL is not on enough standbys yet.
     Unconfirmed,
     /// A switchover is in progress.
-    HandingOver,
+    Switchover,
     /// `synchronous_standby_names` is not yet what the group agreed on.
     NamesUnknown,
     /// Fewer standbys than `sync_strict` asks for.
     TooFewStandbys,
     /// The member has left the group, or belongs to a stale generation.
-    Out,
+    Removed,
 }
 
 /// An action for the caller to perform.
@@ -114,7 +114,7 @@ pub enum Action {
     /// Propose a command to the group. It may be lost.
     Propose(Command),
     /// Transfer Raft leadership to this member, which the primary can reach.
-    LetLead(NodeId),
+    TransferLeadership(NodeId),
     /// Request a checkpoint. [`ServerStatus::checkpoint`] shows when it is done.
     Checkpoint,
     /// Give an order to the server.
@@ -139,5 +139,5 @@ pub enum Action {
         reason: FenceReason,
     },
     /// Write a message to the server log and `ha.events`.
-    Note(String),
+    Log(String),
 }

@@ -1,10 +1,10 @@
 //! Forced promotion: when an operator must promote without a quorum, and what that may lose.
 
-use pg_ha_model::group::{Reign, WalEnd};
+use pg_ha_model::group::{PrimaryState, WalEnd};
 
 use crate::candidate::Obstacle;
 use crate::controller::Controller;
-use crate::health::Sight;
+use crate::health::PrimaryHealth;
 
 /// What a forced promotion of this member may lose, as far as it can know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Loss {
 
 impl Controller {
     /// The number of voters that sent a status within one lease, this one included.
-    fn voters_there(&self) -> usize {
+    fn voters_present(&self) -> usize {
         let Some(state) = &self.state else { return 0 };
         let lease = state.settings.lease_duration;
         state
@@ -42,9 +42,9 @@ impl Controller {
             .filter(|member| {
                 member.id.node == self.me
                     || self
-                        .heard
+                        .peers
                         .get(&member.id.node)
-                        .is_some_and(|heard| self.now.since(heard.at) < lease)
+                        .is_some_and(|peer| self.now.since(peer.at) < lease)
             })
             .count()
     }
@@ -52,44 +52,46 @@ impl Controller {
     /// Whether the group needs a forced promotion, as far as this member sees. Either there is no majority, or
     /// acknowledged commits may exist only on absent members.
     pub fn needs_force(&self) -> bool {
-        let (Some(state), Some(field)) = (&self.state, self.field()) else {
+        let (Some(state), Some(view)) = (&self.state, self.view()) else {
             return false;
         };
-        if self.voters_there() < state.majority() {
+        if self.voters_present() < state.majority() {
             return true;
         }
-        match &state.reign {
-            Reign::Vacant { .. } => matches!(
-                field.choose(),
-                Err(Obstacle::NotCovered { .. } | Obstacle::BelowFloor | Obstacle::NobodyEligible)
+        match &state.primary_state {
+            PrimaryState::Vacant { .. } => matches!(
+                view.choose(),
+                Err(Obstacle::NotCovered { .. } | Obstacle::BelowFloor | Obstacle::NoneEligible)
             ),
-            Reign::Chosen { .. } => false,
-            Reign::Confirmed { node, .. } => {
-                *node != self.me && self.sight() == Sight::Gone && field.could_end(*node).is_err()
+            PrimaryState::Chosen { .. } => false,
+            PrimaryState::Confirmed { node, .. } => {
+                *node != self.me
+                    && self.primary_health() == PrimaryHealth::Gone
+                    && view.could_fail_over(*node).is_err()
             }
         }
     }
 
     /// Logs why there is no failover without a majority, since no leader exists to do so.
-    pub(crate) fn tell_helpless(&mut self) {
+    pub(crate) fn log_missing_majority(&mut self) {
         let primary = self.state.as_ref().and_then(|state| state.confirmed());
-        let Some(primary) = primary.filter(|node| *node != self.me && !self.leading && !self.out) else {
+        let Some(primary) = primary.filter(|node| *node != self.me && !self.leading && !self.removed) else {
             return;
         };
-        if self.sight() != Sight::Gone || !self.needs_force() {
+        if self.primary_health() != PrimaryHealth::Gone || !self.needs_force() {
             return;
         }
-        if let Some(Err(why)) = self.field().map(|field| field.could_end(primary)) {
-            self.note(format!("no automatic failover: {why}"));
+        if let Some(Err(why)) = self.view().map(|view| view.could_fail_over(primary)) {
+            self.log_once(format!("no automatic failover: {why}"));
         }
     }
 
     /// What would be lost if this member became primary without the others.
     pub fn loss(&self) -> Loss {
         let here = self.server.end;
-        let primary = self.field().map(|field| field.known_end()).unwrap_or_default();
+        let primary = self.view().map(|view| view.known_end()).unwrap_or_default();
         // A member with stale data lacks even commits that it acknowledged itself.
-        let reliable = self.reliable_end().is_some() && !self.is_set_back();
+        let reliable = self.reliable_end().is_some() && !self.has_stale_data();
         let complete = self.state.as_ref().is_some_and(|state| {
             reliable
                 && here >= state.floor

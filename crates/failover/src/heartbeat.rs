@@ -3,36 +3,36 @@
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::{Millis, NodeId};
 
-use crate::candidate::Heard;
+use crate::candidate::PeerStatus;
 use crate::controller::Controller;
 use crate::event::Action;
 use crate::message::{Message, Report, ServerRole, Status, Upstream};
-use crate::state_table::{Condition, Duty, Word};
+use crate::state_table::{AssignedRole, Condition, TargetAction};
 
 /// How long the others wait for the position of a standby that is still replaying the WAL it started with.
-const REPLAY_PATIENCE: Millis = Millis(30_000);
+const REPLAY_TIMEOUT: Millis = Millis(30_000);
 
 impl Controller {
     /// Sends this member's status to all others: at each heartbeat, and at once after a relevant change.
-    pub(crate) fn tell(&mut self, duty: Duty) {
+    pub(crate) fn send_status(&mut self, target: TargetAction) {
         let Some(state) = &self.state else { return };
         let condition = self.condition();
         let epoch = state.epoch;
         let end = self.reliable_end();
         // An outstanding order might restart streaming.
-        let settled = self.server.done >= self.ticket;
-        let report = match duty {
-            Duty::Report if settled => Some(Report {
+        let orders_done = self.server.done >= self.ticket;
+        let report = match target {
+            TargetAction::Report if orders_done => Some(Report {
                 epoch,
                 end,
                 drained: self.server.ends_in_shutdown,
             }),
             // Replay takes too long to wait for. The report has no position, but shows that no lease is granted.
-            Duty::Cut
-                if settled
+            TargetAction::Detach
+                if orders_done
                     && self.server.role == ServerRole::Recovering
-                    && self.server.upstream == Upstream::Nobody
-                    && self.now.since(self.since) > REPLAY_PATIENCE =>
+                    && self.server.upstream == Upstream::Detached
+                    && self.now.since(self.since) > REPLAY_TIMEOUT =>
             {
                 Some(Report {
                     epoch,
@@ -41,11 +41,11 @@ impl Controller {
                 })
             }
             // The WAL that it needs is gone and it awaits a re-clone. The report counts only for the lease.
-            Duty::Cut
-                if settled
+            TargetAction::Detach
+                if orders_done
                     && condition == Condition::Diverged
-                    && self.server.upstream == Upstream::Nobody
-                    && self.word() == Word::Vacant =>
+                    && self.server.upstream == Upstream::Detached
+                    && self.assigned_role() == AssignedRole::Vacant =>
             {
                 Some(Report {
                     epoch,
@@ -53,7 +53,7 @@ impl Controller {
                     drained: false,
                 })
             }
-            Duty::Vote if self.word() == Word::Vacant => Some(Report {
+            TargetAction::Vote if self.assigned_role() == AssignedRole::Vacant => Some(Report {
                 epoch,
                 end: None,
                 drained: false,
@@ -68,14 +68,14 @@ impl Controller {
             replayed: self.server.replayed,
             report,
             lease_left: self.lease_left(),
-            sight: self.sight(),
+            primary_health: self.primary_health(),
             primary_end: self.primary_end,
             upstream: match self.server.upstream {
                 Upstream::Node(node) if self.server.role != ServerRole::Primary => Some(node),
                 _ => None,
             },
             timelines: newest(&self.server.timelines),
-            copies: self.server.role == ServerRole::Standby && self.server.copies,
+            has_slot_copies: self.server.role == ServerRole::Standby && self.server.has_slot_copies,
             streams: self.server.streams,
         };
         let due = self.last_status.as_ref().is_none_or(|(at, last)| {
@@ -85,17 +85,17 @@ impl Controller {
                     status.condition,
                     status.report.map(|report| (report.epoch, report.end)),
                     status.drained,
-                    status.sight,
+                    status.primary_health,
                     status.upstream,
-                    status.copies,
+                    status.has_slot_copies,
                 )
             };
             self.now.since(*at) >= self.heartbeat() || news(last) != news(&status)
         });
         // This member's own status counts like any other.
-        self.heard.insert(
+        self.peers.insert(
             self.me,
-            Heard {
+            PeerStatus {
                 at: self.now,
                 status: status.clone(),
                 refused: false,

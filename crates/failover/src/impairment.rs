@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use pg_ha_model::NodeId;
 
-use crate::candidate::{Explanation, Field, names};
+use crate::candidate::{Explanation, FailoverView, member_names};
 use crate::controller::Controller;
 
 /// Why a member may fail to take over.
@@ -29,42 +29,42 @@ impl Controller {
             impairments.entry(*node).or_insert_with(|| known.clone());
         }
         let impairments = &impairments;
-        self.field()
-            .map(|field| Field { impairments, ..field }.explain())
+        self.view()
+            .map(|view| FailoverView { impairments, ..view }.explain())
             .unwrap_or_default()
     }
 }
 
-impl Field<'_> {
+impl FailoverView<'_> {
     /// Checks that a majority can record a failover without the primary.
     pub(crate) fn can_record_failover(&self, primary: Option<NodeId>) -> Result<(), String> {
         let (unable, able): (Vec<NodeId>, Vec<NodeId>) = self
             .state
             .voters()
             .map(|member| member.id.node)
-            .filter(|node| Some(*node) != primary && self.fresh(*node))
+            .filter(|node| Some(*node) != primary && self.is_fresh(*node))
             .partition(|node| self.impairments.get(node).is_some_and(|found| found.cannot_vote));
         if unable.is_empty() || able.len() >= self.state.majority() {
             return Ok(());
         }
         Err(format!(
             "no majority can vote without the primary: the state directory of {} is not writable",
-            names(self.state, &unable)
+            member_names(self.state, &unable)
         ))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pg_ha_model::group::{Command, Reign};
+    use pg_ha_model::group::{Command, PrimaryState};
     use pg_ha_model::{Millis, Timeline};
 
     use super::*;
-    use crate::candidate::tests::{look, member, node};
-    use crate::switchover::{COPIES_PATIENCE, Start};
+    use crate::candidate::tests::{member, node, with_view};
+    use crate::switchover::{SLOT_COPIES_TIMEOUT, SwitchoverStart};
 
-    fn reigning() -> Reign {
-        Reign::Confirmed {
+    fn confirmed() -> PrimaryState {
+        PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         }
@@ -73,10 +73,10 @@ mod tests {
     /// Runs `test` on a group of `size` members, of which n2 has the highest priority.
     fn with<T>(
         size: u32,
-        reign: Reign,
+        primary_state: PrimaryState,
         impaired: &[u32],
         cannot_vote: bool,
-        test: impl Fn(&Field<'_>) -> T,
+        test: impl Fn(&FailoverView<'_>) -> T,
     ) -> T {
         let group: Vec<_> = (1..=size)
             .map(|n| member(n, "", if n == 2 { 200 } else { 100 }))
@@ -84,19 +84,16 @@ mod tests {
         let reason = "it is impaired".to_owned();
         let impairment = Impairment { reason, cannot_vote };
         let impairments = &impaired.iter().map(|n| (node(*n), impairment.clone())).collect();
-        look(&group, reign, &[], |field| {
-            test(&Field {
-                impairments,
-                ..*field
-            })
+        with_view(&group, primary_state, &[], |view| {
+            test(&FailoverView { impairments, ..*view })
         })
     }
 
     #[test]
     fn a_member_that_cannot_vote_does_not_count_towards_the_majority() {
         let eligible = |size, cannot_vote| {
-            with(size, reigning(), &[2], cannot_vote, |field| {
-                let rows = field.explain().into_iter().filter(|row| row.eligible);
+            with(size, confirmed(), &[2], cannot_vote, |view| {
+                let rows = view.explain().into_iter().filter(|row| row.eligible);
                 rows.map(|row| row.node).collect::<Vec<_>>()
             })
         };
@@ -108,11 +105,11 @@ mod tests {
     #[test]
     fn an_impaired_member_is_chosen_last() {
         let chosen = |impaired: &[u32]| {
-            let vacant = Reign::Vacant {
+            let vacant = PrimaryState::Vacant {
                 clean: None,
                 wanted: None,
             };
-            match with(3, vacant, impaired, false, |field| field.choose()) {
+            match with(3, vacant, impaired, false, |view| view.choose()) {
                 Ok(Command::Choose { node, .. }) => node,
                 other => panic!("{other:?}"),
             }
@@ -125,13 +122,13 @@ mod tests {
     #[test]
     fn a_switchover_to_an_impaired_member_is_rejected() {
         let start = |target: Option<u32>, waited| {
-            with(3, reigning(), &[2], false, |field| {
-                field.start(target.map(node), Millis(waited), COPIES_PATIENCE)
+            with(3, confirmed(), &[2], false, |view| {
+                view.start(target.map(node), Millis(waited), SLOT_COPIES_TIMEOUT)
             })
         };
-        assert_eq!(start(None, 0), Start::Now);
-        assert_eq!(start(Some(2), 0), Start::Later);
-        let rejected = Start::Nobody("\"n2\" cannot take over: it is impaired".to_owned());
+        assert_eq!(start(None, 0), SwitchoverStart::Now);
+        assert_eq!(start(Some(2), 0), SwitchoverStart::Later);
+        let rejected = SwitchoverStart::NoTarget("\"n2\" cannot take over: it is impaired".to_owned());
         assert_eq!(start(Some(2), 3000), rejected);
     }
 }

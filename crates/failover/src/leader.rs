@@ -1,63 +1,63 @@
 //! The Raft leader's policy: failover, switchover, and promotion of learners.
 
-use pg_ha_model::group::{Command, GroupState, Handover, MemberKind, Reign, Standing};
+use pg_ha_model::group::{Command, GroupState, MemberKind, PrimaryState, RaftRole, Switchover};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
 use crate::candidate::Obstacle;
 use crate::controller::Controller;
 use crate::event::Action;
-use crate::health::Sight;
+use crate::health::PrimaryHealth;
 use crate::message::Status;
 use crate::state_table::Condition;
-use crate::switchover::{COPIES_PATIENCE, PREPARATION, Stage, Start};
+use crate::switchover::{CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart};
 
 /// A switchover's shutdown is abandoned after this many lease durations.
-const HANDOVER_LEASES: u64 = 5;
+const SWITCHOVER_LEASES: u64 = 5;
 /// A chosen node that is alive and takes longer than this many lease durations is given up.
 const CHOICE_LEASES: u64 = 15;
 /// After this many heartbeats, every live member has sent its status.
-pub(crate) const NEWS: u64 = 4;
+pub(crate) const STATUS_HEARTBEATS: u64 = 4;
 /// This many changes of primary within the window go without delay.
-const CALM_CHANGES: usize = 3;
+const UNDAMPED_CHANGES: usize = 3;
 /// The window, and the longest delay.
-const CALM_WINDOW: Millis = Millis(300_000);
-const CALM_DELAY_MAX: Millis = Millis(60_000);
+const DAMPING_WINDOW: Millis = Millis(300_000);
+const DAMPING_DELAY_MAX: Millis = Millis(60_000);
 
 impl Controller {
     pub(crate) fn lead(&mut self) {
-        if !self.leading || self.out {
+        if !self.leading || self.removed {
             return;
         }
         let Some(state) = self.state.clone() else { return };
-        match &state.reign {
-            Reign::Confirmed { node, .. } => match state.handover {
-                Some(handover) => self.watch_handover(&state, *node, handover),
+        match &state.primary_state {
+            PrimaryState::Confirmed { node, .. } => match state.switchover {
+                Some(switchover) => self.watch_switchover(&state, *node, switchover),
                 None => {
-                    self.handover_since = None;
+                    self.switchover_stage = None;
                     self.watch_primary(&state, *node);
                 }
             },
-            Reign::Vacant { .. } => self.fill(&state),
-            Reign::Chosen { node, .. } => self.watch_chosen(&state, *node),
+            PrimaryState::Vacant { .. } => self.choose_primary(&state),
+            PrimaryState::Chosen { node, .. } => self.watch_chosen(&state, *node),
         }
         self.renew_members(&state);
         self.promote_learners(&state);
     }
 
     fn status(&self, node: NodeId, within: Millis) -> Option<&Status> {
-        self.heard
+        self.peers
             .get(&node)
-            .filter(|heard| self.now.since(heard.at) < within)
-            .map(|heard| &heard.status)
+            .filter(|peer| self.now.since(peer.at) < within)
+            .map(|peer| &peer.status)
     }
 
     /// Whether a majority of the voters sees that the primary does not write.
-    fn majority_misses(&self, state: &GroupState, primary: NodeId) -> bool {
+    fn majority_suspects(&self, state: &GroupState, primary: NodeId) -> bool {
         let missing = state
             .voters()
             .filter(|member| member.id.node != primary)
             .filter_map(|member| self.status(member.id.node, state.settings.lease_duration))
-            .filter(|status| status.epoch == state.epoch && status.sight == Sight::Gone)
+            .filter(|status| status.epoch == state.epoch && status.primary_health == PrimaryHealth::Gone)
             .count();
         // The primary's own vote is not asked for, but it counts as one that sees it.
         missing >= state.majority()
@@ -67,81 +67,83 @@ impl Controller {
         let due = state.schedule.is_some_and(|schedule| self.wall >= schedule.at);
         if let Some(schedule) = state.schedule.filter(|_| due) {
             let waited = Millis(self.wall.0.saturating_sub(schedule.at.0).max(0).unsigned_abs() / 1000);
-            let start = self.field().map_or(Start::Later, |field| {
-                field.start(schedule.target, waited, COPIES_PATIENCE)
+            let start = self.view().map_or(SwitchoverStart::Later, |view| {
+                view.start(schedule.target, waited, SLOT_COPIES_TIMEOUT)
             });
             match start {
                 // No early return: the primary must be monitored even if this is rejected.
-                Start::Now => self.propose(Command::BeginHandover {
+                SwitchoverStart::Now => self.propose(Command::BeginSwitchover {
                     epoch: state.epoch,
                     target: schedule.target,
                 }),
-                Start::Later => {}
-                Start::Never(why) | Start::Nobody(why) => {
-                    self.note(format!("canceling the scheduled switchover: {why}"));
+                SwitchoverStart::Later => {}
+                SwitchoverStart::NoSlotCopies(why) | SwitchoverStart::NoTarget(why) => {
+                    self.log_once(format!("canceling the scheduled switchover: {why}"));
                     self.propose(Command::SetSchedule(None));
                 }
             }
         }
-        if !self.majority_misses(state, primary) {
-            self.let_others_lead(state, primary);
+        if !self.majority_suspects(state, primary) {
+            self.transfer_if_partitioned(state, primary);
             return;
         }
         if state.paused {
-            self.note("automatic failover is paused: the primary is unavailable".to_owned());
+            self.log_once("automatic failover is paused: the primary is unavailable".to_owned());
             return;
         }
-        if self.now < self.calm_until(state) {
-            self.note(
+        if self.now < self.damped_until(state) {
+            self.log_once(
                 "the primary is unavailable; failover is delayed after several recent changes of primary"
                     .to_owned(),
             );
             return;
         }
-        let could = self.field().map(|field| field.could_end(primary));
+        let could = self.view().map(|view| view.could_fail_over(primary));
         match could {
             Some(Ok(())) => self.propose(Command::Depose {
                 epoch: state.epoch,
                 wanted: None,
                 reason: "a majority saw the primary no longer writing".to_owned(),
             }),
-            Some(Err(why)) => self.note(format!("no automatic failover: {why}")),
+            Some(Err(why)) => self.log_once(format!("no automatic failover: {why}")),
             None => {}
         }
     }
 
     /// Transfers leadership to a voter that sees the primary, if this leader does not. The primary's proposals cannot
     /// reach this leader either, so it could not drop an unreachable standby from the sync set.
-    fn let_others_lead(&mut self, state: &GroupState, primary: NodeId) {
-        if self.sight() != Sight::Gone {
+    fn transfer_if_partitioned(&mut self, state: &GroupState, primary: NodeId) {
+        if self.primary_health() != PrimaryHealth::Gone {
             self.unseen_since = None;
             return;
         }
         // The others may be about to notice the same.
         let since = *self.unseen_since.get_or_insert(self.now);
-        if self.now.since(since) < Millis(state.settings.heartbeat_interval.0 * NEWS) {
+        if self.now.since(since) < Millis(state.settings.heartbeat_interval.0 * STATUS_HEARTBEATS) {
             return;
         }
         let sees = state.voters().map(|member| member.id.node).find(|node| {
             ![self.me, primary].contains(node)
                 && self
                     .status(*node, state.settings.lease_duration)
-                    .is_some_and(|status| status.epoch == state.epoch && status.sight == Sight::Writing)
+                    .is_some_and(|status| {
+                        status.epoch == state.epoch && status.primary_health == PrimaryHealth::Writing
+                    })
         });
         if let Some(node) = sees {
-            self.actions.push(Action::LetLead(node));
+            self.actions.push(Action::TransferLeadership(node));
         }
     }
 
     /// Damping: after several changes of primary the next one waits, each time twice as long.
-    fn calm_until(&self, state: &GroupState) -> Millis {
+    fn damped_until(&self, state: &GroupState) -> Millis {
         let recent: Vec<Millis> = self
             .deposed
             .iter()
             .copied()
-            .filter(|at| self.now.since(*at) < CALM_WINDOW)
+            .filter(|at| self.now.since(*at) < DAMPING_WINDOW)
             .collect();
-        let (Some(last), Some(excess)) = (recent.last(), recent.len().checked_sub(CALM_CHANGES)) else {
+        let (Some(last), Some(excess)) = (recent.last(), recent.len().checked_sub(UNDAMPED_CHANGES)) else {
             return Millis(0);
         };
         let doubled = state
@@ -149,16 +151,16 @@ impl Controller {
             .lease_duration
             .0
             .saturating_mul(1 << excess.min(16));
-        last.saturating_add(Millis(doubled).min(CALM_DELAY_MAX))
+        last.saturating_add(Millis(doubled).min(DAMPING_DELAY_MAX))
     }
 
-    fn watch_handover(&mut self, state: &GroupState, primary: NodeId, handover: Handover) {
+    fn watch_switchover(&mut self, state: &GroupState, primary: NodeId, switchover: Switchover) {
         let lease = state.settings.lease_duration;
-        let fenced = handover.fenced.is_some();
-        let since = match self.handover_since {
+        let fenced = switchover.fenced.is_some();
+        let since = match self.switchover_stage {
             Some(stage) if stage.epoch == state.epoch && stage.fenced == fenced => stage.since,
             _ => {
-                self.handover_since = Some(Stage {
+                self.switchover_stage = Some(SwitchoverStage {
                     epoch: state.epoch,
                     fenced,
                     since: self.now,
@@ -166,18 +168,18 @@ impl Controller {
                 self.now
             }
         };
-        let leases = Millis(lease.0.saturating_mul(HANDOVER_LEASES));
-        let patience = if fenced {
+        let leases = Millis(lease.0.saturating_mul(SWITCHOVER_LEASES));
+        let timeout = if fenced {
             leases
         } else {
-            PREPARATION.saturating_add(leases)
+            CHECKPOINT_TIMEOUT.saturating_add(leases)
         };
         if state.schedule.is_some_and(|schedule| self.wall >= schedule.at) {
             self.propose(Command::SetSchedule(None));
         }
-        let drained = handover.fenced.is_some_and(|stopped| {
+        let drained = switchover.fenced.is_some_and(|stopped| {
             state.members.values().any(|member| {
-                handover.target.is_none_or(|target| target == member.id.node)
+                switchover.target.is_none_or(|target| target == member.id.node)
                     && member.id.node != primary
                     && self.status(member.id.node, lease).is_some_and(|status| {
                         status.drained
@@ -191,32 +193,32 @@ impl Controller {
             status.epoch == state.epoch
                 && !matches!(
                     status.condition,
-                    Condition::Rightful | Condition::Down | Condition::Stopping
+                    Condition::Primary | Condition::Down | Condition::Stopping
                 )
         });
         // The target may have failed while the primary ran its checkpoint.
         let start = self
-            .field()
-            .map(|field| field.start(handover.target, self.now.since(since), COPIES_PATIENCE));
-        if !fenced && matches!(start, Some(Start::Nobody(_))) {
-            self.propose(Command::CancelHandover { epoch: state.epoch });
+            .view()
+            .map(|view| view.start(switchover.target, self.now.since(since), SLOT_COPIES_TIMEOUT));
+        if !fenced && matches!(start, Some(SwitchoverStart::NoTarget(_))) {
+            self.propose(Command::CancelSwitchover { epoch: state.epoch });
             return;
         }
         let reason = "planned change of primary".to_owned();
         // The primary failed before it closed its fence, so there is nothing to wait for.
-        let dead = !fenced && self.majority_misses(state, primary);
+        let dead = !fenced && self.majority_suspects(state, primary);
         if drained || stopped || dead {
             self.propose(Command::Depose {
                 epoch: state.epoch,
                 wanted: None,
                 reason,
             });
-        } else if self.now.since(since) > patience {
+        } else if self.now.since(since) > timeout {
             let alive = self
                 .status(primary, lease)
-                .is_some_and(|status| status.condition == Condition::Rightful);
+                .is_some_and(|status| status.condition == Condition::Primary);
             if alive {
-                self.propose(Command::CancelHandover { epoch: state.epoch });
+                self.propose(Command::CancelSwitchover { epoch: state.epoch });
             } else {
                 self.propose(Command::Depose {
                     epoch: state.epoch,
@@ -227,16 +229,16 @@ impl Controller {
         }
     }
 
-    fn fill(&mut self, state: &GroupState) {
-        let Some(field) = self.field() else { return };
-        match field.choose() {
+    fn choose_primary(&mut self, state: &GroupState) {
+        let Some(view) = self.view() else { return };
+        match view.choose() {
             Ok(command) => self.propose(command),
             // These obstacles are transient.
             Err(Obstacle::Lease { .. } | Obstacle::Grace { .. } | Obstacle::NoMajority) => {}
             Err(obstacle) => {
-                let why = field.sentence(&obstacle);
+                let why = view.describe(&obstacle);
                 if self.now.since(self.since) > state.settings.lease_duration {
-                    self.note(format!("cannot choose a new primary: {why}"));
+                    self.log_once(format!("cannot choose a new primary: {why}"));
                 }
             }
         }
@@ -250,19 +252,19 @@ impl Controller {
             self.status(node, lease)
                 .is_some_and(|status| status.epoch == state.epoch && status.condition == condition)
         };
-        let Reign::Chosen { rule, .. } = &state.reign else {
+        let PrimaryState::Chosen { rule, .. } = &state.primary_state else {
             return false;
         };
-        is(node, Condition::Rightful) && !rule.met_by(|standby| is(standby, Condition::Attached))
+        is(node, Condition::Primary) && !rule.satisfied_by(|standby| is(standby, Condition::Attached))
     }
 
     /// When the chosen node last made progress. It may have much WAL to fetch, to replay, or to send to its synchronous
     /// standbys, and another candidate would have to start again.
-    fn moved(&mut self, state: &GroupState, node: NodeId) -> Millis {
+    fn last_progress(&mut self, state: &GroupState, node: NodeId) -> Millis {
         let lease = state.settings.lease_duration;
         let received = |status: &Status| status.end.map_or(Lsn(0), |end| end.lsn);
-        let position = match (self.status(node, lease), &state.reign) {
-            (Some(status), Reign::Chosen { rule, .. }) if status.condition == Condition::Rightful => {
+        let position = match (self.status(node, lease), &state.primary_state) {
+            (Some(status), PrimaryState::Chosen { rule, .. }) if status.condition == Condition::Primary => {
                 // Sum over all standbys: any of them may be the one that is needed.
                 let sent = rule
                     .standbys
@@ -275,10 +277,10 @@ impl Controller {
             (Some(status), _) => [received(status), status.replayed, Lsn(0)],
             (None, _) => [Lsn(0); 3],
         };
-        if self.underway.0 != Some(state.epoch) {
-            self.underway = (Some(state.epoch), [Lsn(0); 3], Millis(0));
+        if self.chosen_progress.0 != Some(state.epoch) {
+            self.chosen_progress = (Some(state.epoch), [Lsn(0); 3], Millis(0));
         }
-        let (_, furthest, at) = &mut self.underway;
+        let (_, furthest, at) = &mut self.chosen_progress;
         for (furthest, reached) in furthest.iter_mut().zip(position) {
             // Only a new maximum counts, so a node that keeps restarting makes no progress.
             if reached > *furthest {
@@ -297,14 +299,16 @@ impl Controller {
             return;
         }
         let lease = state.settings.lease_duration;
-        let moved = self.moved(state, node);
-        let waited = self.now.since(self.since.max(self.leading_since).max(moved));
-        let patience = if node == self.me || self.status(node, lease).is_some() {
+        let last_progress = self.last_progress(state, node);
+        let waited = self
+            .now
+            .since(self.since.max(self.leading_since).max(last_progress));
+        let timeout = if node == self.me || self.status(node, lease).is_some() {
             Millis(lease.0.saturating_mul(CHOICE_LEASES))
         } else {
             lease
         };
-        if waited > patience {
+        if waited > timeout {
             let name = state
                 .members
                 .get(&node)
@@ -324,7 +328,7 @@ impl Controller {
             state
                 .members
                 .get(node)
-                .is_some_and(|member| member.standing == Standing::Learner)
+                .is_some_and(|member| member.raft_role == RaftRole::Learner)
         });
         let ready = self.caught_up.iter().find_map(|node| {
             let member = state.members.get(node)?;
@@ -342,17 +346,20 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::candidate::tests::{look, member, node};
-    use pg_ha_model::group::{Schedule, Standing, SyncPolicy, SyncRule};
+    use crate::candidate::tests::{member, node, with_view};
+    use pg_ha_model::group::{RaftRole, Schedule, SyncPolicy, SyncRule};
     use pg_ha_model::{PgTimestamp, Timeline};
 
     /// The proposals of n2 as leader of a group of three, after `change` has modified its knowledge.
-    fn proposals(reign: Reign, change: impl Fn(&mut Controller, &mut GroupState)) -> Vec<Command> {
+    fn proposals(
+        primary_state: PrimaryState,
+        change: impl Fn(&mut Controller, &mut GroupState),
+    ) -> Vec<Command> {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        look(&group, reign.clone(), &[], |field| {
+        with_view(&group, primary_state.clone(), &[], |view| {
             let mut leader = Controller::new(node(2), 1, Millis(0));
-            let mut state = field.state.clone();
-            leader.heard = field.heard.clone();
+            let mut state = view.state.clone();
+            leader.peers = view.peers.clone();
             leader.leading = true;
             leader.now = Millis(5000);
             change(&mut leader, &mut state);
@@ -369,11 +376,11 @@ mod tests {
 
     #[test]
     fn a_plan_that_cannot_begin_does_not_keep_a_dead_primary() {
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
-        let proposed = proposals(reign, |leader, state| {
+        let proposed = proposals(primary_state, |leader, state| {
             leader.wall = PgTimestamp(2);
             state.schedule = Some(Schedule {
                 target: Some(node(1)),
@@ -390,55 +397,66 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_see_the_primary_lets_another_lead() {
+    fn a_leader_that_cannot_see_the_primary_transfers_leadership() {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
-        look(&group, reign, &[], |field| {
+        with_view(&group, primary_state, &[], |view| {
             let mut leader = Controller::new(node(2), 1, Millis(0));
-            leader.state = Some(field.state.clone());
-            leader.heard = field.heard.clone();
+            leader.state = Some(view.state.clone());
+            leader.peers = view.peers.clone();
             leader.leading = true;
-            let mut actions = |sees: Sight, now: u64| {
+            let mut actions = |sees: PrimaryHealth, now: u64| {
                 leader.now = Millis(now);
-                for (member, heard) in &mut leader.heard {
-                    heard.at = leader.now;
-                    heard.status.sight = if member.get() == 3 { sees } else { Sight::Gone };
+                for (member, peer) in &mut leader.peers {
+                    peer.at = leader.now;
+                    peer.status.primary_health = if member.get() == 3 {
+                        sees
+                    } else {
+                        PrimaryHealth::Gone
+                    };
                 }
                 leader.lead();
                 std::mem::take(&mut leader.actions)
             };
-            assert_eq!(actions(Sight::Writing, 100), [], "it is too early to tell");
             assert_eq!(
-                actions(Sight::Writing, 5000),
+                actions(PrimaryHealth::Writing, 100),
+                [],
+                "it is too early to tell"
+            );
+            assert_eq!(
+                actions(PrimaryHealth::Writing, 5000),
                 [],
                 "the other may not have noticed yet"
             );
-            assert_eq!(actions(Sight::Unclear, 6000), []);
-            assert_eq!(actions(Sight::Writing, 6000), [Action::LetLead(node(3))]);
+            assert_eq!(actions(PrimaryHealth::Unclear, 6000), []);
+            assert_eq!(
+                actions(PrimaryHealth::Writing, 6000),
+                [Action::TransferLeadership(node(3))]
+            );
         });
     }
 
     #[test]
     fn a_standby_that_cannot_stream_gets_no_vote() {
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
         let promoted = |streams: bool| {
-            let proposed = proposals(reign.clone(), |leader, state| {
+            let proposed = proposals(primary_state.clone(), |leader, state| {
                 if let Some(learner) = state.members.get_mut(&node(3)) {
-                    learner.standing = Standing::Learner;
+                    learner.raft_role = RaftRole::Learner;
                 }
                 leader.caught_up.push(node(3));
-                for heard in leader.heard.values_mut() {
-                    heard.at = leader.now;
-                    heard.status.sight = Sight::Writing;
+                for peer in leader.peers.values_mut() {
+                    peer.at = leader.now;
+                    peer.status.primary_health = PrimaryHealth::Writing;
                 }
-                if let Some(heard) = leader.heard.get_mut(&node(3)) {
-                    (heard.status.condition, heard.status.streams) = (Condition::Attached, streams);
+                if let Some(peer) = leader.peers.get_mut(&node(3)) {
+                    (peer.status.condition, peer.status.streams) = (Condition::Attached, streams);
                 }
             });
             let votes = |command: &Command| matches!(command, Command::PromoteLearner(_));
@@ -449,8 +467,8 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_nearer_is_not_given_up() {
-        let chosen = Reign::Chosen {
+    fn a_chosen_node_that_makes_progress_is_kept() {
+        let chosen = PrimaryState::Chosen {
             node: node(3),
             timeline: Timeline(2),
             at_least: pg_ha_model::group::WalEnd::default(),
@@ -458,18 +476,18 @@ mod tests {
             rule: SyncRule::of(SyncPolicy::Quorum, node(3), &[node(2)], 1),
         };
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        look(&group, chosen, &[], |field| {
+        with_view(&group, chosen, &[], |view| {
             let mut leader = Controller::new(node(2), 1, Millis(0));
-            leader.state = Some(field.state.clone());
-            leader.heard = field.heard.clone();
+            leader.state = Some(view.state.clone());
+            leader.peers = view.peers.clone();
             leader.leading = true;
             let mut given_up = |seconds: std::ops::Range<u64>, replays: bool| {
                 seconds.clone().find(|second| {
                     leader.now = Millis(second * 1000);
-                    for heard in leader.heard.values_mut() {
-                        heard.at = leader.now;
-                        heard.status.condition = Condition::Cut;
-                        heard.status.replayed = Lsn(if replays { *second } else { 1000 });
+                    for peer in leader.peers.values_mut() {
+                        peer.at = leader.now;
+                        peer.status.condition = Condition::Detached;
+                        peer.status.replayed = Lsn(if replays { *second } else { 1000 });
                     }
                     leader.lead();
                     !std::mem::take(&mut leader.actions).is_empty()
@@ -481,8 +499,8 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_much_to_its_standby_is_not_given_up() {
-        let chosen = Reign::Chosen {
+    fn a_chosen_node_whose_standby_catches_up_is_kept() {
+        let chosen = PrimaryState::Chosen {
             node: node(3),
             timeline: Timeline(2),
             at_least: pg_ha_model::group::WalEnd::default(),
@@ -490,26 +508,26 @@ mod tests {
             rule: SyncRule::of(SyncPolicy::Quorum, node(3), &[node(2)], 1),
         };
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        look(&group, chosen, &[], |field| {
+        with_view(&group, chosen, &[], |view| {
             let mut leader = Controller::new(node(1), 1, Millis(0));
-            leader.state = Some(field.state.clone());
-            leader.heard = field.heard.clone();
+            leader.state = Some(view.state.clone());
+            leader.peers = view.peers.clone();
             leader.leading = true;
             let mut given_up = |seconds: std::ops::Range<u64>, receives: bool| {
                 seconds.clone().find(|second| {
                     leader.now = Millis(second * 1000);
-                    for (member, heard) in &mut leader.heard {
-                        heard.at = leader.now;
+                    for (member, peer) in &mut leader.peers {
+                        peer.at = leader.now;
                         let is_chosen = member.get() == 3;
-                        heard.status.condition = match is_chosen {
-                            true => Condition::Rightful,
+                        peer.status.condition = match is_chosen {
+                            true => Condition::Primary,
                             false => Condition::Attached,
                         };
                         let received = if receives { *second } else { 1000 };
-                        if let Some(end) = heard.status.end.as_mut().filter(|_| !is_chosen) {
+                        if let Some(end) = peer.status.end.as_mut().filter(|_| !is_chosen) {
                             end.lsn = Lsn(received);
                         }
-                        heard.status.replayed = Lsn(0);
+                        peer.status.replayed = Lsn(0);
                     }
                     leader.lead();
                     !std::mem::take(&mut leader.actions).is_empty()
@@ -521,8 +539,8 @@ mod tests {
     }
 
     #[test]
-    fn who_only_lacks_standbys_is_not_given_up() {
-        let chosen = |standby: u32| Reign::Chosen {
+    fn a_chosen_node_that_only_lacks_standbys_is_kept() {
+        let chosen = |standby: u32| PrimaryState::Chosen {
             node: node(3),
             timeline: Timeline(2),
             at_least: pg_ha_model::group::WalEnd::default(),
@@ -532,11 +550,11 @@ mod tests {
         let late = |leader: &mut Controller, state: &mut GroupState| {
             leader.now = Millis(5000 + 2000 * CHOICE_LEASES + 1);
             // They have been where they are for all that time.
-            leader.underway = (Some(state.epoch), [Lsn(1000); 3], Millis(0));
-            for (member, heard) in &mut leader.heard {
-                heard.at = leader.now;
-                heard.status.condition = match member.get() {
-                    3 => Condition::Rightful,
+            leader.chosen_progress = (Some(state.epoch), [Lsn(1000); 3], Millis(0));
+            for (member, peer) in &mut leader.peers {
+                peer.at = leader.now;
+                peer.status.condition = match member.get() {
+                    3 => Condition::Primary,
                     2 => Condition::Attached,
                     _ => Condition::Down,
                 };

@@ -2,17 +2,17 @@
 //! could not report its position. The group then gives it a new incarnation, as a learner.
 
 use pg_ha_model::Millis;
-use pg_ha_model::group::{Command, GroupState, MemberId, Reign, Standing, SyncRule};
+use pg_ha_model::group::{Command, GroupState, MemberId, PrimaryState, RaftRole, SyncRule};
 
 use crate::controller::Controller;
 
 impl Controller {
     /// Whether the member has recently reported lost state. It is asked at every heartbeat.
     fn is_stateless(&self, id: MemberId, state: &GroupState) -> bool {
-        let patience = Millis(state.settings.lease_duration.0.saturating_mul(2));
+        let max_age = Millis(state.settings.lease_duration.0.saturating_mul(2));
         self.stateless
             .get(&id)
-            .is_some_and(|told| self.now.since(*told) < patience)
+            .is_some_and(|reported_at| self.now.since(*reported_at) < max_age)
     }
 
     /// The group's state with such members marked `nosync`, for choosing the sync set.
@@ -30,13 +30,13 @@ impl Controller {
             .retain(|id, _| state.members.get(&id.node).is_some_and(|member| member.id == *id));
         let needed = |id: &MemberId| {
             let names = |rule: &SyncRule| rule.primary == id.node || rule.standbys.contains(&id.node);
-            let chosen = matches!(&state.reign, Reign::Chosen { rule, .. } if names(rule));
+            let chosen = matches!(&state.primary_state, PrimaryState::Chosen { rule, .. } if names(rule));
             chosen || state.primary() == Some(id.node) || state.coverage.iter().any(names)
         };
         let lost = state
             .members
             .values()
-            .filter(|member| member.standing == Standing::Voter)
+            .filter(|member| member.raft_role == RaftRole::Voter)
             .map(|member| member.id)
             .find(|id| self.is_stateless(*id, state) && !needed(id));
         if let Some(id) = lost {

@@ -4,7 +4,7 @@ use pg_ha_model::group::{SyncRule, WalEnd};
 use pg_ha_model::wire::{Reader, WireError, Writer};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
-use crate::health::Sight;
+use crate::health::PrimaryHealth;
 use crate::rejoin::Timelines;
 use crate::state_table::Condition;
 
@@ -20,7 +20,7 @@ pub enum ServerRole {
     /// An order to restart as a standby is being carried out.
     Stopping,
     /// It is being rewound or cloned.
-    Mending,
+    Rejoining,
     /// A standby that is not consistent yet.
     Recovering,
     /// A standby.
@@ -33,7 +33,7 @@ pub enum ServerRole {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upstream {
     /// None: the setting is durably empty, archive restore is off, and no walreceiver is left.
-    Nobody,
+    Detached,
     /// A member.
     Node(NodeId),
     /// An unknown server, or a walreceiver is still running.
@@ -84,10 +84,10 @@ pub struct ServerStatus {
     /// The ends of its past timelines.
     pub timelines: Timelines,
     /// Failed rejoin attempts since the server last followed a primary.
-    pub mend_failures: u32,
+    pub rejoin_failures: u32,
     /// On a standby: it has copies of all logical slots that the primary has reported, so their consumers could
     /// continue here.
-    pub copies: bool,
+    pub has_slot_copies: bool,
     /// False if positions prove nothing: the timeline number belongs to another epoch, or files are incomplete.
     pub comparable: bool,
     /// On a standby: the primary that has removed the WAL that this server needs next.
@@ -115,8 +115,8 @@ impl ServerStatus {
             foreign_names: false,
             streams: false,
             timelines: Vec::new(),
-            mend_failures: 0,
-            copies: false,
+            rejoin_failures: 0,
+            has_slot_copies: false,
             comparable: true,
             wal_gone: None,
             incomplete: false,
@@ -153,7 +153,7 @@ pub struct Status {
     /// For how long a lease that it granted may still be in use.
     pub lease_left: Millis,
     /// How it sees the primary.
-    pub sight: Sight,
+    pub primary_health: PrimaryHealth,
     /// The furthest position of the primary that it knows.
     pub primary_end: WalEnd,
     /// Its upstream.
@@ -161,7 +161,7 @@ pub struct Status {
     /// On a primary: the ends of its past timelines.
     pub timelines: Timelines,
     /// On a standby: it has copies of the primary's logical slots.
-    pub copies: bool,
+    pub has_slot_copies: bool,
     /// On a standby: it is streaming WAL.
     pub streams: bool,
 }
@@ -215,7 +215,11 @@ fn one_of<T: Copy>(what: &'static str, all: &[T], number: u8) -> Result<T, WireE
     })
 }
 
-const SIGHTS: [Sight; 3] = [Sight::Writing, Sight::Unclear, Sight::Gone];
+const HEALTH_VALUES: [PrimaryHealth; 3] = [
+    PrimaryHealth::Writing,
+    PrimaryHealth::Unclear,
+    PrimaryHealth::Gone,
+];
 
 impl Message {
     /// As bytes.
@@ -249,10 +253,12 @@ impl Message {
             }
             Message::Status(status) => {
                 writer = Writer::new(VERSION, 3);
-                let place = |found: usize| found as u8;
+                let position = |found: usize| found as u8;
                 let condition = Condition::ALL.iter().position(|c| *c == status.condition);
-                let sight = SIGHTS.iter().position(|sight| *sight == status.sight);
-                writer.epoch(status.epoch).u8(condition.map_or(u8::MAX, place));
+                let health = HEALTH_VALUES
+                    .iter()
+                    .position(|health| *health == status.primary_health);
+                writer.epoch(status.epoch).u8(condition.map_or(u8::MAX, position));
                 writer
                     .option(status.end, write_end)
                     .bool(status.drained)
@@ -263,13 +269,15 @@ impl Message {
                         .option(report.end, write_end)
                         .bool(report.drained);
                 });
-                writer.u64(status.lease_left.0).u8(sight.map_or(u8::MAX, place));
+                writer
+                    .u64(status.lease_left.0)
+                    .u8(health.map_or(u8::MAX, position));
                 write_end(&mut writer, status.primary_end);
                 writer.option(status.upstream, |writer, node| {
                     writer.node(node);
                 });
                 writer.list(&status.timelines, |writer, end| write_end(writer, *end));
-                writer.bool(status.copies).bool(status.streams);
+                writer.bool(status.has_slot_copies).bool(status.streams);
             }
         }
         writer.finish()
@@ -307,11 +315,11 @@ impl Message {
                     })
                 })?,
                 lease_left: r.millis()?,
-                sight: one_of("primary health", &SIGHTS, r.u8()?)?,
+                primary_health: one_of("primary health", &HEALTH_VALUES, r.u8()?)?,
                 primary_end: read_end(r)?,
                 upstream: r.option(Reader::node)?,
                 timelines: r.list(read_end)?,
-                copies: r.bool()?,
+                has_slot_copies: r.bool()?,
                 streams: r.bool()?,
             })),
             found => {
@@ -343,7 +351,7 @@ mod tests {
         };
         let status = Status {
             epoch,
-            condition: Condition::Wrongful,
+            condition: Condition::StalePrimary,
             end: Some(end),
             drained: true,
             replayed: Lsn(77),
@@ -353,11 +361,11 @@ mod tests {
                 drained: false,
             }),
             lease_left: Millis(17),
-            sight: Sight::Gone,
+            primary_health: PrimaryHealth::Gone,
             primary_end: end,
             upstream: NodeId::new(7).ok(),
             timelines: vec![end, end],
-            copies: true,
+            has_slot_copies: true,
             streams: true,
         };
         vec![
@@ -379,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_as_they_went() {
+    fn messages_round_trip() {
         for message in samples() {
             assert_eq!(Message::decode(&message.encode()), Ok(message));
         }
@@ -397,8 +405,8 @@ mod tests {
         ) {
             let mut bytes = samples()[which].encode();
             let whole = bytes.len();
-            let place = at.index(whole);
-            bytes[place] = value;
+            let position = at.index(whole);
+            bytes[position] = value;
             let _ = Message::decode(&bytes);
             bytes.truncate(cut.index(whole));
             prop_assert!(Message::decode(&bytes).is_err());

@@ -2,33 +2,33 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{Command, GroupState, Reign, SyncRule, WalEnd};
+use pg_ha_model::group::{Command, GroupState, PrimaryState, SyncRule, WalEnd};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::controller::Controller;
 use crate::event::{Action, FenceReason, Order};
 use crate::message::Message;
-use crate::stale_data::Proof;
-use crate::state_table::{Duty, Word};
-use crate::switchover::PREPARATION;
+use crate::stale_data::DataCheck;
+use crate::state_table::{AssignedRole, TargetAction};
+use crate::switchover::CHECKPOINT_TIMEOUT;
 use crate::sync_set::{SyncStep, desired, step, strict_enough};
 
 impl Controller {
     /// Whether commits may be accepted, and until when.
-    pub(crate) fn permitted(&mut self, duty: Duty) -> Result<(Epoch, Millis), FenceReason> {
+    pub(crate) fn permitted(&mut self, target: TargetAction) -> Result<(Epoch, Millis), FenceReason> {
         let Some(state) = &self.state else {
             return Err(FenceReason::Starting);
         };
-        match (duty, self.word()) {
-            (Duty::Lead, _) => {}
-            (_, Word::Out) => return Err(FenceReason::Out),
-            (Duty::Settle, _) => return Err(FenceReason::Unconfirmed),
-            (Duty::HandOver, _) => return Err(FenceReason::HandingOver),
-            (Duty::Demote, _) => return Err(FenceReason::Deposed),
+        match (target, self.assigned_role()) {
+            (TargetAction::Lead, _) => {}
+            (_, AssignedRole::Removed) => return Err(FenceReason::Removed),
+            (TargetAction::SeekConfirmation, _) => return Err(FenceReason::Unconfirmed),
+            (TargetAction::Switchover, _) => return Err(FenceReason::Switchover),
+            (TargetAction::Demote, _) => return Err(FenceReason::Deposed),
             _ => return Err(FenceReason::NotPrimary),
         }
         // While `synchronous_standby_names` changes from one rule to another, it is briefly unknown.
-        if let Some((rule, _, _)) = &self.names {
+        if let Some((rule, _, _)) = &self.active_rule {
             self.names_known = state.coverage.contains(rule);
         }
         // While no other member could become primary, it does not matter what commits wait for. So a server that gets
@@ -39,7 +39,7 @@ impl Controller {
                 false => Err(FenceReason::NamesUnknown),
             };
         }
-        if let Some((rule, _, _)) = &self.names
+        if let Some((rule, _, _)) = &self.active_rule
             && !strict_enough(state, rule)
         {
             return Err(FenceReason::TooFewStandbys);
@@ -50,7 +50,7 @@ impl Controller {
         let until = self.holder.until(state.epoch);
         if until <= self.now {
             Err(FenceReason::LeaseLapsed)
-        } else if self.proof == Proof::Given {
+        } else if self.proof == DataCheck::Passed {
             Ok((state.epoch, until))
         } else {
             Err(FenceReason::Starting)
@@ -58,21 +58,21 @@ impl Controller {
     }
 
     /// Performs the periodic work of a chosen or confirmed primary.
-    pub(crate) fn reign(&mut self, duty: Duty) {
-        match duty {
-            Duty::Settle => {
+    pub(crate) fn act_as_primary(&mut self, target: TargetAction) {
+        match target {
+            TargetAction::SeekConfirmation => {
                 self.renew();
-                self.settle();
+                self.seek_confirmation();
             }
-            Duty::Lead => {
+            TargetAction::Lead => {
                 self.renew();
                 // Standbys that are ahead of this server cannot stream from it. Until they have sent their positions,
                 // the rules that cover their commits must stay.
-                if self.proof == Proof::Given {
-                    self.keep_sync_set();
+                if self.proof == DataCheck::Passed {
+                    self.maintain_sync_set();
                 }
             }
-            Duty::HandOver => self.hand_over(),
+            TargetAction::Switchover => self.switch_over(),
             _ => {
                 if self.last_renewal.take().is_some() {
                     self.holder.release();
@@ -83,7 +83,7 @@ impl Controller {
 
     /// Bridges the step from one voter to two. The new voter's first grant takes a moment, so the primary grants itself
     /// one last lease as the old majority.
-    pub(crate) fn lease_for_company(&mut self, new: &GroupState) {
+    pub(crate) fn grant_transition_lease(&mut self, new: &GroupState) {
         let Some(old) = &self.state else { return };
         let begins = is_sole_voter(old, self.me) && !is_sole_voter(new, self.me) && old.epoch == new.epoch;
         let (Some((epoch, Millis(u64::MAX))), Some(grantor)) = (self.opened, &mut self.grantor) else {
@@ -121,7 +121,7 @@ impl Controller {
         self.last_renewal = Some(self.now);
         for to in voters {
             if to == self.me {
-                self.grant_myself(&message);
+                self.grant_to_self(&message);
             } else {
                 self.actions.push(Action::Send {
                     to,
@@ -134,15 +134,15 @@ impl Controller {
     /// The standbys that stream. One that has just disconnected still counts for a while, unless commits would block.
     fn present(&self, state: &GroupState, in_force: Option<&SyncRule>) -> BTreeSet<NodeId> {
         let heartbeat = state.settings.heartbeat_interval;
-        let streams = |node: NodeId, patience: Millis| {
+        let streams = |node: NodeId, grace: Millis| {
             self.streaming
                 .get(&node)
-                .is_some_and(|last| self.now.since(*last) <= patience)
+                .is_some_and(|last| self.now.since(*last) <= grace)
         };
         let soon = Millis(heartbeat.0 * 2);
-        let commits_go_on = in_force.is_some_and(|rule| rule.met_by(|node| streams(node, soon)));
+        let commits_go_on = in_force.is_some_and(|rule| rule.satisfied_by(|node| streams(node, soon)));
         // A standby outside the sync set must be streaming now, or the set would flap.
-        let patience = |node: NodeId| match in_force {
+        let grace = |node: NodeId| match in_force {
             Some(rule) if commits_go_on && rule.standbys.contains(&node) => state.settings.lease_duration,
             _ => soon,
         };
@@ -150,7 +150,7 @@ impl Controller {
             .members
             .keys()
             .copied()
-            .filter(|node| streams(*node, patience(*node)))
+            .filter(|node| streams(*node, grace(*node)))
             .collect()
     }
 
@@ -171,11 +171,14 @@ impl Controller {
             .map_or(Lsn(0), |standby| standby.flushed)
     }
 
-    fn keep_sync_set(&mut self) {
+    fn maintain_sync_set(&mut self) {
         let Some(state) = &self.state else { return };
-        let in_force = self.names.as_ref().map(|(rule, _, _)| rule);
+        let in_force = self.active_rule.as_ref().map(|(rule, _, _)| rule);
         let wanted = self.wanted(state, in_force);
-        let since = self.names.as_ref().map_or(Lsn(u64::MAX), |(_, _, since)| *since);
+        let since = self
+            .active_rule
+            .as_ref()
+            .map_or(Lsn(u64::MAX), |(_, _, since)| *since);
         let (epoch, plan) = (state.epoch, state.sync_plan);
         match step(
             &state.coverage,
@@ -187,12 +190,12 @@ impl Controller {
             SyncStep::Done | SyncStep::Await(_) => {}
             SyncStep::Plan(rule) => self.propose(Command::PlanSync { epoch, plan, rule }),
             SyncStep::Publish(rule) => self.order(Order::Publish(rule)),
-            SyncStep::Settle(rule) => {
+            SyncStep::Finish(rule) => {
                 let since = WalEnd {
                     timeline: self.server.end.timeline,
                     lsn: since,
                 };
-                self.propose(Command::SettleSync {
+                self.propose(Command::FinishSync {
                     epoch,
                     plan,
                     since,
@@ -203,19 +206,22 @@ impl Controller {
     }
 
     /// Asks for confirmation once the recovered WAL is on the standbys that the rule requires.
-    fn settle(&mut self) {
+    fn seek_confirmation(&mut self) {
         let Some(state) = &self.state else { return };
-        let Reign::Chosen { timeline, rule, .. } = &state.reign else {
+        let PrimaryState::Chosen { timeline, rule, .. } = &state.primary_state else {
             return;
         };
         let (epoch, timeline, rule) = (state.epoch, *timeline, rule.clone());
-        let in_force = self.names.as_ref().map(|(rule, _, _)| rule);
+        let in_force = self.active_rule.as_ref().map(|(rule, _, _)| rule);
         if in_force != Some(&rule) {
             self.order(Order::Publish(rule));
             return;
         }
-        let since = self.names.as_ref().map_or(Lsn(u64::MAX), |(_, _, since)| *since);
-        if rule.met_by(|node| self.flushed(node) >= since) {
+        let since = self
+            .active_rule
+            .as_ref()
+            .map_or(Lsn(u64::MAX), |(_, _, since)| *since);
+        if rule.satisfied_by(|node| self.flushed(node) >= since) {
             let start = self.server.timelines.last().map_or(Lsn(0), |end| end.lsn);
             self.propose(Command::Confirm {
                 epoch,
@@ -228,23 +234,26 @@ impl Controller {
             return;
         }
         // Standbys that were present at the choice may have failed since.
-        let patience = Millis(state.settings.lease_duration.0 / 2);
+        let grace = Millis(state.settings.lease_duration.0 / 2);
         let wanted = self.wanted(state, in_force);
-        if wanted != rule && self.now.since(self.since) > patience {
+        if wanted != rule && self.now.since(self.since) > grace {
             self.propose(Command::AmendChoice { epoch, rule: wanted });
         }
     }
 
     /// Whether a switchover still waits for its checkpoint, during which commits continue.
-    pub(crate) fn prepares_handover(&mut self) -> bool {
+    pub(crate) fn prepares_switchover(&mut self) -> bool {
         let Some(state) = &self.state else { return false };
         let epoch = state.epoch;
-        if state.handover.is_none_or(|handover| handover.fenced.is_some()) {
+        if state
+            .switchover
+            .is_none_or(|switchover| switchover.fenced.is_some())
+        {
             return false;
         }
         match self.checkpoint {
             Some((of, since, from)) if of == epoch => {
-                self.server.checkpoint < from && self.now.since(since) < PREPARATION
+                self.server.checkpoint < from && self.now.since(since) < CHECKPOINT_TIMEOUT
             }
             _ => {
                 self.checkpoint = Some((epoch, self.now, self.server.end.lsn));
@@ -255,18 +264,18 @@ impl Controller {
     }
 
     /// Closes the fence, records the end of the WAL in the log, and shuts down.
-    fn hand_over(&mut self) {
+    fn switch_over(&mut self) {
         if self.last_renewal.take().is_some() {
             self.holder.release();
         }
         let Some(state) = &self.state else { return };
-        let fenced = state.handover.and_then(|handover| handover.fenced);
+        let fenced = state.switchover.and_then(|switchover| switchover.fenced);
         let epoch = state.epoch;
         if fenced.is_some() {
-            self.order(Order::HandOver);
+            self.order(Order::Switchover);
         } else if self.fence_is_closed() {
             let end = self.server.end;
-            self.propose(Command::FenceHandover { epoch, end });
+            self.propose(Command::FenceSwitchover { epoch, end });
         }
     }
 }
@@ -278,27 +287,27 @@ fn is_sole_voter(state: &GroupState, node: NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::candidate::tests::{look, member, node};
+    use crate::candidate::tests::{member, node, with_view};
     use crate::event::Input;
     use crate::message::{ServerRole, ServerStatus, Standby};
     use pg_ha_model::Timeline;
-    use pg_ha_model::group::{Standing, SyncPolicy};
+    use pg_ha_model::group::{RaftRole, SyncPolicy};
 
     #[test]
-    fn who_is_not_waited_for_is_taken_in_only_while_it_streams() {
+    fn a_standby_enters_the_sync_set_only_while_it_streams() {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
-        look(&group, reign, &[], |field| {
+        with_view(&group, primary_state, &[], |view| {
             let mut primary = Controller::new(node(1), 1, Millis(0));
             primary.now = Millis(5000);
             primary.streaming.insert(node(2), Millis(4000));
             primary.streaming.insert(node(3), Millis(5000));
             let present = |standbys: &[NodeId]| {
                 let rule = SyncRule::of(SyncPolicy::Quorum, node(1), standbys, 1);
-                primary.present(field.state, Some(&rule))
+                primary.present(view.state, Some(&rule))
             };
             assert_eq!(present(&[]), BTreeSet::from([node(3)]));
             assert_eq!(present(&[node(2), node(3)]), BTreeSet::from([node(2), node(3)]));
@@ -306,17 +315,17 @@ mod tests {
     }
 
     #[test]
-    fn under_names_of_others_nothing_is_accepted() {
+    fn foreign_standby_names_close_the_fence() {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
-        look(&group, reign, &[], |field| {
+        with_view(&group, primary_state, &[], |view| {
             let mut primary = Controller::new(node(1), 1, Millis(0));
             primary.now = Millis(5000);
-            primary.state = Some(field.state.clone());
-            let rule = field.state.coverage[0].clone();
+            primary.state = Some(view.state.clone());
+            let rule = view.state.coverage[0].clone();
             let mut refused = |names: Option<SyncRule>, foreign_names: bool| {
                 primary.server(ServerStatus {
                     role: ServerRole::Primary,
@@ -324,7 +333,7 @@ mod tests {
                     foreign_names,
                     ..ServerStatus::unknown()
                 });
-                primary.permitted(Duty::Lead).unwrap_err()
+                primary.permitted(TargetAction::Lead).unwrap_err()
             };
             assert_eq!(refused(Some(rule.clone()), false), FenceReason::LeaseLapsed);
             assert_eq!(refused(None, false), FenceReason::LeaseLapsed, "they change");
@@ -335,15 +344,15 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_and_confirms_nothing_is_not_there() {
+    fn a_silent_standby_that_confirms_nothing_is_absent() {
         let group = [member(1, "", 100), member(2, "", 100)];
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
-        look(&group, reign, &[], |field| {
+        with_view(&group, primary_state, &[], |view| {
             let mut primary = Controller::new(node(1), 1, Millis(0));
-            primary.state = Some(field.state.clone());
+            primary.state = Some(view.state.clone());
             let mut seen = |now: u64, end: u64, flushed: u64| {
                 let server = ServerStatus {
                     role: ServerRole::Primary,
@@ -373,16 +382,16 @@ mod tests {
     }
 
     /// A primary of a group in which only it votes, and that group with another voter.
-    fn alone(judge: impl Fn(Controller, &GroupState)) {
+    fn alone(test: impl Fn(Controller, &GroupState)) {
         let group = [member(1, "", 100), member(2, "", 100)];
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: Timeline(1),
         };
-        look(&group, reign, &[], |field| {
-            let mut state = field.state.clone();
+        with_view(&group, primary_state, &[], |view| {
+            let mut state = view.state.clone();
             if let Some(other) = state.members.get_mut(&node(2)) {
-                other.standing = Standing::Learner;
+                other.raft_role = RaftRole::Learner;
             }
             let mut primary = Controller::new(node(1), 1, Millis(0));
             let server = ServerStatus {
@@ -398,7 +407,7 @@ mod tests {
             let state = Box::new(state);
             primary.step(Millis(5000), Input::Group { state, leading: true });
             primary.step(Millis(5000), Input::Server(Box::new(server)));
-            judge(primary, field.state);
+            test(primary, view.state);
         });
     }
 
@@ -407,7 +416,7 @@ mod tests {
         alone(|mut primary, with_voter| {
             assert_eq!(primary.fence_state().unwrap().1, Millis(u64::MAX));
             let rule = with_voter.coverage[0].clone();
-            primary.names = Some((rule, Millis(5000), Lsn(500)));
+            primary.active_rule = Some((rule, Millis(5000), Lsn(500)));
             let state = Box::new(with_voter.clone());
             primary.step(Millis(6000), Input::Group { state, leading: true });
             let lease = with_voter.settings.lease_duration;
@@ -419,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_votes_before_the_names_are_known() {
+    fn a_second_voter_closes_the_fence_until_standby_names_are_known() {
         alone(|mut primary, with_voter| {
             let state = Box::new(with_voter.clone());
             primary.step(Millis(6000), Input::Group { state, leading: true });

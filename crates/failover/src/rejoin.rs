@@ -34,7 +34,7 @@ pub fn fork(one: &[WalEnd], other: &[WalEnd]) -> Option<WalEnd> {
 }
 
 /// Whether WAL that ends at `end` is a part of the history of a server that is on timeline `current`.
-pub fn is_part(end: WalEnd, current: Timeline, timelines: &[WalEnd]) -> bool {
+pub fn is_in_history(end: WalEnd, current: Timeline, timelines: &[WalEnd]) -> bool {
     if end.timeline == current {
         // The server's known position may be older than the standby's.
         return true;
@@ -46,7 +46,7 @@ pub fn is_part(end: WalEnd, current: Timeline, timelines: &[WalEnd]) -> bool {
 
 /// How a diverged server rejoins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mend {
+pub enum RejoinMethod {
     /// pg_rewind, after the diverged WAL is saved.
     Rewind,
     /// A new base backup.
@@ -55,11 +55,11 @@ pub enum Mend {
 
 /// The method to try after this many failures. `comparable` is false if positions prove nothing: the timeline number
 /// belongs to another epoch, or files are incomplete.
-pub fn mend(failures: u32, comparable: bool) -> Mend {
+pub fn choose_method(failures: u32, comparable: bool) -> RejoinMethod {
     if comparable && failures == 0 {
-        Mend::Rewind
+        RejoinMethod::Rewind
     } else {
-        Mend::Clone
+        RejoinMethod::Clone
     }
 }
 
@@ -94,10 +94,10 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_told_from_a_branch() {
+    fn a_prefix_is_distinguished_from_a_branch() {
         // 1 up to 100, then 3 up to 150, then 4.
         let past = [end(1, 100), end(3, 150)];
-        let part = |end| is_part(end, Timeline(4), &past);
+        let part = |end| is_in_history(end, Timeline(4), &past);
         assert!(part(end(1, 100)) && part(end(3, 120)) && part(end(4, 999)));
         assert!(!part(end(1, 101)), "past the fork");
         assert!(!part(end(2, 50)), "a timeline that was given up");
@@ -105,11 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn the_ladder_ends_in_a_clone() {
-        assert_eq!(mend(0, true), Mend::Rewind);
-        assert_eq!(mend(0, false), Mend::Clone);
+    fn a_failed_rewind_leads_to_a_clone() {
+        assert_eq!(choose_method(0, true), RejoinMethod::Rewind);
+        assert_eq!(choose_method(0, false), RejoinMethod::Clone);
         for failures in 1..9 {
-            assert_eq!(mend(failures, true), Mend::Clone);
+            assert_eq!(choose_method(failures, true), RejoinMethod::Clone);
         }
     }
 }

@@ -12,12 +12,12 @@ pub mod physical;
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{GroupState, Reign};
+use pg_ha_model::group::{GroupState, PrimaryState};
 use pg_ha_model::{Lsn, NodeId};
 
 /// The positions of a logical slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct SlotPosition {
     /// Decoding begins here.
     pub restart: Lsn,
     /// The consumer has everything that was committed before this position.
@@ -28,7 +28,7 @@ pub struct Place {
 
 /// A standby's knowledge when it syncs one of the primary's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sight {
+pub struct SlotSyncInput {
     /// Up to where it has replayed.
     pub replayed: Lsn,
     /// The oldest transaction whose catalog rows the primary retained for this standby when it read the slot. None if
@@ -40,7 +40,7 @@ pub struct Sight {
 
 /// Why a copy has to wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missing {
+pub enum WaitReason {
     /// The primary does not keep catalog rows for it yet.
     Guard,
     /// WAL that the consumer has confirmed is not replayed here yet.
@@ -51,37 +51,39 @@ pub enum Missing {
 
 /// What a standby does about one of the primary's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum SlotSyncStep {
     /// The copy is current, or ahead because the consumer confirmed more to another primary.
     Keep,
     /// Creates the copy.
-    Make,
+    Create,
     /// Advances the copy to the slot's position.
-    Move,
+    Advance,
     /// Not yet.
-    Wait(Missing),
+    Wait(WaitReason),
 }
 
 /// The next step for the primary's slot at `remote`, whose copy, if any, is at `local`.
-pub fn follow(theirs: &Place, ours: Option<&Place>, sight: &Sight) -> Step {
-    let behind = |ours: &Place| {
-        ours.restart > theirs.restart
-            || ours.confirmed > theirs.confirmed
-            || precedes(theirs.catalog_xmin, ours.catalog_xmin)
+pub fn follow(remote: &SlotPosition, local: Option<&SlotPosition>, input: &SlotSyncInput) -> SlotSyncStep {
+    let behind = |local: &SlotPosition| {
+        local.restart > remote.restart
+            || local.confirmed > remote.confirmed
+            || precedes(remote.catalog_xmin, local.catalog_xmin)
     };
-    match ours {
-        Some(ours) if ours == theirs || behind(ours) => return Step::Keep,
-        None if !is_guarded(theirs.catalog_xmin, sight.guarded) => return Step::Wait(Missing::Guard),
+    match local {
+        Some(local) if local == remote || behind(local) => return SlotSyncStep::Keep,
+        None if !is_guarded(remote.catalog_xmin, input.guarded) => {
+            return SlotSyncStep::Wait(WaitReason::Guard);
+        }
         _ => {}
     }
-    if sight.replayed < theirs.confirmed {
-        Step::Wait(Missing::Replay)
-    } else if !sight.has_snapshot {
-        Step::Wait(Missing::Snapshot)
-    } else if ours.is_some() {
-        Step::Move
+    if input.replayed < remote.confirmed {
+        SlotSyncStep::Wait(WaitReason::Replay)
+    } else if !input.has_snapshot {
+        SlotSyncStep::Wait(WaitReason::Snapshot)
+    } else if local.is_some() {
+        SlotSyncStep::Advance
     } else {
-        Step::Make
+        SlotSyncStep::Create
     }
 }
 
@@ -107,13 +109,16 @@ pub fn older(a: u32, b: u32) -> u32 {
 
 /// The `catalog_xmin` to retain for the copies on other members; 0 means none. `announced` is what each member needs
 /// (0: nothing). It is None for a member that has not reported to this server yet, for which `before` is retained.
-pub fn guard(before: u32, told: impl IntoIterator<Item = Option<u32>>) -> u32 {
-    told.into_iter().map(|told| told.unwrap_or(before)).fold(0, older)
+pub fn guard(before: u32, announced: impl IntoIterator<Item = Option<u32>>) -> u32 {
+    announced
+        .into_iter()
+        .map(|announced| announced.unwrap_or(before))
+        .fold(0, older)
 }
 
 /// What is sent to subscribers must be durable on `required` of these standbys.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hold {
+pub struct Holdback {
     /// Those that count.
     pub standbys: Vec<NodeId>,
     /// How many of them; never 0.
@@ -127,14 +132,14 @@ pub struct Hold {
 /// primary includes one of them. Without such a majority, as with two members, there is no automatic failover and no
 /// holdback. `reachable` are the members that respond. A lost standby must not block subscribers for ever, unless the
 /// group has lost its majority with it: then it may be the deciding member.
-pub fn holds(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) -> Vec<Hold> {
+pub fn holds(state: &GroupState, primary: NodeId, reachable: &BTreeSet<NodeId>) -> Vec<Holdback> {
     // Until a chosen node is confirmed, both the old rules and its own apply.
-    let chosen = match &state.reign {
-        Reign::Chosen { rule, .. } => Some(rule),
+    let chosen = match &state.primary_state {
+        PrimaryState::Chosen { rule, .. } => Some(rule),
         _ => None,
     };
     let rules = || state.coverage.iter().chain(chosen);
-    let mut holds: Vec<Hold> = rules()
+    let mut holds: Vec<Holdback> = rules()
         .filter_map(|rule| {
             let standbys: Vec<NodeId> = rule
                 .standbys
@@ -145,11 +150,11 @@ pub fn holds(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) -> V
             // The sender has everything that it sends.
             let own = u32::from(standbys.len() < rule.standbys.len());
             let required = rule.required.saturating_sub(own);
-            (required > 0).then_some(Hold { standbys, required })
+            (required > 0).then_some(Holdback { standbys, required })
         })
         .collect();
     if rules().any(|rule| rule.is_async())
-        && let Some(hold) = hold_of_async(state, primary, there)
+        && let Some(hold) = async_holdback(state, primary, reachable)
     {
         holds.push(hold);
     }
@@ -157,7 +162,7 @@ pub fn holds(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) -> V
     holds
 }
 
-fn hold_of_async(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) -> Option<Hold> {
+fn async_holdback(state: &GroupState, primary: NodeId, reachable: &BTreeSet<NodeId>) -> Option<Holdback> {
     let others = || state.voters().filter(|member| member.id.node != primary);
     let standbys: Vec<NodeId> = others()
         .filter(|member| member.data_voter())
@@ -171,22 +176,24 @@ fn hold_of_async(state: &GroupState, primary: NodeId, there: &BTreeSet<NodeId>) 
         return None;
     }
     let wanted = standbys.len() + 1 - reporting.max(1);
-    let present = standbys.iter().filter(|node| there.contains(node)).count();
-    let majority_there =
-        1 + others().filter(|member| there.contains(&member.id.node)).count() >= state.majority();
+    let present = standbys.iter().filter(|node| reachable.contains(node)).count();
+    let majority_there = 1 + others()
+        .filter(|member| reachable.contains(&member.id.node))
+        .count()
+        >= state.majority();
     let required = if majority_there {
         wanted.min(present)
     } else {
         wanted
     };
-    (required > 0).then_some(Hold {
+    (required > 0).then_some(Holdback {
         standbys,
         required: u32::try_from(required).unwrap_or(u32::MAX),
     })
 }
 
 /// The position up to which subscribers may be sent changes. `Lsn(u64::MAX)` means no holdback.
-pub fn released(holds: &[Hold], flushed: impl Fn(NodeId) -> Lsn) -> Lsn {
+pub fn released(holds: &[Holdback], flushed: impl Fn(NodeId) -> Lsn) -> Lsn {
     holds
         .iter()
         .map(|hold| {
@@ -204,7 +211,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use pg_ha_model::group::{
-        GroupSettings, Member, MemberId, MemberKind, Standing, SyncPolicy, SyncRule, WalEnd,
+        GroupSettings, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule, WalEnd,
     };
     use pg_ha_model::{Epoch, Timeline};
 
@@ -222,7 +229,7 @@ mod tests {
             },
             name: format!("n{number}"),
             kind,
-            standing: Standing::Voter,
+            raft_role: RaftRole::Voter,
             dsn: String::new(),
             region: String::new(),
             priority: 100,
@@ -251,7 +258,7 @@ mod tests {
                 generation: 1,
                 number: 1,
             },
-            reign: Reign::Confirmed {
+            primary_state: PrimaryState::Confirmed {
                 node: node(1),
                 timeline: Timeline(1),
             },
@@ -263,7 +270,7 @@ mod tests {
             lease_ceiling: settings.lease_duration,
             settings,
             paused: false,
-            handover: None,
+            switchover: None,
             schedule: None,
             history: Vec::new(),
         }
@@ -277,15 +284,15 @@ mod tests {
         numbers.into_iter().map(node).collect()
     }
 
-    fn place(restart: u64, confirmed: u64, catalog_xmin: u32) -> Place {
-        Place {
+    fn position(restart: u64, confirmed: u64, catalog_xmin: u32) -> SlotPosition {
+        SlotPosition {
             restart: Lsn(restart),
             confirmed: Lsn(confirmed),
             catalog_xmin,
         }
     }
 
-    const READY: Sight = Sight {
+    const READY: SlotSyncInput = SlotSyncInput {
         replayed: Lsn(100),
         guarded: Some(7),
         has_snapshot: true,
@@ -293,44 +300,53 @@ mod tests {
 
     #[test]
     fn a_copy_is_made_once_everything_that_it_needs_is_there() {
-        let theirs = place(50, 100, 7);
-        let with = |change: fn(&mut Sight)| {
-            let mut sight = READY;
-            change(&mut sight);
-            follow(&theirs, None, &sight)
+        let remote = position(50, 100, 7);
+        let with = |change: fn(&mut SlotSyncInput)| {
+            let mut input = READY;
+            change(&mut input);
+            follow(&remote, None, &input)
         };
-        assert_eq!(with(|_| {}), Step::Make);
-        assert_eq!(with(|sight| sight.guarded = None), Step::Wait(Missing::Guard));
-        assert_eq!(with(|sight| sight.guarded = Some(8)), Step::Wait(Missing::Guard));
-        assert_eq!(with(|sight| sight.guarded = Some(u32::MAX)), Step::Make);
+        assert_eq!(with(|_| {}), SlotSyncStep::Create);
         assert_eq!(
-            with(|sight| sight.replayed = Lsn(99)),
-            Step::Wait(Missing::Replay)
+            with(|input| input.guarded = None),
+            SlotSyncStep::Wait(WaitReason::Guard)
         );
         assert_eq!(
-            with(|sight| sight.has_snapshot = false),
-            Step::Wait(Missing::Snapshot)
+            with(|input| input.guarded = Some(8)),
+            SlotSyncStep::Wait(WaitReason::Guard)
+        );
+        assert_eq!(with(|input| input.guarded = Some(u32::MAX)), SlotSyncStep::Create);
+        assert_eq!(
+            with(|input| input.replayed = Lsn(99)),
+            SlotSyncStep::Wait(WaitReason::Replay)
+        );
+        assert_eq!(
+            with(|input| input.has_snapshot = false),
+            SlotSyncStep::Wait(WaitReason::Snapshot)
         );
     }
 
     #[test]
     fn a_copy_follows_and_never_goes_back() {
-        let theirs = place(50, 100, 7);
-        let step = |ours: Place| follow(&theirs, Some(&ours), &READY);
-        assert_eq!(step(theirs), Step::Keep);
-        assert_eq!(step(place(40, 90, 6)), Step::Move);
-        assert_eq!(step(place(60, 90, 6)), Step::Keep);
-        assert_eq!(step(place(40, 101, 6)), Step::Keep);
-        assert_eq!(step(place(40, 90, 8)), Step::Keep);
-        let blind = Sight {
+        let remote = position(50, 100, 7);
+        let step = |local: SlotPosition| follow(&remote, Some(&local), &READY);
+        assert_eq!(step(remote), SlotSyncStep::Keep);
+        assert_eq!(step(position(40, 90, 6)), SlotSyncStep::Advance);
+        assert_eq!(step(position(60, 90, 6)), SlotSyncStep::Keep);
+        assert_eq!(step(position(40, 101, 6)), SlotSyncStep::Keep);
+        assert_eq!(step(position(40, 90, 8)), SlotSyncStep::Keep);
+        let blind = SlotSyncInput {
             guarded: None,
             ..READY
         };
-        assert_eq!(follow(&theirs, Some(&place(40, 90, 6)), &blind), Step::Move);
+        assert_eq!(
+            follow(&remote, Some(&position(40, 90, 6)), &blind),
+            SlotSyncStep::Advance
+        );
     }
 
     #[test]
-    fn rows_are_kept_for_the_oldest_copy_and_for_who_has_not_told() {
+    fn rows_are_kept_for_the_oldest_copy_and_for_silent_members() {
         assert_eq!(guard(5, []), 0);
         assert_eq!(guard(5, [Some(0), Some(0)]), 0);
         assert_eq!(guard(5, [Some(9), Some(0), Some(8)]), 8);
@@ -363,32 +379,35 @@ mod tests {
             let holds = holds(&state, node(1), &nodes(2..=all));
             for reached in 0..1_u32 << (data - 1) {
                 let has = |id: NodeId| reached >> (u32::from(id.get()) - 2) & 1 == 1;
-                let told = released(&holds, |id| Lsn(u64::from(has(id)))) >= Lsn(1);
+                let announced = released(&holds, |id| Lsn(u64::from(has(id)))) >= Lsn(1);
                 for reported in 0..1_u32 << (all - 1) {
                     if (reported.count_ones() as usize) < state.majority() {
                         continue;
                     }
                     let chosen_has =
                         (2..=data).any(|number| reported >> (number - 2) & 1 == 1 && has(node(number)));
-                    assert!(!told || chosen_has, "{data}+{witnesses} {reached:b} {reported:b}");
+                    assert!(
+                        !announced || chosen_has,
+                        "{data}+{witnesses} {reached:b} {reported:b}"
+                    );
                 }
             }
         }
     }
 
     #[test]
-    fn who_takes_over_waits_by_the_old_rules_and_its_own() {
+    fn a_chosen_node_holds_back_by_the_old_rules_and_its_own() {
         let old = SyncRule::of(SyncPolicy::Quorum, node(1), &[node(2), node(3)], 2);
         let mut state = group(3, 0, vec![old]);
         let rule = SyncRule::of(SyncPolicy::Quorum, node(2), &[node(1), node(3)], 1);
-        state.reign = Reign::Chosen {
+        state.primary_state = PrimaryState::Chosen {
             node: node(2),
             timeline: Timeline(2),
             at_least: WalEnd::default(),
             source: None,
             rule,
         };
-        let hold = |standbys: &[u32]| Hold {
+        let hold = |standbys: &[u32]| Holdback {
             standbys: standbys.iter().map(|number| node(*number)).collect(),
             required: 1,
         };
@@ -396,10 +415,10 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_standby_holds_nobody_while_there_is_a_majority() {
+    fn a_lost_standby_holds_nothing_back_while_there_is_a_majority() {
         let with_witness = group(2, 1, alone());
-        let required = |state: &GroupState, there| {
-            holds(state, node(1), &nodes(there))
+        let required = |state: &GroupState, reachable| {
+            holds(state, node(1), &nodes(reachable))
                 .first()
                 .map_or(0, |hold| hold.required)
         };

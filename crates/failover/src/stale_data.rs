@@ -6,39 +6,39 @@
 //! standby ahead of it has stale data.
 
 use pg_ha_model::Millis;
-use pg_ha_model::group::{GroupState, Member, MemberKind, Reign, WalEnd};
+use pg_ha_model::group::{GroupState, Member, MemberKind, PrimaryState, WalEnd};
 
 use crate::controller::Controller;
-use crate::leader::NEWS;
+use crate::leader::STATUS_HEARTBEATS;
 use crate::message::ServerRole;
 use crate::state_table::Condition;
 
 /// The result of comparing a primary's WAL position with those of its standbys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Proof {
+pub(crate) enum DataCheck {
     /// Too few members have sent their positions.
     #[default]
-    Missing,
+    Unchecked,
     /// A majority has, since this time. Others may be about to.
-    Begun(Millis),
+    InProgress(Millis),
     /// No reachable member is ahead.
-    Given,
+    Passed,
     /// A member is ahead.
-    Refuted,
+    Stale,
 }
 
 impl Controller {
     /// Compares this primary with its standbys. Call it just after observing the server, so that the local position is
     /// newer than any that was received.
-    pub(crate) fn prove(&mut self) {
+    pub(crate) fn check_for_stale_data(&mut self) {
         let Some(state) = &self.state else { return };
-        if self.condition() != Condition::Rightful {
-            self.proof = Proof::Missing;
+        if self.condition() != Condition::Primary {
+            self.proof = DataCheck::Unchecked;
             return;
         }
-        if matches!(state.reign, Reign::Chosen { .. }) {
+        if matches!(state.primary_state, PrimaryState::Chosen { .. }) {
             // On a timeline that has just begun here, standbys have only what this server has sent.
-            self.proof = Proof::Given;
+            self.proof = DataCheck::Passed;
             return;
         }
         let own = self.server.end;
@@ -46,10 +46,10 @@ impl Controller {
             .members
             .values()
             .filter(|member| member.id.node != self.me)
-            .filter_map(|member| Some((member, self.told_end(member)?)))
+            .filter_map(|member| Some((member, self.reported_end(member)?)))
             .find(|(_, end)| end.timeline == own.timeline && end.lsn > own.lsn.max(self.server.segment));
         let heard = match self.proof {
-            Proof::Missing | Proof::Begun(_) => self.hear_out(state),
+            DataCheck::Unchecked | DataCheck::InProgress(_) => self.await_positions(state),
             proof => proof,
         };
         let Some((member, end)) = further else {
@@ -60,17 +60,17 @@ impl Controller {
             "this primary has stale data: member \"{}\" has WAL up to {end}, which this server does not have",
             member.name
         );
-        if self.proof == Proof::Given {
+        if self.proof == DataCheck::Passed {
             // It has accepted commits since, which are as valid as the standby's.
             self.proof = heard;
-            self.note(format!(
+            self.log_once(format!(
                 "{found}. Acknowledged commits may exist only on that member. To keep them, stop this server and all \
                  members except that one, and call ha.promote(force => true) there. To keep this server's data, \
                  re-create that member from a base backup."
             ));
         } else {
-            self.proof = Proof::Refuted;
-            self.note(format!(
+            self.proof = DataCheck::Stale;
+            self.log_once(format!(
                 "{found}. This server has accepted no commit since it started. It will become a standby and be \
                  re-cloned from the new primary."
             ));
@@ -78,39 +78,39 @@ impl Controller {
     }
 
     /// The end of a member's WAL according to its last status, if that is reliable.
-    fn told_end(&self, member: &Member) -> Option<WalEnd> {
-        self.heard.get(&member.id.node)?.status.end
+    fn reported_end(&self, member: &Member) -> Option<WalEnd> {
+        self.peers.get(&member.id.node)?.status.end
     }
 
     /// Waits briefly for all positions, since the member that is ahead may respond last. Absent members are not waited
     /// for: a primary must be able to restart while a standby is down.
-    fn hear_out(&self, state: &GroupState) -> Proof {
+    fn await_positions(&self, state: &GroupState) -> DataCheck {
         let is_other = |member: &&Member| member.id.node != self.me;
-        let heard = |member: &&Member| self.heard.contains_key(&member.id.node);
-        let there = 1 + state.voters().filter(is_other).filter(heard).count();
-        if there < state.majority() {
-            return Proof::Missing;
+        let heard = |member: &&Member| self.peers.contains_key(&member.id.node);
+        let present = 1 + state.voters().filter(is_other).filter(heard).count();
+        if present < state.majority() {
+            return DataCheck::Unchecked;
         }
         let since = match self.proof {
-            Proof::Begun(since) => since,
+            DataCheck::InProgress(since) => since,
             _ => self.now,
         };
         let all = state
             .voters()
             .filter(is_other)
             .filter(|member| member.kind == MemberKind::Data)
-            .all(|member| self.told_end(member).is_some());
-        if all || self.now.since(since) >= Millis(self.heartbeat().0 * NEWS) {
-            Proof::Given
+            .all(|member| self.reported_end(member).is_some());
+        if all || self.now.since(since) >= Millis(self.heartbeat().0 * STATUS_HEARTBEATS) {
+            DataCheck::Passed
         } else {
-            Proof::Begun(since)
+            DataCheck::InProgress(since)
         }
     }
 
     /// Whether this server is a primary with stale data. The caller must record that before the server stops: it has
     /// written its own WAL on a timeline of which others have more.
-    pub fn is_set_back(&self) -> bool {
-        self.proof == Proof::Refuted
+    pub fn has_stale_data(&self) -> bool {
+        self.proof == DataCheck::Stale
     }
 
     /// Whether this is the only member, for instance after a forced promotion.
@@ -124,11 +124,11 @@ impl Controller {
             return true;
         }
         // Another primary may still have the WAL that this one has removed.
-        let reigning = self.state.as_ref().and_then(GroupState::confirmed);
+        let confirmed_primary = self.state.as_ref().and_then(GroupState::confirmed);
         let is_stuck = self
             .server
             .wal_gone
-            .is_some_and(|from| reigning.is_none_or(|now| now == from));
+            .is_some_and(|from| confirmed_primary.is_none_or(|now| now == from));
         self.server.comparable && !is_stuck
     }
 

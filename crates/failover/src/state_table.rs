@@ -10,21 +10,21 @@ pub enum Condition {
     /// It is being stopped and started as a standby.
     Stopping,
     /// It is being rewound or cloned.
-    Mending,
+    Rejoining,
     /// A standby that has not reached a consistent state yet.
     Recovering,
     /// A standby that streams, or tries to, from an upstream that the log does not name.
-    Stray,
+    WrongUpstream,
     /// A standby that streams, or tries to, from the upstream that the log names.
     Attached,
     /// A standby that has durably stopped streaming, with no WAL in flight.
-    Cut,
+    Detached,
     /// A standby whose WAL is not part of the current primary's history.
     Diverged,
     /// A primary on the timeline that the log gives to this node.
-    Rightful,
+    Primary,
     /// A primary on any other timeline.
-    Wrongful,
+    StalePrimary,
 }
 
 impl Condition {
@@ -33,24 +33,24 @@ impl Condition {
         Condition::NoData,
         Condition::Down,
         Condition::Stopping,
-        Condition::Mending,
+        Condition::Rejoining,
         Condition::Recovering,
-        Condition::Stray,
+        Condition::WrongUpstream,
         Condition::Attached,
-        Condition::Cut,
+        Condition::Detached,
         Condition::Diverged,
-        Condition::Rightful,
-        Condition::Wrongful,
+        Condition::Primary,
+        Condition::StalePrimary,
     ];
 }
 
 /// This member's role according to the Raft log, as far as it is applied here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Word {
+pub enum AssignedRole {
     /// Nothing is applied yet.
-    Silent,
+    Unknown,
     /// This member was removed, or belongs to a stale generation.
-    Out,
+    Removed,
     /// The epoch has no primary.
     Vacant,
     /// This member is to become primary.
@@ -58,111 +58,111 @@ pub enum Word {
     /// Another member is to become primary.
     ChosenOther,
     /// This member is primary.
-    ReignMe,
+    ConfirmedMe,
     /// This member is primary and a switchover is in progress.
-    HandoverMe,
+    SwitchoverMe,
     /// Another member is primary, with or without a switchover in progress.
-    ReignOther,
+    ConfirmedOther,
 }
 
-impl Word {
+impl AssignedRole {
     /// All of them.
-    pub const ALL: [Word; 8] = [
-        Word::Silent,
-        Word::Out,
-        Word::Vacant,
-        Word::ChosenMe,
-        Word::ChosenOther,
-        Word::ReignMe,
-        Word::HandoverMe,
-        Word::ReignOther,
+    pub const ALL: [AssignedRole; 8] = [
+        AssignedRole::Unknown,
+        AssignedRole::Removed,
+        AssignedRole::Vacant,
+        AssignedRole::ChosenMe,
+        AssignedRole::ChosenOther,
+        AssignedRole::ConfirmedMe,
+        AssignedRole::SwitchoverMe,
+        AssignedRole::ConfirmedOther,
     ];
 }
 
 /// The action that the state table prescribes. Commits are accepted only in `Lead`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Duty {
+pub enum TargetAction {
     /// Do nothing: an operation is in progress, or the log gives no direction.
     Wait,
     /// Vote, grant leases and report. A witness has no server to manage.
     Vote,
     /// Stop streaming from the upstream.
-    Cut, // Must survive a restart.
+    Detach, // Must survive a restart.
     /// Report the end of the local WAL.
     Report,
     /// Fetch any missing WAL from the member that the log names, then promote.
     Promote,
     /// Set `synchronous_standby_names`, wait for the standbys to have the recovered WAL, then ask for confirmation.
-    Settle,
+    SeekConfirmation,
     /// Renew the lease, accept commits, maintain the sync set.
     Lead,
     /// Fence, and stop so that the last record reaches the standbys; start as a standby.
-    HandOver,
+    Switchover,
     /// Fence, and restart as a detached standby.
     Demote,
     /// Stream from the node that the log names.
     Follow,
     /// Rewind or clone.
-    Mend,
+    Rejoin,
     /// End the epoch: the server is not a primary and cannot become one again on the same timeline.
     Resign,
 }
 
 /// The table. It has an action for every condition and role.
-pub const fn duty(condition: Condition, word: Word) -> Duty {
+pub const fn target_action(condition: Condition, role: AssignedRole) -> TargetAction {
+    use AssignedRole as W;
     use Condition as C;
-    use Word as W;
-    match (condition, word) {
-        (C::NoData, W::Silent | W::Out) => Duty::Wait,
-        (C::NoData, _) => Duty::Vote,
+    match (condition, role) {
+        (C::NoData, W::Unknown | W::Removed) => TargetAction::Wait,
+        (C::NoData, _) => TargetAction::Vote,
 
         // A running operation is journaled and will finish, which changes the condition.
-        (C::Down | C::Stopping | C::Mending, _) => Duty::Wait,
+        (C::Down | C::Stopping | C::Rejoining, _) => TargetAction::Wait,
 
         // It cannot report before it is consistent, but the old primary must not reach it any more.
-        (C::Recovering, W::Vacant | W::ChosenMe) => Duty::Cut,
-        (C::Recovering, W::ChosenOther | W::ReignOther) => Duty::Follow,
-        (C::Recovering, W::ReignMe | W::HandoverMe) => Duty::Resign,
-        (C::Recovering, W::Silent | W::Out) => Duty::Wait,
+        (C::Recovering, W::Vacant | W::ChosenMe) => TargetAction::Detach,
+        (C::Recovering, W::ChosenOther | W::ConfirmedOther) => TargetAction::Follow,
+        (C::Recovering, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
+        (C::Recovering, W::Unknown | W::Removed) => TargetAction::Wait,
 
-        (C::Stray, W::Vacant | W::ChosenMe) => Duty::Cut,
-        (C::Stray, W::ChosenOther | W::ReignOther) => Duty::Follow,
-        (C::Stray, W::ReignMe | W::HandoverMe) => Duty::Resign,
+        (C::WrongUpstream, W::Vacant | W::ChosenMe) => TargetAction::Detach,
+        (C::WrongUpstream, W::ChosenOther | W::ConfirmedOther) => TargetAction::Follow,
+        (C::WrongUpstream, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
         // Without a role, any stream is better than none: nothing relies on this member.
-        (C::Stray, W::Silent | W::Out) => Duty::Wait,
+        (C::WrongUpstream, W::Unknown | W::Removed) => TargetAction::Wait,
 
         // A vacant epoch names no upstream.
-        (C::Attached, W::Vacant) => Duty::Cut,
-        (C::Attached, W::ChosenMe) => Duty::Promote,
-        (C::Attached, W::ChosenOther | W::ReignOther) => Duty::Wait,
-        (C::Attached, W::ReignMe | W::HandoverMe) => Duty::Resign,
-        (C::Attached, W::Silent | W::Out) => Duty::Wait,
+        (C::Attached, W::Vacant) => TargetAction::Detach,
+        (C::Attached, W::ChosenMe) => TargetAction::Promote,
+        (C::Attached, W::ChosenOther | W::ConfirmedOther) => TargetAction::Wait,
+        (C::Attached, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
+        (C::Attached, W::Unknown | W::Removed) => TargetAction::Wait,
 
-        (C::Cut, W::Vacant) => Duty::Report,
-        (C::Cut, W::ChosenMe) => Duty::Promote,
-        (C::Cut, W::ChosenOther | W::ReignOther) => Duty::Follow,
-        (C::Cut, W::ReignMe | W::HandoverMe) => Duty::Resign,
-        (C::Cut, W::Silent | W::Out) => Duty::Wait,
+        (C::Detached, W::Vacant) => TargetAction::Report,
+        (C::Detached, W::ChosenMe) => TargetAction::Promote,
+        (C::Detached, W::ChosenOther | W::ConfirmedOther) => TargetAction::Follow,
+        (C::Detached, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
+        (C::Detached, W::Unknown | W::Removed) => TargetAction::Wait,
 
         // Divergence is relative to a primary's history. Without a primary this is an ordinary standby.
-        (C::Diverged, W::Vacant) => Duty::Cut,
-        (C::Diverged, W::ChosenMe) => Duty::Cut,
+        (C::Diverged, W::Vacant) => TargetAction::Detach,
+        (C::Diverged, W::ChosenMe) => TargetAction::Detach,
         // A rejoin discards WAL, and the chosen node may still be abandoned. The controller therefore defers it unless
         // the chosen node needs this member.
-        (C::Diverged, W::ChosenOther | W::ReignOther) => Duty::Mend,
-        (C::Diverged, W::ReignMe | W::HandoverMe) => Duty::Resign,
-        (C::Diverged, W::Silent | W::Out) => Duty::Wait,
+        (C::Diverged, W::ChosenOther | W::ConfirmedOther) => TargetAction::Rejoin,
+        (C::Diverged, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
+        (C::Diverged, W::Unknown | W::Removed) => TargetAction::Wait,
 
-        (C::Rightful, W::ChosenMe) => Duty::Settle,
-        (C::Rightful, W::ReignMe) => Duty::Lead,
-        (C::Rightful, W::HandoverMe) => Duty::HandOver,
+        (C::Primary, W::ChosenMe) => TargetAction::SeekConfirmation,
+        (C::Primary, W::ConfirmedMe) => TargetAction::Lead,
+        (C::Primary, W::SwitchoverMe) => TargetAction::Switchover,
         // In these roles the log assigns no timeline to this node.
-        (C::Rightful, W::Vacant | W::ChosenOther | W::ReignOther | W::Out) => Duty::Demote,
-        (C::Rightful, W::Silent) => Duty::Wait,
+        (C::Primary, W::Vacant | W::ChosenOther | W::ConfirmedOther | W::Removed) => TargetAction::Demote,
+        (C::Primary, W::Unknown) => TargetAction::Wait,
 
         // It stays up, fenced, until it learns of a newer epoch.
-        (C::Wrongful, W::Silent) => Duty::Wait,
-        (C::Wrongful, _) => Duty::Demote,
+        (C::StalePrimary, W::Unknown) => TargetAction::Wait,
+        (C::StalePrimary, _) => TargetAction::Demote,
     }
 }
 
@@ -170,48 +170,48 @@ pub const fn duty(condition: Condition, word: Word) -> Duty {
 mod tests {
     use super::*;
 
-    fn cells() -> impl Iterator<Item = (Condition, Word, Duty)> {
-        Condition::ALL
-            .into_iter()
-            .flat_map(|condition| Word::ALL.map(|word| (condition, word, duty(condition, word))))
+    fn cells() -> impl Iterator<Item = (Condition, AssignedRole, TargetAction)> {
+        Condition::ALL.into_iter().flat_map(|condition| {
+            AssignedRole::ALL.map(|role| (condition, role, target_action(condition, role)))
+        })
     }
 
     #[test]
-    fn every_condition_has_an_answer_to_every_word() {
+    fn every_condition_has_an_action_for_every_role() {
         assert_eq!(cells().count(), 88);
         // A condition that waits in every role would be a dead end, unless it ends by itself.
         for condition in Condition::ALL {
             let ends_by_itself = matches!(
                 condition,
-                Condition::Down | Condition::Stopping | Condition::Mending
+                Condition::Down | Condition::Stopping | Condition::Rejoining
             );
-            let stuck = cells().all(|(found, _, duty)| found != condition || duty == Duty::Wait);
+            let stuck = cells().all(|(found, _, action)| found != condition || action == TargetAction::Wait);
             assert_eq!(stuck, ends_by_itself, "{condition:?}");
         }
     }
 
     #[test]
     fn only_the_confirmed_primary_on_its_timeline_leads() {
-        for (condition, word, duty) in cells() {
-            let leads = condition == Condition::Rightful && word == Word::ReignMe;
-            assert_eq!(duty == Duty::Lead, leads, "{condition:?} {word:?}");
+        for (condition, role, action) in cells() {
+            let leads = condition == Condition::Primary && role == AssignedRole::ConfirmedMe;
+            assert_eq!(action == TargetAction::Lead, leads, "{condition:?} {role:?}");
         }
     }
 
     #[test]
-    fn nobody_reports_who_is_not_cut() {
-        for (condition, word, duty) in cells() {
-            if duty == Duty::Report {
-                assert_eq!((condition, word), (Condition::Cut, Word::Vacant));
+    fn only_a_detached_standby_reports() {
+        for (condition, role, action) in cells() {
+            if action == TargetAction::Report {
+                assert_eq!((condition, role), (Condition::Detached, AssignedRole::Vacant));
             }
         }
     }
 
     #[test]
     fn a_server_that_accepted_commits_never_goes_on_against_the_log() {
-        for (condition, word, duty) in cells() {
-            if condition == Condition::Wrongful && word != Word::Silent {
-                assert_eq!(duty, Duty::Demote, "{word:?}");
+        for (condition, role, action) in cells() {
+            if condition == Condition::StalePrimary && role != AssignedRole::Unknown {
+                assert_eq!(action, TargetAction::Demote, "{role:?}");
             }
         }
     }
@@ -220,10 +220,12 @@ mod tests {
     fn the_document_shows_the_table() {
         let document = include_str!("../../../docs/internals/state-table.md");
         let mut rows = vec![
-            "| server \\ log | ".to_owned() + &Word::ALL.map(|word| format!("{word:?}")).join(" | ") + " |",
+            "| server \\ log | ".to_owned()
+                + &AssignedRole::ALL.map(|role| format!("{role:?}")).join(" | ")
+                + " |",
         ];
         rows.extend(Condition::ALL.map(|condition| {
-            let answers = Word::ALL.map(|word| format!("{:?}", duty(condition, word)));
+            let answers = AssignedRole::ALL.map(|role| format!("{:?}", target_action(condition, role)));
             format!("| {condition:?} | {} |", answers.join(" | "))
         }));
         let table = rows.join("\n");

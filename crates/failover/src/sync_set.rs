@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{GroupState, Reign, SyncRule};
+use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, NodeId};
 
 /// What a primary should do next about its sync set.
@@ -22,7 +22,7 @@ pub enum SyncStep {
     /// Standbys must flush up to here first.
     Await(Lsn),
     /// Remove all other rules.
-    Settle(SyncRule),
+    Finish(SyncRule),
 }
 
 /// The rule that fits: all standbys that stream and may be waited for, and as many of them as the group asks for.
@@ -49,9 +49,9 @@ pub fn desired(state: &GroupState, primary: NodeId, streaming: &BTreeSet<NodeId>
 }
 
 /// Whether commits wait, or are on fewer standbys than the group asks for, as long as this member does not stream.
-pub fn misses(state: &GroupState, standby: NodeId) -> bool {
-    let rule = match &state.reign {
-        Reign::Chosen { rule, .. } => Some(rule),
+pub fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
+    let rule = match &state.primary_state {
+        PrimaryState::Chosen { rule, .. } => Some(rule),
         _ => state.confirmed().and(state.coverage.last()),
     };
     rule.is_some_and(|rule| {
@@ -85,8 +85,8 @@ pub fn step(
     let Some(last) = coverage.last() else {
         return SyncStep::Done;
     };
-    let room = coverage.len() < 7 || wanted.required == 0 || coverage.contains(wanted);
-    if wanted != last && room && in_force.is_some() {
+    let has_capacity = coverage.len() < 7 || wanted.required == 0 || coverage.contains(wanted);
+    if wanted != last && has_capacity && in_force.is_some() {
         return SyncStep::Plan(wanted.clone());
     }
     if in_force != Some(last) {
@@ -95,8 +95,8 @@ pub fn step(
     if coverage.len() < 2 {
         return SyncStep::Done;
     }
-    if last.met_by(|node| flushed(node) >= since) {
-        SyncStep::Settle(last.clone())
+    if last.satisfied_by(|node| flushed(node) >= since) {
+        SyncStep::Finish(last.clone())
     } else {
         SyncStep::Await(since)
     }
@@ -105,7 +105,7 @@ pub fn step(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::candidate::tests::{look, member};
+    use crate::candidate::tests::{member, with_view};
     use pg_ha_model::group::SyncPolicy;
 
     fn node(number: u32) -> NodeId {
@@ -134,7 +134,7 @@ mod tests {
                 SyncStep::Plan(new.clone()),
                 SyncStep::Publish(new.clone()),
                 SyncStep::Await(Lsn(5)),
-                SyncStep::Settle(new),
+                SyncStep::Finish(new),
                 SyncStep::Done,
             ]
         );
@@ -143,16 +143,16 @@ mod tests {
     #[test]
     fn a_standby_is_missed_where_the_others_are_too_few() {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
-        let reign = Reign::Confirmed {
+        let primary_state = PrimaryState::Confirmed {
             node: node(1),
             timeline: pg_ha_model::Timeline(1),
         };
-        look(&group, reign, &[], |field| {
+        with_view(&group, primary_state, &[], |view| {
             let missed = |standbys: &[u32], change: fn(&mut GroupState)| {
-                let mut state = field.state.clone();
+                let mut state = view.state.clone();
                 state.coverage = vec![rule(standbys, 1)];
                 change(&mut state);
-                misses(&state, node(2))
+                needs_standby(&state, node(2))
             };
             assert!(missed(&[], |_| ()) && missed(&[2], |_| ()));
             assert!(!missed(&[3], |_| ()) && !missed(&[2, 3], |_| ()));
@@ -168,10 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn weakening_waits_for_nobody() {
+    fn weakening_does_not_wait() {
         let (old, alone) = (rule(&[2], 1), rule(&[], 0));
         let coverage = [old, alone.clone()];
         let next = step(&coverage, Some(&alone), Lsn(5), |_| Lsn(0), &alone);
-        assert_eq!(next, SyncStep::Settle(alone));
+        assert_eq!(next, SyncStep::Finish(alone));
     }
 }

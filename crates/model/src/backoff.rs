@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_bounds_are_mended() {
+    fn odd_bounds_are_clamped() {
         let mut none = Backoff::new(Millis(0), Millis(0));
         assert_eq!((none.next(), none.next()), (Millis(1), Millis(1)));
         let mut huge = Backoff::new(Millis(u64::MAX - 1), Millis(u64::MAX));

@@ -171,7 +171,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn any_name_is_judged(name in any::<String>()) {
+        fn arbitrary_names_never_panic(name in any::<String>()) {
             let _ = validate_node_name(&name);
             let _ = trailing_number(&name);
         }

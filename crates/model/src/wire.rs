@@ -327,7 +327,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn any_bytes_are_judged(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
             if let Ok((mut reader, _)) = Reader::new(&bytes, 1) {
                 let _ = reader.option(Reader::member);
                 let _ = reader.list(Reader::epoch);

@@ -48,7 +48,7 @@ impl Pattern {
     /// Reads a pattern.
     pub fn parse(text: &str) -> Result<Pattern, PatternError> {
         let mut schema = None;
-        let mut part = Part::at(0);
+        let mut part = PatternPart::at(0);
         let mut quote = None;
         let mut chars = text.char_indices().peekable();
         while let Some((position, c)) = chars.next() {
@@ -66,7 +66,7 @@ impl Pattern {
                         return Err(PatternError::TooManyParts { position });
                     }
                     schema = Some(part.finish()?);
-                    part = Part::at(position);
+                    part = PatternPart::at(position);
                 }
                 '*' if quote.is_none() => part.regex.push_str(".*"),
                 '?' if quote.is_none() => part.regex.push('.'),
@@ -93,14 +93,14 @@ impl Pattern {
     }
 }
 
-struct Part {
+struct PatternPart {
     position: usize,
     regex: String,
 }
 
-impl Part {
-    fn at(position: usize) -> Part {
-        Part {
+impl PatternPart {
+    fn at(position: usize) -> PatternPart {
+        PatternPart {
             position,
             regex: String::new(),
         }
@@ -187,7 +187,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_judged(text in any::<String>()) {
+        fn parsing_never_panics(text in any::<String>()) {
             let _ = Pattern::parse(&text);
         }
     }

@@ -2,7 +2,7 @@
 
 /// A slot of a subscriber, as the provider sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slot {
+pub struct SlotUsage {
     /// Bytes of WAL that it keeps from being removed.
     pub retained: u64,
     /// The process that reads from it.
@@ -13,25 +13,25 @@ pub struct Slot {
 
 /// The action for a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RetentionAction {
     /// Nothing.
     Keep,
     /// Terminate this process, which reads from the slot. For a temporary slot nothing else is needed.
-    EndReader(i32),
+    TerminateReader(i32),
     /// The slot is inactive: invalidate it now.
-    End,
+    Invalidate,
 }
 
 /// Decides the action for a slot. `limit`: the most bytes that a slot may retain; None for any amount.
-pub fn judge(slot: Slot, limit: Option<u64>) -> Verdict {
+pub fn decide(slot: SlotUsage, limit: Option<u64>) -> RetentionAction {
     if limit.is_none_or(|limit| slot.retained <= limit) {
-        return Verdict::Keep;
+        return RetentionAction::Keep;
     }
     match (slot.reader, slot.temporary) {
-        (Some(process), _) => Verdict::EndReader(process),
-        (None, false) => Verdict::End,
+        (Some(process), _) => RetentionAction::TerminateReader(process),
+        (None, false) => RetentionAction::Invalidate,
         // The slot is already being dropped.
-        (None, true) => Verdict::Keep,
+        (None, true) => RetentionAction::Keep,
     }
 }
 
@@ -39,39 +39,43 @@ pub fn judge(slot: Slot, limit: Option<u64>) -> Verdict {
 mod tests {
     use super::*;
 
-    const SLOT: Slot = Slot {
+    const SLOT: SlotUsage = SlotUsage {
         retained: 101,
         reader: None,
         temporary: false,
     };
 
     #[test]
-    fn only_what_retains_too_much_is_ended() {
-        assert_eq!(judge(SLOT, Some(100)), Verdict::End);
-        assert_eq!(judge(SLOT, Some(101)), Verdict::Keep);
-        assert_eq!(judge(SLOT, None), Verdict::Keep);
-        let huge = Slot {
+    fn only_slots_over_the_limit_are_invalidated() {
+        assert_eq!(decide(SLOT, Some(100)), RetentionAction::Invalidate);
+        assert_eq!(decide(SLOT, Some(101)), RetentionAction::Keep);
+        assert_eq!(decide(SLOT, None), RetentionAction::Keep);
+        let huge = SlotUsage {
             retained: u64::MAX,
             ..SLOT
         };
-        assert_eq!(judge(huge, None), Verdict::Keep, "no limit is no limit");
-        assert_eq!(judge(huge, Some(0)), Verdict::End);
+        assert_eq!(decide(huge, None), RetentionAction::Keep, "no limit is no limit");
+        assert_eq!(decide(huge, Some(0)), RetentionAction::Invalidate);
     }
 
     #[test]
     fn readers_go_first() {
-        let read = Slot {
+        let read = SlotUsage {
             reader: Some(42),
             ..SLOT
         };
-        assert_eq!(judge(read, Some(100)), Verdict::EndReader(42));
-        assert_eq!(judge(read, Some(200)), Verdict::Keep);
-        let copy = Slot {
+        assert_eq!(decide(read, Some(100)), RetentionAction::TerminateReader(42));
+        assert_eq!(decide(read, Some(200)), RetentionAction::Keep);
+        let copy = SlotUsage {
             temporary: true,
             ..read
         };
-        assert_eq!(judge(copy, Some(100)), Verdict::EndReader(42));
-        let left = Slot { reader: None, ..copy };
-        assert_eq!(judge(left, Some(100)), Verdict::Keep, "it goes with its reader");
+        assert_eq!(decide(copy, Some(100)), RetentionAction::TerminateReader(42));
+        let left = SlotUsage { reader: None, ..copy };
+        assert_eq!(
+            decide(left, Some(100)),
+            RetentionAction::Keep,
+            "it goes with its reader"
+        );
     }
 }

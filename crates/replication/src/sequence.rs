@@ -7,7 +7,7 @@
 
 /// A sequence's increment and bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shape {
+pub struct SequenceParams {
     /// Never 0; negative where it counts downwards.
     pub increment: i64,
     /// Its smallest value.
@@ -18,7 +18,7 @@ pub struct Shape {
 
 /// A value announced to subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told {
+pub struct Announcement {
     /// Subscribers may use the values beyond it.
     pub value: i64,
     /// How many values it was ahead.
@@ -31,9 +31,9 @@ pub const MAX_BUFFER: i64 = 1_000_000;
 /// Provider and subscriber count in different directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the local sequence counts in the opposite direction")]
-pub struct OtherDirection;
+pub struct DirectionMismatch;
 
-impl Shape {
+impl SequenceParams {
     fn is_ascending(self) -> bool {
         self.increment > 0
     }
@@ -60,22 +60,22 @@ impl Shape {
 ///
 /// `last`: the value returned last, if any. `received`: the value that another node set this sequence to; nothing is
 /// announced until the sequence has advanced from there. `buffer`: the smallest buffer, at least 1.
-pub fn to_tell(
-    shape: Shape,
+pub fn next_announcement(
+    params: SequenceParams,
     last: Option<i64>,
-    told: Option<Told>,
+    announced: Option<Announcement>,
     received: Option<i64>,
     buffer: i64,
     now: bool,
-) -> Option<Told> {
+) -> Option<Announcement> {
     let last = last?;
-    let fresh = |buffer: i64| Told {
-        value: shape.ahead(last, buffer),
+    let fresh = |buffer: i64| Announcement {
+        value: params.ahead(last, buffer),
         buffer,
     };
-    let known = match told {
+    let known = match announced {
         None => return (now || received != Some(last)).then(|| fresh(buffer)),
-        Some(known) => Told {
+        Some(known) => Announcement {
             buffer: known.buffer.max(buffer),
             ..known
         },
@@ -86,7 +86,7 @@ pub fn to_tell(
     if received == Some(last) {
         return None;
     }
-    let left = shape.values_between(last, known.value);
+    let left = params.values_between(last, known.value);
     let went_back = left > i128::from(known.buffer);
     let next = if went_back {
         fresh(buffer)
@@ -107,18 +107,18 @@ pub fn to_tell(
 ///
 /// # Errors
 /// The local sequence counts in the opposite direction, so none of its values would be safe.
-pub fn to_set(
-    shape: Shape,
+pub fn value_to_set(
+    params: SequenceParams,
     last: Option<i64>,
     ascending: bool,
     value: i64,
-) -> Result<Option<i64>, OtherDirection> {
-    if shape.is_ascending() != ascending {
-        return Err(OtherDirection);
+) -> Result<Option<i64>, DirectionMismatch> {
+    if params.is_ascending() != ascending {
+        return Err(DirectionMismatch);
     }
-    let value = value.clamp(shape.min, shape.max);
+    let value = value.clamp(params.min, params.max);
     Ok(match last {
-        Some(last) if shape.reaches(last, value) => None,
+        Some(last) if params.reaches(last, value) => None,
         _ => Some(value),
     })
 }
@@ -127,117 +127,148 @@ pub fn to_set(
 mod tests {
     use super::*;
 
-    const UP: Shape = Shape {
+    const UP: SequenceParams = SequenceParams {
         increment: 1,
         min: 1,
         max: i64::MAX,
     };
-    const DOWN: Shape = Shape {
+    const DOWN: SequenceParams = SequenceParams {
         increment: -5,
         min: i64::MIN,
         max: -1,
     };
 
-    fn told(value: i64, buffer: i64) -> Option<Told> {
-        Some(Told { value, buffer })
+    fn announced(value: i64, buffer: i64) -> Option<Announcement> {
+        Some(Announcement { value, buffer })
     }
 
     #[test]
-    fn an_unused_sequence_has_nothing_to_tell() {
-        assert_eq!(to_tell(UP, None, None, None, 1000, true), None);
-        assert_eq!(to_tell(UP, None, told(1001, 1000), None, 1000, false), None);
-    }
-
-    #[test]
-    fn a_used_one_is_told_with_a_buffer() {
-        assert_eq!(to_tell(UP, Some(1), None, None, 1000, false), told(1001, 1000));
-        assert_eq!(to_tell(DOWN, Some(-1), None, None, 100, false), told(-501, 100));
-    }
-
-    #[test]
-    fn it_is_told_again_before_half_of_the_buffer_is_used() {
-        let known = told(1001, 1000);
-        assert_eq!(to_tell(UP, Some(501), known, None, 1000, false), None);
-        assert_eq!(to_tell(UP, Some(502), known, None, 1000, false), told(1502, 1000));
-        let known = told(-501, 100);
-        assert_eq!(to_tell(DOWN, Some(-251), known, None, 100, false), None);
+    fn an_unused_sequence_is_not_announced() {
+        assert_eq!(next_announcement(UP, None, None, None, 1000, true), None);
         assert_eq!(
-            to_tell(DOWN, Some(-256), known, None, 100, false),
-            told(-756, 100)
+            next_announcement(UP, None, announced(1001, 1000), None, 1000, false),
+            None
+        );
+    }
+
+    #[test]
+    fn a_used_sequence_is_announced_with_a_buffer() {
+        assert_eq!(
+            next_announcement(UP, Some(1), None, None, 1000, false),
+            announced(1001, 1000)
+        );
+        assert_eq!(
+            next_announcement(DOWN, Some(-1), None, None, 100, false),
+            announced(-501, 100)
+        );
+    }
+
+    #[test]
+    fn announced_again_when_half_of_the_buffer_is_used() {
+        let known = announced(1001, 1000);
+        assert_eq!(next_announcement(UP, Some(501), known, None, 1000, false), None);
+        assert_eq!(
+            next_announcement(UP, Some(502), known, None, 1000, false),
+            announced(1502, 1000)
+        );
+        let known = announced(-501, 100);
+        assert_eq!(next_announcement(DOWN, Some(-251), known, None, 100, false), None);
+        assert_eq!(
+            next_announcement(DOWN, Some(-256), known, None, 100, false),
+            announced(-756, 100)
         );
     }
 
     #[test]
     fn a_buffer_that_was_used_up_grows_to_its_limit() {
         assert_eq!(
-            to_tell(UP, Some(5000), told(1001, 1000), None, 1000, false),
-            told(7000, 2000)
+            next_announcement(UP, Some(5000), announced(1001, 1000), None, 1000, false),
+            announced(7000, 2000)
         );
-        let grown = to_tell(UP, Some(9_000_000), told(8_000_000, 900_000), None, 1000, false);
-        assert_eq!(grown, told(10_000_000, MAX_BUFFER));
+        let grown = next_announcement(
+            UP,
+            Some(9_000_000),
+            announced(8_000_000, 900_000),
+            None,
+            1000,
+            false,
+        );
+        assert_eq!(grown, announced(10_000_000, MAX_BUFFER));
     }
 
     #[test]
-    fn a_sequence_that_was_set_back_is_told_again() {
+    fn a_restarted_sequence_is_announced_again() {
         assert_eq!(
-            to_tell(UP, Some(1), told(9001, 1000), None, 1000, false),
-            told(1001, 1000)
+            next_announcement(UP, Some(1), announced(9001, 1000), None, 1000, false),
+            announced(1001, 1000)
         );
     }
 
     #[test]
-    fn when_asked_for_it_is_told_at_once() {
+    fn announced_at_once_on_request() {
         assert_eq!(
-            to_tell(UP, Some(2), told(1001, 1000), None, 1000, true),
-            told(1002, 1000)
+            next_announcement(UP, Some(2), announced(1001, 1000), None, 1000, true),
+            announced(1002, 1000)
         );
-        assert_eq!(to_tell(UP, Some(7), None, Some(7), 1000, true), told(1007, 1000));
+        assert_eq!(
+            next_announcement(UP, Some(7), None, Some(7), 1000, true),
+            announced(1007, 1000)
+        );
     }
 
     #[test]
     fn nodes_do_not_drive_each_other_on() {
-        assert_eq!(to_tell(UP, Some(1001), None, Some(1001), 1000, false), None);
         assert_eq!(
-            to_tell(UP, Some(1001), told(5, 1000), Some(1001), 1000, false),
+            next_announcement(UP, Some(1001), None, Some(1001), 1000, false),
             None
         );
-        assert!(to_tell(UP, Some(1002), None, Some(1001), 1000, false).is_some());
+        assert_eq!(
+            next_announcement(UP, Some(1001), announced(5, 1000), Some(1001), 1000, false),
+            None
+        );
+        assert!(next_announcement(UP, Some(1002), None, Some(1001), 1000, false).is_some());
     }
 
     #[test]
-    fn bounds_are_kept_and_end_the_telling() {
-        let small = Shape {
+    fn announcements_stop_at_the_bound() {
+        let small = SequenceParams {
             increment: 1,
             min: 1,
             max: 32_767,
         };
         assert_eq!(
-            to_tell(small, Some(32_000), None, None, 1000, false),
-            told(32_767, 1000)
+            next_announcement(small, Some(32_000), None, None, 1000, false),
+            announced(32_767, 1000)
         );
-        let known = told(32_767, 1000);
-        assert_eq!(to_tell(small, Some(32_700), known, None, 1000, false), None);
-        assert_eq!(to_tell(small, Some(32_767), known, None, 1000, false), None);
-        let far = Shape {
+        let known = announced(32_767, 1000);
+        assert_eq!(
+            next_announcement(small, Some(32_700), known, None, 1000, false),
+            None
+        );
+        assert_eq!(
+            next_announcement(small, Some(32_767), known, None, 1000, false),
+            None
+        );
+        let far = SequenceParams {
             increment: i64::MAX,
             ..UP
         };
         assert_eq!(
-            to_tell(far, Some(5), None, None, 1000, false),
-            told(i64::MAX, 1000)
+            next_announcement(far, Some(5), None, None, 1000, false),
+            announced(i64::MAX, 1000)
         );
     }
 
     #[test]
     fn subscribers_only_go_forward_and_within_their_bounds() {
-        assert_eq!(to_set(UP, None, true, 1001), Ok(Some(1001)));
-        assert_eq!(to_set(UP, Some(7), true, 1001), Ok(Some(1001)));
-        assert_eq!(to_set(UP, Some(1001), true, 1001), Ok(None));
-        assert_eq!(to_set(UP, Some(5000), true, 1001), Ok(None));
-        assert_eq!(to_set(DOWN, Some(-2), false, -501), Ok(Some(-501)));
-        assert_eq!(to_set(DOWN, Some(-900), false, -501), Ok(None));
-        let small = Shape { max: 100, ..UP };
-        assert_eq!(to_set(small, Some(7), true, 1001), Ok(Some(100)));
-        assert_eq!(to_set(UP, Some(7), false, -501), Err(OtherDirection));
+        assert_eq!(value_to_set(UP, None, true, 1001), Ok(Some(1001)));
+        assert_eq!(value_to_set(UP, Some(7), true, 1001), Ok(Some(1001)));
+        assert_eq!(value_to_set(UP, Some(1001), true, 1001), Ok(None));
+        assert_eq!(value_to_set(UP, Some(5000), true, 1001), Ok(None));
+        assert_eq!(value_to_set(DOWN, Some(-2), false, -501), Ok(Some(-501)));
+        assert_eq!(value_to_set(DOWN, Some(-900), false, -501), Ok(None));
+        let small = SequenceParams { max: 100, ..UP };
+        assert_eq!(value_to_set(small, Some(7), true, 1001), Ok(Some(100)));
+        assert_eq!(value_to_set(UP, Some(7), false, -501), Err(DirectionMismatch));
     }
 }

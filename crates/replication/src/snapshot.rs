@@ -6,7 +6,7 @@
 /// A commit is in the WAL, and is sent to subscribers, before sessions of its server see it. With synchronous standbys
 /// that takes until they have confirmed it (`RecordTransactionCommit`, then `SyncRepWaitForLSN`, then
 /// `ProcArrayEndTransaction`).
-pub fn sees(snapshot: &str, xid: u32) -> Option<bool> {
+pub fn is_visible(snapshot: &str, xid: u32) -> Option<bool> {
     let mut parts = snapshot.split(':');
     let xmin: u64 = parts.next()?.parse().ok()?;
     let xmax: u64 = parts.next()?.parse().ok()?;
@@ -28,26 +28,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_runs_and_what_is_to_come_is_not_seen() {
-        assert_eq!(sees("700:705:700,703", 699), Some(true));
-        assert_eq!(sees("700:705:700,703", 700), Some(false));
-        assert_eq!(sees("700:705:700,703", 701), Some(true));
-        assert_eq!(sees("700:705:700,703", 703), Some(false));
-        assert_eq!(sees("700:705:700,703", 705), Some(false));
-        assert_eq!(sees("700:700:", 699), Some(true));
-        assert_eq!(sees("700:700:", 700), Some(false));
+    fn running_and_future_transactions_are_invisible() {
+        assert_eq!(is_visible("700:705:700,703", 699), Some(true));
+        assert_eq!(is_visible("700:705:700,703", 700), Some(false));
+        assert_eq!(is_visible("700:705:700,703", 701), Some(true));
+        assert_eq!(is_visible("700:705:700,703", 703), Some(false));
+        assert_eq!(is_visible("700:705:700,703", 705), Some(false));
+        assert_eq!(is_visible("700:700:", 699), Some(true));
+        assert_eq!(is_visible("700:700:", 700), Some(false));
     }
 
     #[test]
-    fn numbers_go_round() {
+    fn xids_wrap_around() {
         let round = 1u64 << 32;
         let (xmin, xmax) = (round - 2, round + 5);
         let snapshot = format!("{xmin}:{xmax}:{xmin},{}", round + 3);
-        assert_eq!(sees(&snapshot, u32::MAX - 1), Some(false));
-        assert_eq!(sees(&snapshot, u32::MAX), Some(true));
-        assert_eq!(sees(&snapshot, 3), Some(false));
-        assert_eq!(sees(&snapshot, 4), Some(true));
-        assert_eq!(sees(&snapshot, 5), Some(false));
+        assert_eq!(is_visible(&snapshot, u32::MAX - 1), Some(false));
+        assert_eq!(is_visible(&snapshot, u32::MAX), Some(true));
+        assert_eq!(is_visible(&snapshot, 3), Some(false));
+        assert_eq!(is_visible(&snapshot, 4), Some(true));
+        assert_eq!(is_visible(&snapshot, 5), Some(false));
     }
 
     #[test]
@@ -63,7 +63,7 @@ mod tests {
             "-1:5:",
             "3:3:",
         ] {
-            let found = sees(text, 0x8000_0000);
+            let found = is_visible(text, 0x8000_0000);
             assert!(found.is_none() || text == "3:3:", "{text:?} gave {found:?}");
         }
     }

@@ -117,11 +117,11 @@ impl SubscriptionOptions {
     }
 
     /// Changes the options that `change` names; null resets an option to its default.
-    pub fn alter(&self, change: &Value) -> Result<Altered, SubscriptionOptionError> {
+    pub fn alter(&self, change: &Value) -> Result<AlteredOptions, SubscriptionOptionError> {
         let Value::Object(change) = change else {
             return Err(SubscriptionOptionError::NotAnObject);
         };
-        let mut altered = Altered {
+        let mut altered = AlteredOptions {
             options: *self,
             forward_origins: None,
             apply_delay: None,
@@ -145,7 +145,7 @@ impl SubscriptionOptions {
 
 /// The result of changing options.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Altered {
+pub struct AlteredOptions {
     /// All options after it.
     pub options: SubscriptionOptions,
     /// The new list of origins that are forwarded, if it was given.
@@ -228,14 +228,14 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::json;
 
-    fn alter(change: Value) -> Result<Altered, String> {
+    fn alter(change: Value) -> Result<AlteredOptions, String> {
         SubscriptionOptions::default()
             .alter(&change)
             .map_err(|error| error.to_string())
     }
 
     #[test]
-    fn what_is_not_set_has_its_default() {
+    fn unset_options_have_defaults() {
         let options = SubscriptionOptions::from_json(&json!({})).unwrap();
         assert!(options.streaming());
         assert!(!options.two_phase());
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn null_sets_back_and_others_stay() {
+    fn null_resets_only_that_option() {
         let first = alter(json!({"streaming": false, "workers": 4})).unwrap().options;
         let second = first.alter(&json!({"workers": null})).unwrap().options;
         assert_eq!(second.to_json(), json!({"streaming": false}));
@@ -292,7 +292,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_kept_is_read_again(
+        fn options_round_trip(
             streaming: Option<bool>,
             two_phase: Option<bool>,
             owner: Option<bool>,

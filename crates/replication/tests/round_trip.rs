@@ -9,9 +9,9 @@ use pg_ha_replication::conflict::Death;
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::protocol::codec::Seen;
 use pg_ha_replication::protocol::codec::{
-    Begin, Column, Commit, Decoder, EncodeError, Encoder, Fault, Hello, List, Logical, MAX_COLUMNS, Message,
-    OldKind, Relation, RelationColumn, ReplicaIdentity, RollbackPrepared, StreamAbort, StreamAbortSub,
-    StreamCommit, StreamStart, Truncate,
+    Begin, Column, Commit, DecodeFault, Decoder, EncodeError, Encoder, Hello, List, Logical, MAX_COLUMNS,
+    Message, OldKind, Relation, RelationColumn, ReplicaIdentity, RollbackPrepared, StreamAbort,
+    StreamAbortSub, StreamCommit, StreamStart, Truncate,
 };
 use proptest::prelude::*;
 
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_told_before_a_change_comes_back(
+    fn pre_images_round_trip(
         relation in any::<u32>(),
         after in prop::option::of((any::<i64>(), node_ids(), any::<u32>())),
         old in prop::option::of(values()),
@@ -259,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_judged(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut decoder = Decoder::new(&bytes);
         while let Ok(Some(_)) = decoder.next() {}
     }
@@ -283,7 +283,7 @@ fn tuples_have_a_limit() {
     let mut frame = insert_of(MAX_COLUMNS).unwrap().as_bytes().to_vec();
     frame[9..11].copy_from_slice(&(MAX_COLUMNS + 1).to_le_bytes());
     let error = Decoder::new(&frame).next().unwrap_err();
-    assert_eq!(error.fault, Fault::TooManyColumns { found: found as u32 });
+    assert_eq!(error.fault, DecodeFault::TooManyColumns { found: found as u32 });
 }
 
 #[test]
@@ -352,7 +352,7 @@ fn optional_messages_are_skipped_and_others_are_not() {
     assert_eq!(decoder.offset(), frame.len());
     for reserved in *b"EbpXz" {
         let error = Decoder::new(&[reserved, 0, 0, 0, 0]).next().unwrap_err();
-        assert_eq!(error.fault, Fault::UnknownTag { tag: reserved });
+        assert_eq!(error.fault, DecodeFault::UnknownTag { tag: reserved });
     }
     let error = Decoder::new(&[b'X', 0, 0, 0, 0]).next().unwrap_err();
     assert_eq!(
@@ -369,39 +369,48 @@ fn faults_are_named() {
             .map_err(|error| error.fault)
             .unwrap_err()
     };
-    assert_eq!(fault(b"I"), Fault::UnexpectedEnd);
-    assert_eq!(fault(b"I\x05\0\0\0abcd"), Fault::UnexpectedEnd);
+    assert_eq!(fault(b"I"), DecodeFault::UnexpectedEnd);
+    assert_eq!(fault(b"I\x05\0\0\0abcd"), DecodeFault::UnexpectedEnd);
     assert_eq!(
         fault(&[b'I', 0, 0, 0, 0x40]),
-        Fault::BodyTooLong { length: 0x4000_0000 }
+        DecodeFault::BodyTooLong { length: 0x4000_0000 }
     );
-    assert_eq!(fault(b"I\x07\0\0\0\x01\0\0\0\0\0x"), Fault::LeftOver { count: 1 });
+    assert_eq!(
+        fault(b"I\x07\0\0\0\x01\0\0\0\0\0x"),
+        DecodeFault::LeftOver { count: 1 }
+    );
     assert_eq!(
         fault(b"I\x07\0\0\0\x01\0\0\0\x01\0\x05"),
-        Fault::UnknownCode {
+        DecodeFault::UnknownCode {
             field: "column state",
             found: 5
         }
     );
     assert_eq!(
         fault(b"D\x07\0\0\0\x01\0\0\0\0\0\0"),
-        Fault::UnknownCode {
+        DecodeFault::UnknownCode {
             field: "old row kind",
             found: 0
         }
     );
     assert_eq!(
         fault(b"O\x06\0\0\0\x01\0\0\0\0\x02"),
-        Fault::UnknownCode {
+        DecodeFault::UnknownCode {
             field: "old values flag",
             found: 2
         }
     );
-    assert_eq!(fault(b"T\x06\0\0\0\0\xFF\xFF\xFF\xFF\x0F"), Fault::UnexpectedEnd);
-    assert_eq!(fault(b"M\x0C\0\0\0\0\0\0\0\0\0\0\0\0\x01\xFF\0"), Fault::NotUtf8);
+    assert_eq!(
+        fault(b"T\x06\0\0\0\0\xFF\xFF\xFF\xFF\x0F"),
+        DecodeFault::UnexpectedEnd
+    );
+    assert_eq!(
+        fault(b"M\x0C\0\0\0\0\0\0\0\0\0\0\0\0\x01\xFF\0"),
+        DecodeFault::NotUtf8
+    );
     assert_eq!(
         fault(b"R\x05\0\0\0\0\0\0\0x"),
-        Fault::UnknownCode {
+        DecodeFault::UnknownCode {
             field: "replica identity",
             found: b'x'
         }

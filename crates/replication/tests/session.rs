@@ -265,7 +265,7 @@ fn relations_are_described_before_their_rows() {
 }
 
 #[test]
-fn what_is_told_before_a_change_is_followed_by_it() {
+fn a_pre_image_is_followed_by_its_change() {
     run(&[hello, begin, relation, prior, update, prior, insert, commit]).unwrap();
     for (step, found) in [
         (delete as Step, "Delete"),

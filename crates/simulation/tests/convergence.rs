@@ -11,7 +11,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn all_nodes_end_alike() {
+fn all_nodes_converge() {
     let seeds = match number("PG_HA_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("PG_HA_HISTORIES").unwrap_or(2000),
@@ -23,9 +23,9 @@ fn all_nodes_end_alike() {
             Ok(summary) => {
                 total.transactions += summary.transactions;
                 total.conflicts += summary.conflicts;
-                total.refused += summary.refused;
-                total.asked += summary.asked;
-                total.waiting += summary.waiting;
+                total.quarantined += summary.quarantined;
+                total.fetched += summary.fetched;
+                total.parked += summary.parked;
                 for (total, found) in total.types.iter_mut().zip(summary.types) {
                     *total += found;
                 }
@@ -56,14 +56,14 @@ fn everything_happens() {
     let sum = |count: fn(&Summary) -> usize| found.iter().map(count).sum::<usize>();
     for (what, count) in [
         ("conflicts", sum(|summary| summary.conflicts)),
-        ("quarantined changes", sum(|summary| summary.refused)),
-        ("fetched rows", sum(|summary| summary.asked)),
-        ("parked rows", sum(|summary| summary.waiting)),
+        ("quarantined changes", sum(|summary| summary.quarantined)),
+        ("fetched rows", sum(|summary| summary.fetched)),
+        ("parked rows", sum(|summary| summary.parked)),
     ] {
         assert!(count > 0, "no {what}");
     }
-    for (place, kind) in ConflictType::ALL.into_iter().enumerate() {
-        let count: usize = found.iter().map(|summary| summary.types[place]).sum();
+    for (index, kind) in ConflictType::ALL.into_iter().enumerate() {
+        let count: usize = found.iter().map(|summary| summary.types[index]).sum();
         // Conflicts between rows of several keys are decided by `placement`, which reports nothing here.
         let never = kind == ConflictType::MultipleUniqueConflicts;
         assert_eq!(count == 0, never, "{} {count} times", kind.as_str());
@@ -76,8 +76,8 @@ fn broken_rules_are_found_out() {
     for broken in Breakage::ALL {
         // These need a rare interleaving of three nodes: use a known history instead of a long search.
         let seeds = match broken {
-            Breakage::ForgetsBeforeTelling => 1_010_342..1_010_343,
-            Breakage::AnswerNotTold => 128248..128249,
+            Breakage::PrunesBeforeAnnouncing => 1_010_342..1_010_343,
+            Breakage::FetchNotAnnounced => 128248..128249,
             _ => 0..5000,
         };
         let found = seeds

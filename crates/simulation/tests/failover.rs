@@ -97,17 +97,17 @@ fn everything_happens() {
     for (what, count) in [
         ("acknowledged commits", sum(|summary| summary.acknowledged)),
         ("changes of epoch", sum(|summary| summary.epochs)),
-        ("confirmed primaries", sum(|summary| summary.reigns)),
+        ("confirmed primaries", sum(|summary| summary.primaries)),
         ("planned changes that ended cleanly", sum(|summary| summary.clean)),
         ("crashes", sum(|summary| summary.crashes)),
         ("torn records", sum(|summary| summary.torn)),
         ("members without their records", sum(|summary| summary.lost)),
         ("foreign standbys", sum(|summary| summary.foreign_standbys)),
         ("edited settings", sum(|summary| summary.edited_settings)),
-        ("rejoined servers", sum(|summary| summary.mended)),
+        ("rejoined servers", sum(|summary| summary.rejoined)),
         (
             "commits stopped by the second fence check",
-            sum(|summary| summary.second_look),
+            sum(|summary| summary.second_check),
         ),
     ] {
         assert!(count > 0, "no {what}");

@@ -23,7 +23,7 @@ pub fn run(command: &mut Command) -> Result<String> {
 }
 
 /// The same without the final line feeds.
-pub fn answer(command: &mut Command) -> Result<String> {
+pub fn trimmed_output(command: &mut Command) -> Result<String> {
     Ok(run(command)?.trim_end_matches('\n').to_owned())
 }
 

@@ -62,12 +62,12 @@ pub(crate) fn cargo(server: &Server, words: &[&str]) -> Command {
 pub(crate) fn plain_cargo(words: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(words).current_dir(layout::repository());
-    without_our_own(&mut command);
+    remove_cargo_variables(&mut command);
     command
 }
 
 /// `cargo run` describes the package it runs in the environment; a nested cargo must not see that.
-fn without_our_own(command: &mut Command) {
+fn remove_cargo_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name
             .to_str()
@@ -172,7 +172,7 @@ fn required_settings(postgres: &Path) -> Result<Vec<&'static str>> {
         "track_commit_timestamp = on",
     ];
     // Recent minor releases load only the listed output plugins; older ones do not start with this setting.
-    let known = process::answer(Command::new(postgres).arg("--describe-config"))?;
+    let known = process::trimmed_output(Command::new(postgres).arg("--describe-config"))?;
     if known
         .lines()
         .any(|line| line.starts_with("output_plugin_libraries\t"))
@@ -184,7 +184,7 @@ fn required_settings(postgres: &Path) -> Result<Vec<&'static str>> {
 
 /// Each file is written under a temporary name and renamed, so that a running server keeps the old one.
 fn install(pg_config: &Path, library: &Path) -> Result<()> {
-    let ask = |option: &str| process::answer(Command::new(pg_config).arg(option)).map(PathBuf::from);
+    let ask = |option: &str| process::trimmed_output(Command::new(pg_config).arg(option)).map(PathBuf::from);
     let libraries = ask("--pkglibdir")?;
     let scripts = ask("--sharedir")?.join("extension");
     let repository = layout::repository();
@@ -210,9 +210,9 @@ fn put(from: &Path, to: &Path) -> Result<()> {
         .context("a file needs a name")?
         .to_string_lossy()
         .into_owned();
-    let beside = to.with_file_name(format!(".{name}.new"));
-    let copied = fs::copy(from, &beside)
-        .and_then(|_| fs::set_permissions(&beside, fs::Permissions::from_mode(0o755)))
-        .and_then(|()| fs::rename(&beside, to));
+    let temporary = to.with_file_name(format!(".{name}.new"));
+    let copied = fs::copy(from, &temporary)
+        .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)))
+        .and_then(|()| fs::rename(&temporary, to));
     copied.with_context(|| format!("cannot install {} as {}", from.display(), to.display()))
 }

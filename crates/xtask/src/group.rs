@@ -14,7 +14,7 @@ use crate::writer;
 
 /// The location of a member: on loopback, or in its own network namespace.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct MemberLocation {
     pub(crate) user: ServerUser,
     pub(crate) address: Option<String>,
 }
@@ -29,21 +29,21 @@ impl Group {
     /// to `progress`.
     pub(crate) fn start(
         prefix: &Prefix,
-        places: &[Place],
+        locations: &[MemberLocation],
         directory: &Path,
         (name, database): (&str, &str),
         first_port: u16,
         progress: &mut dyn FnMut(&str),
     ) -> Result<Self> {
-        let own = |number: usize, place: &Place| {
-            let network = if place.address.is_some() {
+        let own = |number: usize, location: &MemberLocation| {
+            let network = if location.address.is_some() {
                 "listen_addresses = '*'\n"
             } else {
                 ""
             };
             format!("{network}ha.node_name = '{name}{number}'\n")
         };
-        let (home, others) = places.split_first().context("a group has members")?;
+        let (home, others) = locations.split_first().context("a group has members")?;
         progress(&format!("{name}1"));
         let settings = format!(
             "shared_preload_libraries = 'pg_ha'\n{}{}",
@@ -63,15 +63,15 @@ impl Group {
             &format!("SELECT ha.node_create('{name}1', '{}')", first.dsn(database)),
         )?;
         let mut members = vec![first];
-        for (number, place) in (2..).zip(others) {
+        for (number, location) in (2..).zip(others) {
             progress(&format!("{name}{number}"));
             let first = members.first().context("there is a first member")?;
             let name = format!("{name}{number}");
-            let address = place.address.clone().unwrap_or_else(|| first.address.clone());
+            let address = location.address.clone().unwrap_or_else(|| first.address.clone());
             let port = free_port(members.last().map_or(first_port, |member| member.port + 1))?;
             let dsn = format!("host={address} port={port} dbname={database} user=postgres");
             first.register_standby(database, &name, &dsn)?;
-            let mut member = first.copy(&place.user, &name, &own(number, place))?;
+            let mut member = first.copy(&location.user, &name, &own(number, location))?;
             member.address = address;
             member.start(port)?;
             members.push(member);
@@ -81,7 +81,7 @@ impl Group {
             database: database.to_owned(),
         };
         progress("waiting until all stream");
-        group.wait_until_whole(Duration::from_secs(90))?;
+        group.wait_until_complete(Duration::from_secs(90))?;
         Ok(group)
     }
 
@@ -97,15 +97,15 @@ impl Group {
     }
 
     /// Whether one member accepts writes and all others are its synchronous standbys.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.primary()
             .and_then(|primary| self.members.get(primary))
             .is_some_and(|member| self.status(member).is_ok_and(|status| status.complete))
     }
 
-    pub(crate) fn wait_until_whole(&self, timeout: Duration) -> Result<()> {
+    pub(crate) fn wait_until_complete(&self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;
-        while !self.is_whole() {
+        while !self.is_complete() {
             if Instant::now() > deadline {
                 let describe = |member| match self.status(member) {
                     Ok(status) => format!("{} sees:\n{}", member.name, status.text),

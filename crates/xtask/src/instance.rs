@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use testkit::account::ServerUser;
-use testkit::command::{answer, succeeds};
+use testkit::command::{succeeds, trimmed_output};
 use testkit::group::Member;
 use testkit::server::{self, NODE_SETTINGS, OPTIONAL_NODE_SETTINGS, Paths, Server, config_lines};
 
@@ -54,7 +54,7 @@ impl Instance {
         server::initdb(user, &prefix.bin, &instance.paths.data)?;
         let optional = OPTIONAL_NODE_SETTINGS
             .into_iter()
-            .filter(|(name, _)| instance.knows(name));
+            .filter(|(name, _)| instance.has_setting(name));
         let mut lines = config_lines(NODE_SETTINGS.into_iter().chain(optional));
         lines += &config_lines([("unix_socket_directories", &*directory.to_string_lossy())]);
         instance.configure(&format!("{lines}{SETTINGS}{settings}"))?;
@@ -80,7 +80,7 @@ impl Instance {
     }
 
     /// Whether this server has a setting of that name.
-    pub(crate) fn knows(&self, setting: &str) -> bool {
+    pub(crate) fn has_setting(&self, setting: &str) -> bool {
         let mut postgres = self.user.command(self.paths.bin.join("postgres"));
         succeeds(postgres.args(["-C", setting, "-D"]).arg(&self.paths.data))
     }
@@ -157,7 +157,7 @@ impl Instance {
             "-c",
             sql,
         ];
-        answer(self.client("psql").args(options)).with_context(|| format!("on {}", self.name))
+        trimmed_output(self.client("psql").args(options)).with_context(|| format!("on {}", self.name))
     }
 
     /// Polls until `query` returns true.

@@ -62,7 +62,8 @@ pub(crate) fn ensure_for_scenarios() -> Result<()> {
 
 /// Whether the host's own package archive has this version of the server.
 pub(crate) fn offered_by_host(major: Major) -> bool {
-    let policy = process::answer(Command::new("apt-cache").args(["policy", &format!("postgresql-{major}")]));
+    let policy =
+        process::trimmed_output(Command::new("apt-cache").args(["policy", &format!("postgresql-{major}")]));
     policy.is_ok_and(|text| {
         text.lines().any(|line| {
             line.trim_start()
@@ -139,6 +140,6 @@ pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
 }
 
 fn installed(package: &str) -> bool {
-    process::answer(Command::new("dpkg-query").args(["-W", "-f", "${db:Status-Status}", package]))
+    process::trimmed_output(Command::new("dpkg-query").args(["-W", "-f", "${db:Status-Status}", package]))
         .is_ok_and(|status| status.starts_with("installed"))
 }

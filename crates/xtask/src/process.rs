@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 pub(crate) use testkit::account::ServerUser;
 use testkit::cleanup::{self, Resource};
 use testkit::command::describe;
-pub(crate) use testkit::command::{answer, succeeds, tail};
+pub(crate) use testkit::command::{succeeds, tail, trimmed_output};
 
 /// Runs to the end with both outputs in `log`, each line also shown to `on_line`. The program gets a process
 /// group of its own, which is ended if we are interrupted or `limit` passes. True if it succeeded.

@@ -21,14 +21,14 @@ use testkit::process;
 /// Between two rows.
 const PAUSE: Duration = Duration::from_millis(5);
 /// A connection that has not answered for so long is given up.
-const PATIENCE: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Between two attempts to connect, when the last one has ended, and when it hangs.
 const RETRY: Duration = Duration::from_millis(30);
-const RETRY_BESIDE: Duration = Duration::from_millis(200);
-const MOST_ATTEMPTS: usize = 16;
+const PARALLEL_RETRY: Duration = Duration::from_millis(200);
+const MAX_ATTEMPTS: usize = 16;
 
 #[derive(Debug, Default)]
-struct Seen {
+struct WriteLog {
     acknowledged: Vec<i64>,
     last: Option<Instant>,
     longest_gap: Duration,
@@ -42,7 +42,7 @@ struct Shared {
     active: AtomicUsize,
     /// Connections that are being made.
     attempts: AtomicUsize,
-    seen: Mutex<Seen>,
+    seen: Mutex<WriteLog>,
     /// The clients that run.
     clients: Mutex<BTreeSet<u32>>,
 }
@@ -166,11 +166,12 @@ fn keep_connected(shared: &Arc<Shared>, psql: &dyn Fn() -> Command, conninfo: &s
     while !shared.stop.load(Ordering::SeqCst) {
         sleep(Duration::from_millis(2));
         let silent = locked(&shared.seen).last.map(|last| last.elapsed());
-        let writes = shared.active.load(Ordering::SeqCst) != 0 && silent.is_some_and(|time| time < PATIENCE);
+        let writes =
+            shared.active.load(Ordering::SeqCst) != 0 && silent.is_some_and(|time| time < RESPONSE_TIMEOUT);
         let attempts = shared.attempts.load(Ordering::SeqCst);
-        let least = if attempts == 0 { RETRY } else { RETRY_BESIDE };
+        let least = if attempts == 0 { RETRY } else { PARALLEL_RETRY };
         let pause = pause_after(silent.unwrap_or_default(), least);
-        if writes || attempts >= MOST_ATTEMPTS || last_attempt.is_some_and(|at| at.elapsed() < pause) {
+        if writes || attempts >= MAX_ATTEMPTS || last_attempt.is_some_and(|at| at.elapsed() < pause) {
             continue;
         }
         last_attempt = Some(Instant::now());
@@ -224,7 +225,7 @@ fn write_rows(shared: &Shared, child: &mut Child, number: usize, connecting: &mu
     shared.attempts.fetch_sub(1, Ordering::SeqCst);
     if locked(&shared.seen)
         .last
-        .is_some_and(|last| last.elapsed() < PATIENCE)
+        .is_some_and(|last| last.elapsed() < RESPONSE_TIMEOUT)
         && shared.active.load(Ordering::SeqCst) != 0
     {
         // Another attempt was faster.

@@ -12,7 +12,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, Session};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 use crate::workload::client::Writer;
 
@@ -20,10 +20,10 @@ use crate::workload::client::Writer;
 const LONGEST_GAP: Duration = Duration::from_secs(20);
 /// After several changes of primary in a few minutes the next one waits, longer each time.
 const LONGEST_DAMPED_GAP: Duration = Duration::from_secs(90);
-const CALM_CHANGES: u32 = 3;
+const UNDAMPED_CHANGES: u32 = 3;
 
 #[derive(Debug)]
-pub(crate) struct Trial<'a> {
+pub(crate) struct FaultRun<'a> {
     stage: &'a Stage,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) writer: Writer,
@@ -32,7 +32,7 @@ pub(crate) struct Trial<'a> {
     asynchronous: Cell<bool>,
 }
 
-impl<'a> Trial<'a> {
+impl<'a> FaultRun<'a> {
     pub(crate) fn start(stage: &'a Stage, plan: Plan) -> Result<Self> {
         let cluster = group::start(stage, plan)?;
         let writer = Writer::start(&cluster);
@@ -58,21 +58,21 @@ impl<'a> Trial<'a> {
     }
 
     /// Sets the sync policy to `async`.
-    pub(crate) fn wait_for_nobody(&self) -> Result<()> {
+    pub(crate) fn set_async_policy(&self) -> Result<()> {
         self.primary()?.exec(
             &self.cluster.database,
             "SELECT ha.config_set('sync_policy', 'async')",
         )?;
         self.asynchronous.set(true);
-        self.wait_whole()
+        self.wait_complete()
     }
 
     /// Waits until all members stream again, with the sync state that the policy requires.
-    pub(crate) fn wait_whole(&self) -> Result<()> {
+    pub(crate) fn wait_complete(&self) -> Result<()> {
         if self.asynchronous.get() {
             group::wait_streaming(&self.cluster, &["async"])
         } else {
-            group::wait_whole(&self.cluster)
+            group::wait_complete(&self.cluster)
         }
     }
 
@@ -81,20 +81,20 @@ impl<'a> Trial<'a> {
     pub(crate) fn takeover(
         &self,
         what: &str,
-        fell: impl FnOnce(&Node) -> Result<()>,
-        raise: impl FnOnce(&Node) -> Result<()>,
+        inject: impl FnOnce(&Node) -> Result<()>,
+        restore: impl FnOnce(&Node) -> Result<()>,
     ) -> Result<()> {
         self.writer.wait_for_more(50)?;
         let old = self.primary()?;
-        let before = self.reigns(old)?;
+        let before = self.epoch_count(old)?;
         self.writer.take_longest_gap();
-        fell(old)?;
+        inject(old)?;
         let new = group::other_primary(&self.cluster, old)?;
         self.writer.wait_for_more(50)?;
         self.outage(what)?;
-        raise(old)?;
-        self.wait_whole()?;
-        self.told(new, before + 1)
+        restore(old)?;
+        self.wait_complete()?;
+        self.check_history(new, before + 1)
     }
 
     /// Records the longest write gap since the last measurement, and checks it against the limit.
@@ -103,7 +103,7 @@ impl<'a> Trial<'a> {
         self.stage
             .measured(format!("write gap after {what}: {} ms", gap.as_millis()));
         self.changes.set(self.changes.get() + 1);
-        let limit = if self.changes.get() > CALM_CHANGES {
+        let limit = if self.changes.get() > UNDAMPED_CHANGES {
             LONGEST_DAMPED_GAP
         } else {
             LONGEST_GAP
@@ -117,26 +117,30 @@ impl<'a> Trial<'a> {
     }
 
     /// Injects a fault that must not cause a failover.
-    pub(crate) fn endures(&self, what: &str, fault: impl FnOnce(&Node) -> Result<()>) -> Result<()> {
+    pub(crate) fn expect_no_failover(
+        &self,
+        what: &str,
+        fault: impl FnOnce(&Node) -> Result<()>,
+    ) -> Result<()> {
         self.writer.wait_for_more(50)?;
         let primary = self.primary()?;
-        let before = self.reigns(primary)?;
+        let before = self.epoch_count(primary)?;
         self.writer.take_longest_gap();
         fault(primary)?;
         self.writer.wait_for_more(50)?;
         let gap = self.writer.take_longest_gap();
         self.stage
             .measured(format!("write gap during {what}: {} ms", gap.as_millis()));
-        self.wait_whole()?;
+        self.wait_complete()?;
         let history = sql::show(&primary.rows(
             &self.cluster.database,
             "SELECT epoch, node_name, reason FROM ha.history ORDER BY epoch",
         )?);
         ensure!(
-            self.reigns(primary)? == before,
+            self.epoch_count(primary)? == before,
             "{what} led to another primary:\n{history}"
         );
-        self.told(primary, before)
+        self.check_history(primary, before)
     }
 
     /// Clients can write for so long without a pause that they would call an outage.
@@ -150,14 +154,14 @@ impl<'a> Trial<'a> {
 
     /// Opens a reader on each standby that blocks the replay of a received change. Returns the sessions with their node
     /// numbers.
-    pub(crate) fn readers_in_the_way(&self, primary: &Node) -> Result<Vec<(usize, Session)>> {
+    pub(crate) fn block_replay_with_readers(&self, primary: &Node) -> Result<Vec<(usize, Session)>> {
         let database = self.cluster.database.as_str();
         primary.exec(database, "CREATE TABLE IF NOT EXISTS held (id int)")?;
         let position = primary.text(database, "SELECT pg_current_wal_insert_lsn()")?;
         let mut readers = Vec::new();
         for standby in self.others(primary) {
             let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
-            wait::until(&format!("{} has the table", standby.name), PATIENCE, || {
+            wait::until(&format!("{} has the table", standby.name), TIMEOUT, || {
                 let answer = standby.text(database, &replayed)?;
                 Ok(Probe::when(answer == "t", "it has not"))
             })?;
@@ -168,7 +172,7 @@ impl<'a> Trial<'a> {
         primary.exec(database, "TRUNCATE held")?;
         let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'";
         for standby in self.others(primary) {
-            wait::until(&format!("replay on {} waits", standby.name), PATIENCE, || {
+            wait::until(&format!("replay on {} waits", standby.name), TIMEOUT, || {
                 let count = standby.number(database, waits)?;
                 Ok(Probe::when(count > 0, "it does not"))
             })?;
@@ -177,18 +181,18 @@ impl<'a> Trial<'a> {
     }
 
     /// The number of epochs in `ha.history` on this member.
-    pub(crate) fn reigns(&self, node: &Node) -> Result<i64> {
+    pub(crate) fn epoch_count(&self, node: &Node) -> Result<i64> {
         node.number(&self.cluster.database, "SELECT count(*) FROM ha.history")
     }
 
     /// Checks that `ha.history` is the same on all members, ends with this primary's epoch, and has a different
     /// timeline for each epoch.
-    pub(crate) fn told(&self, primary: &Node, count: i64) -> Result<()> {
+    pub(crate) fn check_history(&self, primary: &Node, count: i64) -> Result<()> {
         let database = &self.cluster.database;
         let story = "SELECT string_agg(epoch || ' ' || node_name || ' ' || timeline, ', ' ORDER BY epoch) FROM ha.history";
         for node in &self.cluster.nodes {
-            wait::until(&format!("{} shows {count} epochs", node.name), PATIENCE, || {
-                let found = self.reigns(node)?;
+            wait::until(&format!("{} shows {count} epochs", node.name), TIMEOUT, || {
+                let found = self.epoch_count(node)?;
                 Ok(Probe::when(found == count, format!("{found} epochs")))
             })?;
             let last = node.text(
@@ -213,15 +217,15 @@ impl<'a> Trial<'a> {
 
     /// Checks the rows acknowledged to the client against the rows in the group.
     pub(crate) fn end(self) -> Result<()> {
-        self.end_but_for(0)
+        self.end_allowing_loss(0)
     }
 
     /// Like `end`, but each change of primary may lose the rows in the last `bytes` of WAL.
-    pub(crate) fn end_but_for(self, bytes: i64) -> Result<()> {
+    pub(crate) fn end_allowing_loss(self, bytes: i64) -> Result<()> {
         let rows = self.writer.check(&self.cluster, bytes)?;
         self.stage.measured(format!("{rows} rows acknowledged"));
         // Repetitions begin with a group of their own.
-        self.stage.dismiss(&self.cluster);
+        self.stage.release(&self.cluster);
         Ok(())
     }
 }

@@ -61,7 +61,7 @@ impl Drop for Proxy {
     }
 }
 
-const GLANCE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn accept_loop(
     listener: &TcpListener,
@@ -81,7 +81,7 @@ fn accept_loop(
                     }
                 }
             }
-            Err(_) => wait::pause(GLANCE),
+            Err(_) => wait::pause(POLL_INTERVAL),
         }
     }
 }

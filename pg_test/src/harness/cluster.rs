@@ -11,7 +11,7 @@ use crate::harness::install::Install;
 use crate::harness::node::{Node, NodeSpec};
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -242,7 +242,7 @@ impl Cluster {
             "SELECT subscription_name, status FROM ha.sub_show_status() WHERE status <> 'replicating'";
         wait::until(
             &format!("all subscriptions of {} replicate", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let rows = node.rows(&self.database, others)?;
                 Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
@@ -257,7 +257,7 @@ impl Cluster {
         let waiting = format!(
             "SELECT ha.wait_for_sync_event({}, '{lsn}', '{} s')",
             literal(&from.name),
-            PATIENCE.as_secs()
+            TIMEOUT.as_secs()
         );
         if to.text(&self.database, &waiting)? == "t" {
             return Ok(());
@@ -270,7 +270,7 @@ impl Cluster {
             "{} had not applied what {} sent before {lsn} within {} s; its subscription: {}",
             to.name,
             from.name,
-            PATIENCE.as_secs(),
+            TIMEOUT.as_secs(),
             sql::show(&to.rows(&self.database, &why)?)
         )
     }
@@ -297,7 +297,7 @@ impl Cluster {
             "SELECT status FROM ha.status_subscriptions WHERE subscription_name = {}",
             literal(subscription)
         );
-        wait::until(&what, PATIENCE, || {
+        wait::until(&what, TIMEOUT, || {
             let seen = sql::show(&node.rows(&self.database, &sql)?);
             Ok(Probe::when(seen == wanted, seen))
         })

@@ -12,7 +12,7 @@ use crate::harness::node::Node;
 use crate::harness::process;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 use crate::workload::client;
 
@@ -34,7 +34,7 @@ pub(crate) fn plan(count: usize) -> Plan {
 
 /// Starts the group: node 1 is created, the others are registered and are base backups of it.
 pub(crate) fn start(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
-    let cluster = found(stage, plan)?;
+    let cluster = bootstrap(stage, plan)?;
     let first = cluster.node(1)?;
     for node in cluster.nodes.iter().skip(1) {
         register(first, node, &cluster.database)?;
@@ -43,12 +43,12 @@ pub(crate) fn start(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
         1 => Ok(()),
         _ => node.copy_with(first, &[]).and_then(|()| node.start()),
     })?;
-    wait_whole(&cluster)?;
+    wait_complete(&cluster)?;
     Ok(cluster)
 }
 
 /// Node 1 alone, with the writer's table.
-pub(crate) fn found(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+pub(crate) fn bootstrap(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan)?;
     let first = cluster.node(1)?;
     template::use_ready_database(first, &cluster.database)?;
@@ -77,11 +77,11 @@ pub(crate) fn register(primary: &Node, standby: &Node, database: &str) -> Result
 
 /// Waits until one member is primary and accepts writes, all others stream from it, commits wait for at least one of them
 /// (where there are others), and none can be on the primary alone any more.
-pub(crate) fn wait_whole(cluster: &Cluster) -> Result<()> {
+pub(crate) fn wait_complete(cluster: &Cluster) -> Result<()> {
     wait_streaming(cluster, SYNCHRONOUS)?;
     let uncovered =
         "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%acknowledged commits may be%'";
-    wait::until("no commit can be on the primary alone", PATIENCE, || {
+    wait::until("no commit can be on the primary alone", TIMEOUT, || {
         for node in &cluster.nodes {
             if node.number(&cluster.database, uncovered)? > 0 {
                 return Ok(Probe::NotYet(format!("{} does not know that yet", node.name)));
@@ -93,27 +93,23 @@ pub(crate) fn wait_whole(cluster: &Cluster) -> Result<()> {
 
 /// The same where all standbys are in one of these states of `sync_state`.
 pub(crate) fn wait_streaming(cluster: &Cluster, sync_states: &[&str]) -> Result<()> {
-    wait::until(
-        "the group has a primary and all standbys stream",
-        PATIENCE,
-        || {
-            let mut seen = Vec::new();
-            let mut primaries = 0;
-            let mut whole = true;
-            for node in &cluster.nodes {
-                let status = node.status(&cluster.database, cluster.nodes.len(), sync_states)?;
-                seen.push(format!("{}:\n{}", node.name, status.text));
-                whole &= status.complete;
-                primaries += usize::from(node.accepts_writes(&cluster.database)?);
-            }
-            Ok(Probe::when(whole && primaries == 1, seen.join("\n")))
-        },
-    )
+    wait::until("the group has a primary and all standbys stream", TIMEOUT, || {
+        let mut seen = Vec::new();
+        let mut primaries = 0;
+        let mut whole = true;
+        for node in &cluster.nodes {
+            let status = node.status(&cluster.database, cluster.nodes.len(), sync_states)?;
+            seen.push(format!("{}:\n{}", node.name, status.text));
+            whole &= status.complete;
+            primaries += usize::from(node.accepts_writes(&cluster.database)?);
+        }
+        Ok(Probe::when(whole && primaries == 1, seen.join("\n")))
+    })
 }
 
 /// The member that accepts writes now; waits for it.
 pub(crate) fn primary(cluster: &Cluster) -> Result<&Node> {
-    wait::until("the group has a primary that accepts writes", PATIENCE, || {
+    wait::until("the group has a primary that accepts writes", TIMEOUT, || {
         let mut seen = Vec::new();
         for node in cluster
             .nodes
@@ -134,7 +130,10 @@ pub(crate) fn primary(cluster: &Cluster) -> Result<&Node> {
 pub(crate) fn switch_over(database: &str, old: &Node, target: &Node) -> Result<()> {
     let asking = format!("SELECT ha.switchover({})", literal(&target.name));
     match old.exec(database, &asking) {
-        Err(error) if sql::refusal(&error).is_none_or(|refusal| refusal.sqlstate.starts_with("57P")) => {
+        Err(error)
+            if sql::server_error(&error)
+                .is_none_or(|server_error| server_error.sqlstate.starts_with("57P")) =>
+        {
             Ok(())
         }
         answer => answer,
@@ -142,7 +141,7 @@ pub(crate) fn switch_over(database: &str, old: &Node, target: &Node) -> Result<(
 }
 
 /// Node 1, the primary, does something of which no standby gets the WAL, and is killed.
-pub(crate) fn die_alone(cluster: &Cluster, last: impl FnOnce() -> Result<()>) -> Result<()> {
+pub(crate) fn kill_with_unreplicated_wal(cluster: &Cluster, last: impl FnOnce() -> Result<()>) -> Result<()> {
     let primary = cluster.node(1)?;
     let senders = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE 'pg\\_ha\\_%'";
     for pid in primary
@@ -159,13 +158,13 @@ pub(crate) fn die_alone(cluster: &Cluster, last: impl FnOnce() -> Result<()>) ->
 }
 
 /// After several changes of primary in a few minutes the next one waits, for a minute at most.
-const PATIENCE_WITH_CALM: Duration = Duration::from_secs(100);
+const DAMPED_FAILOVER_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// The member that accepts writes now, other than `old`; waits for it.
 pub(crate) fn other_primary<'a>(cluster: &'a Cluster, old: &Node) -> Result<&'a Node> {
     wait::until(
         &format!("another node than {} is primary", old.name),
-        PATIENCE_WITH_CALM,
+        DAMPED_FAILOVER_TIMEOUT,
         || {
             let mut seen = Vec::new();
             let others = cluster

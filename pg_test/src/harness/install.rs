@@ -50,10 +50,10 @@ pub(crate) struct Install {
 /// Scenarios kill processes, never the machine: to most of them a disk adds nothing but a third more time.
 const MEMORY: &str = "/dev/shm";
 
-fn memory_has_room() -> bool {
-    const ROOM: u64 = 12 << 30;
+fn memory_has_space() -> bool {
+    const MIN_FREE_BYTES: u64 = 12 << 30;
     statvfs(MEMORY).is_ok_and(|found| {
-        found.blocks_available() * found.fragment_size() >= ROOM
+        found.blocks_available() * found.fragment_size() >= MIN_FREE_BYTES
             && !found.flags().intersects(FsFlags::ST_NOEXEC | FsFlags::ST_RDONLY)
     })
 }
@@ -91,7 +91,7 @@ impl Install {
         let name = format!("pgha-{}", std::process::id());
         let on_disk = base.map_or_else(|| temp.join(&name), Path::to_owned);
         let in_memory =
-            base.is_none() && chroot.is_none() && env::var_os("TMPDIR").is_none() && memory_has_room();
+            base.is_none() && chroot.is_none() && env::var_os("TMPDIR").is_none() && memory_has_space();
         let base = if in_memory {
             Path::new(MEMORY).join(&name)
         } else {
@@ -134,7 +134,7 @@ impl Install {
         Ok(install)
     }
 
-    pub(crate) fn knows(&self, setting: &str) -> bool {
+    pub(crate) fn has_setting(&self, setting: &str) -> bool {
         self.settings.contains(setting)
     }
 
@@ -174,7 +174,7 @@ impl Install {
     }
 
     /// Makes the servers' account the owner of a file or directory.
-    pub(crate) fn hand_over(&self, path: &Path) -> Result<()> {
+    pub(crate) fn chown_to_server(&self, path: &Path) -> Result<()> {
         self.user.chown(path)
     }
 
@@ -182,7 +182,7 @@ impl Install {
     pub(crate) fn private_directory(&self, path: &Path) -> Result<()> {
         fs::create_dir_all(path).with_context(|| format!("could not create {}", path.display()))?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
-        self.hand_over(path)
+        self.chown_to_server(path)
     }
 
     /// Mount options that make a file system's root directory the servers' own.
@@ -234,11 +234,13 @@ fn find_binaries(prefix: &Path, outside: &dyn Fn(&Path) -> PathBuf) -> Result<Pa
 
 /// pg_ha.so, wherever the layout of this installation puts loadable libraries.
 fn has_library(prefix: &Path) -> bool {
-    let mut places = vec![prefix.join("lib"), prefix.join("lib/postgresql")];
+    let mut library_dirs = vec![prefix.join("lib"), prefix.join("lib/postgresql")];
     if let Ok(listing) = fs::read_dir(prefix.join("lib/postgresql")) {
-        places.extend(listing.flatten().map(|entry| entry.path().join("lib")));
+        library_dirs.extend(listing.flatten().map(|entry| entry.path().join("lib")));
     }
-    places.iter().any(|place| place.join("pg_ha.so").exists())
+    library_dirs
+        .iter()
+        .any(|library_dir| library_dir.join("pg_ha.so").exists())
 }
 
 /// The installation's own pgbench, or the host's: it only speaks SQL, any version will do.

@@ -16,9 +16,9 @@ use crate::faults;
 use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::install::{Install, run};
 use crate::harness::process;
-use crate::harness::sql::{KeptSessions, Row, Session};
+use crate::harness::sql::{Row, Session, SessionCacheGuard};
 use crate::harness::template;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 
 /// The options that a scenario can set before a node is created.
 #[derive(Debug, Clone, Default)]
@@ -132,7 +132,7 @@ impl Node {
             node.mount_small_disk(&node.data(), megabytes)?;
         }
         template::copy_to(install, &node.data())?;
-        node.write_file("pg_hba.conf", spec.hba.as_deref().unwrap_or(TRUST_EVERYBODY))?;
+        node.write_file("pg_hba.conf", spec.hba.as_deref().unwrap_or(TRUST_ALL))?;
         for (name, text) in &spec.files {
             node.write_file(name, text)?;
         }
@@ -181,7 +181,7 @@ impl Node {
         ];
         let optional = OPTIONAL_NODE_SETTINGS
             .into_iter()
-            .filter(|(name, _)| self.install.knows(name));
+            .filter(|(name, _)| self.install.has_setting(name));
         settings.extend(
             NODE_SETTINGS
                 .into_iter()
@@ -263,7 +263,7 @@ impl Node {
     }
 
     pub(crate) fn wait_accepting(&self) -> Result<()> {
-        wait::until(&format!("{} accepts sessions", self.name), PATIENCE, || {
+        wait::until(&format!("{} accepts sessions", self.name), TIMEOUT, || {
             if let Some(status) = self.exit_status()? {
                 return Ok(Probe::Ready(Err(anyhow::anyhow!(
                     "{} ended while starting ({status}); its log:\n{}",
@@ -282,7 +282,7 @@ impl Node {
             Stop::Immediate => Signal::SIGQUIT,
         };
         process::signal(self.pid()?, signal);
-        wait::until(&format!("{} has stopped ({how:?})", self.name), PATIENCE, || {
+        wait::until(&format!("{} has stopped ({how:?})", self.name), TIMEOUT, || {
             Ok(Probe::when(
                 self.exit_status()?.is_some(),
                 "its postmaster still runs",
@@ -314,7 +314,7 @@ impl Node {
         let sql = format!("SELECT pid FROM pg_stat_activity WHERE backend_type = '{backend_type}' LIMIT 1");
         let pid = wait::until(
             &format!("{} has a process {backend_type:?}", self.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 Ok(
                     match self
@@ -352,36 +352,36 @@ impl Node {
     }
 
     /// Asks in a session of its own, or in one that is kept while something is waited for.
-    fn ask<T>(&self, database: &str, question: impl FnOnce(&mut Session) -> Result<T>) -> Result<T> {
+    fn with_session<T>(&self, database: &str, action: impl FnOnce(&mut Session) -> Result<T>) -> Result<T> {
         // An open session would wait for a frozen server without end.
-        let kept = KeptSessions::take(&self.directory, database).filter(|_| !self.is_frozen());
+        let kept = SessionCacheGuard::take(&self.directory, database).filter(|_| !self.is_frozen());
         let mut session = match kept {
             Some(session) => session,
             None => self.session(database)?,
         };
-        let answer = question(&mut session)?;
-        KeptSessions::put(&self.directory, database, session);
+        let answer = action(&mut session)?;
+        SessionCacheGuard::put(&self.directory, database, session);
         Ok(answer)
     }
 
     pub(crate) fn exec(&self, database: &str, sql: &str) -> Result<()> {
-        self.ask(database, |session| session.exec(sql))
+        self.with_session(database, |session| session.exec(sql))
     }
 
     pub(crate) fn rows(&self, database: &str, sql: &str) -> Result<Vec<Row>> {
-        self.ask(database, |session| session.rows(sql))
+        self.with_session(database, |session| session.rows(sql))
     }
 
     pub(crate) fn value(&self, database: &str, sql: &str) -> Result<Option<String>> {
-        self.ask(database, |session| session.value(sql))
+        self.with_session(database, |session| session.value(sql))
     }
 
     pub(crate) fn text(&self, database: &str, sql: &str) -> Result<String> {
-        self.ask(database, |session| session.text(sql))
+        self.with_session(database, |session| session.text(sql))
     }
 
     pub(crate) fn number(&self, database: &str, sql: &str) -> Result<i64> {
-        self.ask(database, |session| session.number(sql))
+        self.with_session(database, |session| session.number(sql))
     }
 }
 
@@ -395,7 +395,7 @@ impl Drop for Node {
     }
 }
 
-const TRUST_EVERYBODY: &str = "local all all trust\nhost all all 0.0.0.0/0 trust\n\
+const TRUST_ALL: &str = "local all all trust\nhost all all 0.0.0.0/0 trust\n\
     local replication all trust\nhost replication all 0.0.0.0/0 trust\n";
 
 /// A port below the range that outgoing connections use: a stopped server must find its port free again.

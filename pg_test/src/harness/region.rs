@@ -16,7 +16,7 @@ use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
 /// The clients' tables. `noted` has no key, so a row that was applied twice is there twice.
@@ -72,7 +72,7 @@ pub(crate) fn start_as(
         .map(|members| Region::of(&cluster, members))
         .collect();
     for region in &regions {
-        region.found()?;
+        region.bootstrap()?;
     }
     Ok(regions)
 }
@@ -98,13 +98,13 @@ impl Region {
     }
 
     /// The member that bootstrapped the group. Other regions know the group's changes by its name.
-    pub(crate) fn founder(&self) -> Result<&Node> {
+    pub(crate) fn first_member(&self) -> Result<&Node> {
         self.cluster
             .node(self.members.first().copied().unwrap_or_default())
     }
 
-    fn found(&self) -> Result<()> {
-        let (first, database) = (self.founder()?, self.database());
+    fn bootstrap(&self) -> Result<()> {
+        let (first, database) = (self.first_member()?, self.database());
         template::use_ready_database(first, database)?;
         self.cluster.create_node(first)?;
         first.exec(database, TABLES)?;
@@ -122,11 +122,11 @@ impl Region {
                 false => Ok(()),
             }
         })?;
-        self.wait_whole()
+        self.wait_complete()
     }
 
     /// Every standby streams, and commits wait for one where there is one.
-    pub(crate) fn wait_whole(&self) -> Result<()> {
+    pub(crate) fn wait_complete(&self) -> Result<()> {
         let standbys = self.members.len() - 1;
         let sql = "SELECT count(*) FILTER (WHERE role = 'standby' AND state = 'streaming' AND sync_state = 'quorum') \
                      FROM ha.status s WHERE s.group_name = (SELECT group_name FROM ha.status WHERE is_local)";
@@ -154,11 +154,11 @@ impl Region {
 
     /// The member that accepts writes now; waits for it.
     pub(crate) fn primary(&self) -> Result<&Node> {
-        self.primary_but(None)
+        self.primary_except(None)
     }
 
     /// The same, other than this one.
-    pub(crate) fn primary_but(&self, old: Option<&Node>) -> Result<&Node> {
+    pub(crate) fn primary_except(&self, old: Option<&Node>) -> Result<&Node> {
         wait::until("the region has a primary that accepts writes", CHANGE, || {
             let mut seen = Vec::new();
             for node in self.nodes()? {
@@ -178,7 +178,7 @@ impl Region {
     /// Subscribes to another region, through its current primary.
     pub(crate) fn subscribe(&self, to: &Region) -> Result<()> {
         let (from, here) = (to.primary()?, self.primary()?);
-        let name = format!("from_{}", to.founder()?.name);
+        let name = format!("from_{}", to.first_member()?.name);
         here.rows(
             self.database(),
             &format!(
@@ -195,15 +195,15 @@ impl Region {
         let lsn = from.primary()?.text(self.database(), "SELECT ha.sync_event()")?;
         let waiting = format!(
             "SELECT ha.wait_for_sync_event({}, '{lsn}', '{} s')",
-            literal(&from.founder()?.name),
-            PATIENCE.as_secs()
+            literal(&from.first_member()?.name),
+            TIMEOUT.as_secs()
         );
         let here = self.primary()?;
         ensure!(
             here.text(self.database(), &waiting)? == "t",
             "{} has not applied what {} sent before {lsn}: {}",
             here.name,
-            from.founder()?.name,
+            from.first_member()?.name,
             sql::show(&here.rows(
                 self.database(),
                 "SELECT subscription_name, status, provider_node, applied_lsn, last_error FROM ha.status_subscriptions"
@@ -222,7 +222,7 @@ impl Region {
             );
             wait::until(
                 &format!("{} has replayed up to {position}", node.name),
-                PATIENCE,
+                TIMEOUT,
                 || {
                     let answer = node.text(self.database(), &reached)?;
                     Ok(Probe::when(answer == "t", "behind"))

@@ -15,18 +15,18 @@ pub(crate) type Row = Vec<Option<String>>;
 /// One connection. Rows come as text, as psql would show them.
 pub(crate) struct Session {
     client: Client,
-    whom: String,
+    label: String,
 }
 
 impl std::fmt::Debug for Session {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Session({})", self.whom)
+        write!(f, "Session({})", self.label)
     }
 }
 
 impl Session {
-    pub(crate) fn connect(socket_directory: &Path, port: u16, database: &str, whom: &str) -> Result<Self> {
-        Self::connect_with(socket_directory, port, database, whom, "")
+    pub(crate) fn connect(socket_directory: &Path, port: u16, database: &str, label: &str) -> Result<Self> {
+        Self::connect_with(socket_directory, port, database, label, "")
     }
 
     /// The same with further startup options.
@@ -34,7 +34,7 @@ impl Session {
         socket_directory: &Path,
         port: u16,
         database: &str,
-        whom: &str,
+        label: &str,
         options: &str,
     ) -> Result<Self> {
         let client = Config::new()
@@ -49,10 +49,10 @@ impl Session {
                 "-c statement_timeout=120s -c client_min_messages=warning {options}"
             ))
             .connect(NoTls)
-            .with_context(|| format!("connecting to {whom}, database {database}"))?;
+            .with_context(|| format!("connecting to {label}, database {database}"))?;
         Ok(Self {
             client,
-            whom: format!("{whom}/{database}"),
+            label: format!("{label}/{database}"),
         })
     }
 
@@ -61,7 +61,7 @@ impl Session {
         let messages = self
             .client
             .simple_query(sql)
-            .with_context(|| format!("{}: {sql}", self.whom))?;
+            .with_context(|| format!("{}: {sql}", self.label))?;
         let mut rows = Vec::new();
         for message in messages {
             match message {
@@ -90,7 +90,7 @@ impl Session {
             [row] if row.len() == 1 => Ok(row[0].clone()),
             _ => bail!(
                 "{}: expected one row of one column, got {rows:?} from: {sql}",
-                self.whom
+                self.label
             ),
         }
     }
@@ -98,32 +98,32 @@ impl Session {
     /// The single value, which must be there.
     pub(crate) fn text(&mut self, sql: &str) -> Result<String> {
         self.value(sql)?
-            .ok_or_else(|| anyhow!("{}: NULL from: {sql}", self.whom))
+            .ok_or_else(|| anyhow!("{}: NULL from: {sql}", self.label))
     }
 
     pub(crate) fn number(&mut self, sql: &str) -> Result<i64> {
         let text = self.text(sql)?;
         text.parse()
-            .with_context(|| format!("{}: not a number: {text:?} from: {sql}", self.whom))
+            .with_context(|| format!("{}: not a number: {text:?} from: {sql}", self.label))
     }
 }
 
 thread_local! {
     /// None outside of all waiting.
-    static KEPT: RefCell<Option<BTreeMap<(PathBuf, String), Session>>> = const { RefCell::new(None) };
+    static SESSION_CACHE: RefCell<Option<BTreeMap<(PathBuf, String), Session>>> = const { RefCell::new(None) };
 }
 
 /// While this guard exists, queries on this thread reuse their sessions. A new session for every poll would cost a
 /// server more than the query.
 #[derive(Debug)]
-pub(crate) struct KeptSessions {
+pub(crate) struct SessionCacheGuard {
     /// Not within another one.
     outermost: bool,
 }
 
-impl KeptSessions {
+impl SessionCacheGuard {
     pub(crate) fn new() -> Self {
-        KEPT.with_borrow_mut(|kept| {
+        SESSION_CACHE.with_borrow_mut(|kept| {
             let outermost = kept.is_none();
             kept.get_or_insert_default();
             Self { outermost }
@@ -132,7 +132,7 @@ impl KeptSessions {
 
     /// One that is idle.
     pub(crate) fn take(directory: &Path, database: &str) -> Option<Session> {
-        KEPT.with_borrow_mut(|kept| {
+        SESSION_CACHE.with_borrow_mut(|kept| {
             kept.as_mut()?
                 .remove(&(directory.to_owned(), database.to_owned()))
         })
@@ -140,7 +140,7 @@ impl KeptSessions {
 
     /// Keeps one that has answered well.
     pub(crate) fn put(directory: &Path, database: &str, session: Session) {
-        KEPT.with_borrow_mut(|kept| {
+        SESSION_CACHE.with_borrow_mut(|kept| {
             if let Some(kept) = kept {
                 kept.insert((directory.to_owned(), database.to_owned()), session);
             }
@@ -148,24 +148,24 @@ impl KeptSessions {
     }
 }
 
-impl Drop for KeptSessions {
+impl Drop for SessionCacheGuard {
     fn drop(&mut self) {
         if self.outermost {
-            KEPT.take();
+            SESSION_CACHE.take();
         }
     }
 }
 
 /// The error that a server returned for a statement.
 #[derive(Debug, Clone)]
-pub(crate) struct Refusal {
+pub(crate) struct ServerError {
     pub(crate) sqlstate: String,
     pub(crate) message: String,
     pub(crate) detail: String,
     pub(crate) hint: String,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ServerError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -175,18 +175,18 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-impl Refusal {
-    pub(crate) fn everything(&self) -> String {
+impl ServerError {
+    pub(crate) fn full_text(&self) -> String {
         format!("{} {} {}", self.message, self.detail, self.hint)
     }
 }
 
 /// The server's error inside a chain of context, if it is one.
-pub(crate) fn refusal(error: &anyhow::Error) -> Option<Refusal> {
+pub(crate) fn server_error(error: &anyhow::Error) -> Option<ServerError> {
     let server: &DbError = error
         .chain()
         .find_map(|cause| cause.downcast_ref::<postgres::Error>()?.as_db_error())?;
-    Some(Refusal {
+    Some(ServerError {
         sqlstate: server.code().code().to_owned(),
         message: server.message().to_owned(),
         detail: server.detail().unwrap_or_default().to_owned(),

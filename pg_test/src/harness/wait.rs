@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use crate::harness::cleanup;
-use crate::harness::sql::{self, KeptSessions};
+use crate::harness::sql::{self, SessionCacheGuard};
 
 /// Long enough for a busy two-core machine; a test that waits this long has failed, it is not slow.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLLING_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval after a probe failed: each connection attempt costs a starting server a process.
-const KNOCKING_INTERVAL: Duration = Duration::from_millis(50);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) enum Probe<T> {
     Ready(T),
@@ -38,7 +38,11 @@ impl Probe<()> {
 const SHORT_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Like `until`, for a short-lived state.
-pub(crate) fn soon<T>(what: &str, limit: Duration, probe: impl FnMut() -> Result<Probe<T>>) -> Result<T> {
+pub(crate) fn until_fast<T>(
+    what: &str,
+    limit: Duration,
+    probe: impl FnMut() -> Result<Probe<T>>,
+) -> Result<T> {
     poll(what, limit, SHORT_INTERVAL, probe)
 }
 
@@ -55,17 +59,17 @@ fn poll<T>(
     mut probe: impl FnMut() -> Result<Probe<T>>,
 ) -> Result<T> {
     let started = Instant::now();
-    let _for_all_looks = KeptSessions::new();
+    let _session_cache = SessionCacheGuard::new();
     loop {
         let mut pausing = interval;
         let seen = match probe() {
             Ok(Probe::Ready(value)) => return Ok(value),
             Ok(Probe::NotYet(seen)) => seen,
-            Err(error) if is_hopeless(&error) => {
+            Err(error) if is_permanent(&error) => {
                 return Err(error.context(format!("while waiting until {what}")));
             }
             Err(error) => {
-                pausing = interval.max(KNOCKING_INTERVAL.min(interval * 10));
+                pausing = interval.max(RECONNECT_INTERVAL.min(interval * 10));
                 format!("an error: {error:#}")
             }
         };
@@ -83,14 +87,14 @@ fn poll<T>(
 }
 
 /// A statement that is wrong in itself, or names what does not exist (class 42), will not come right by waiting.
-fn is_hopeless(error: &anyhow::Error) -> bool {
-    sql::refusal(error).is_some_and(|refusal| refusal.sqlstate.starts_with("42"))
+fn is_permanent(error: &anyhow::Error) -> bool {
+    sql::server_error(error).is_some_and(|server_error| server_error.sqlstate.starts_with("42"))
 }
 
 /// Something must stay true for a while: the opposite of `until`, for "this must not happen".
 pub(crate) fn holds(what: &str, time: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
     let end = Instant::now() + time;
-    let _for_all_looks = KeptSessions::new();
+    let _session_cache = SessionCacheGuard::new();
     loop {
         if let Err(error) = check() {
             bail!(

@@ -83,7 +83,7 @@ pub(crate) fn run(install: &Arc<Install>, mut scenarios: Vec<Scenario>, options:
 fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
     while let Some((scenario, weight)) = next(shared, options.jobs) {
         let started = Instant::now();
-        let outcome = play(&scenario, install, options);
+        let outcome = run_scenario(&scenario, install, options);
         let mut queue = shared.queue();
         match &outcome {
             Outcome::Passed(_) => queue.totals.passed += 1,
@@ -94,7 +94,7 @@ fn work(shared: &Shared, install: &Arc<Install>, options: Options) {
         queue.free_jobs += weight;
         queue.running.retain(|(name, _)| *name != scenario.name);
         // Still holding the lock: lines of different scenarios never mix.
-        tell(&scenario, &outcome, started.elapsed(), options);
+        print_outcome(&scenario, &outcome, started.elapsed(), options);
         drop(queue);
         shared.changed.notify_all();
     }
@@ -143,7 +143,7 @@ fn watch(shared: &Shared, limit: Duration) {
     }
 }
 
-fn play(scenario: &Scenario, install: &Arc<Install>, options: Options) -> Outcome {
+fn run_scenario(scenario: &Scenario, install: &Arc<Install>, options: Options) -> Outcome {
     if let Some(reason) = scenario.needs.iter().find_map(|need| need.missing(install)) {
         return Outcome::Skipped(reason);
     }
@@ -163,7 +163,7 @@ fn play(scenario: &Scenario, install: &Arc<Install>, options: Options) -> Outcom
 }
 
 #[expect(clippy::print_stdout, reason = "the run's report is this program's output")]
-fn tell(scenario: &Scenario, outcome: &Outcome, time: Duration, options: Options) {
+fn print_outcome(scenario: &Scenario, outcome: &Outcome, time: Duration, options: Options) {
     let (name, seconds) = (scenario.name, time.as_secs_f64());
     match outcome {
         Outcome::Passed(measured) => {

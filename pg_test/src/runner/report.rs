@@ -26,8 +26,8 @@ pub(crate) fn describe(cluster: &Cluster) -> String {
             text.push_str("  not running\n");
         } else {
             for view in VIEWS {
-                let (answered, told) = status(node, &cluster.database, view);
-                text.push_str(&indent(&told));
+                let (answered, view_text) = status(node, &cluster.database, view);
+                text.push_str(&indent(&view_text));
                 if !answered {
                     break;
                 }
@@ -64,7 +64,7 @@ fn status(node: &Node, database: &str, view: &str) -> (bool, String) {
     thread::spawn(move || {
         let answer = crate::harness::sql::Session::connect(&directory, port, &database, &name)
             .and_then(|mut session| session.rows(&sql));
-        let _nobody_waits_any_more = sender.send(answer);
+        let _receiver_may_be_gone = sender.send(answer);
     });
     match receiver.recv_timeout(Duration::from_secs(5)) {
         Ok(Ok(rows)) => {
@@ -79,7 +79,7 @@ fn status(node: &Node, database: &str, view: &str) -> (bool, String) {
             )
         }
         Ok(Err(error)) => (
-            crate::harness::sql::refusal(&error).is_none_or(|r| r.sqlstate != "3D000"),
+            crate::harness::sql::server_error(&error).is_none_or(|r| r.sqlstate != "3D000"),
             format!("{view}: {error:#}"),
         ),
         Err(_) => (false, format!("{view}: no answer within 5 s")),

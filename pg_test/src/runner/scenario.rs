@@ -187,7 +187,7 @@ impl Stage {
     }
 
     /// Releases a cluster. Its servers stop when the last reference is dropped.
-    pub(crate) fn dismiss(&self, cluster: &Arc<Cluster>) {
+    pub(crate) fn release(&self, cluster: &Arc<Cluster>) {
         self.clusters
             .borrow_mut()
             .retain(|known| !Arc::ptr_eq(known, cluster));

@@ -7,8 +7,8 @@ use anyhow::{Result, anyhow, bail, ensure};
 use crate::harness::cluster::Cluster;
 use crate::harness::compare;
 use crate::harness::node::Node;
-use crate::harness::sql::{self, Refusal, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::sql::{self, ServerError, literal};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 
 /// A password that a scenario uses in connection strings: it must never come back, not in an answer, not in a
 /// view, not in the server's log.
@@ -31,7 +31,7 @@ pub(crate) fn wait_no_lag(cluster: &Cluster) -> Result<()> {
     for node in &cluster.nodes {
         wait::until(
             &format!("ha.status_subscriptions of {} shows no lag", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let rows = node.rows(&cluster.database, lagging)?;
                 Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
@@ -56,9 +56,9 @@ pub(crate) fn add_everywhere(cluster: &Cluster, set: &str, tables: &[&str]) -> R
 /// Waits until the tables and their parked rows are identical on all nodes, and nothing is in quarantine. (Rows are
 /// unparked a moment after their values are free. A row that is parked a second time may have lost its version in
 /// between.)
-pub(crate) fn alike_in_the_end(cluster: &Cluster, tables: &[&str]) -> Result<()> {
+pub(crate) fn wait_converged(cluster: &Cluster, tables: &[&str]) -> Result<()> {
     const WAITING: &str = "SELECT relation, \"row\" FROM ha.waiting_rows ORDER BY 1, 2";
-    wait::until("all nodes have the same rows", PATIENCE, || {
+    wait::until("all nodes have the same rows", TIMEOUT, || {
         compare::identical(cluster, tables)?;
         let mut waiting = Vec::new();
         for node in &cluster.nodes {
@@ -92,7 +92,7 @@ pub(crate) fn disable(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
     );
     wait::until(
         &format!("the disabled {name} has let go of its slot on {}", from.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let rows = from.rows(&cluster.database, &active)?;
             Ok(Probe::when(
@@ -127,7 +127,7 @@ pub(crate) fn refused(
     statement: &str,
     states: &[&str],
     words: &[&str],
-) -> Result<Refusal> {
+) -> Result<ServerError> {
     let error = match node.rows(database, statement) {
         Ok(rows) => bail!(
             "{} accepted what it must refuse: {statement}\nand answered: {}",
@@ -136,30 +136,30 @@ pub(crate) fn refused(
         ),
         Err(error) => error,
     };
-    let Some(refusal) = sql::refusal(&error) else {
+    let Some(server_error) = sql::server_error(&error) else {
         bail!("{}: not an answer of the server: {error:#}", node.name);
     };
-    let complaint = if !states.contains(&refusal.sqlstate.as_str()) {
+    let complaint = if !states.contains(&server_error.sqlstate.as_str()) {
         Some(format!("the SQLSTATE should be one of {states:?}"))
-    } else if refusal.detail.trim().is_empty() {
+    } else if server_error.detail.trim().is_empty() {
         Some("the DETAIL (what was found) is empty".to_owned())
-    } else if refusal.hint.trim().is_empty() {
+    } else if server_error.hint.trim().is_empty() {
         Some("the HINT (what to do) is empty".to_owned())
-    } else if refusal.everything().contains(SECRET) {
+    } else if server_error.full_text().contains(SECRET) {
         Some("the answer contains the password".to_owned())
     } else {
-        let told = refusal.everything().to_lowercase();
+        let error_text = server_error.full_text().to_lowercase();
         words
             .iter()
-            .find(|word| !told.contains(&word.to_lowercase()))
+            .find(|word| !error_text.contains(&word.to_lowercase()))
             .map(|word| format!("the answer does not mention {word:?}"))
     };
     match complaint {
         Some(complaint) => bail!(
-            "{complaint}; {} answered {refusal}\n      to: {statement}",
+            "{complaint}; {} answered {server_error}\n      to: {statement}",
             node.name
         ),
-        None => Ok(refusal),
+        None => Ok(server_error),
     }
 }
 
@@ -202,7 +202,7 @@ pub(crate) fn change(cluster: &Cluster, node: &Node, subscription: &str, call: &
     );
     let before = sql::show(&node.rows(&cluster.database, &receiver)?);
     node.rows(&cluster.database, call)?;
-    wait::until("the stream starts over", PATIENCE, || {
+    wait::until("the stream starts over", TIMEOUT, || {
         let now = sql::show(&node.rows(&cluster.database, &receiver)?);
         Ok(Probe::when(now != before && now != "NULL", now))
     })?;

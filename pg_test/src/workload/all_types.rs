@@ -529,8 +529,8 @@ impl Sample {
         kinds.iter().map(|kind| format!("every.{kind}_{}", self.name))
     }
 
-    fn value(&self, place: usize) -> String {
-        format!("E'{}'::{}", self.values[place].replace('\'', "''"), self.sql_type)
+    fn value(&self, index: usize) -> String {
+        format!("E'{}'::{}", self.values[index].replace('\'', "''"), self.sql_type)
     }
 }
 
@@ -578,8 +578,8 @@ pub(crate) fn fill_tables(node: &Node, database: &str, first: usize, tables: &[S
     session.exec(USUAL)?;
     for sample in SAMPLES {
         let mut script = String::new();
-        for place in 0..sample.values.len() {
-            let (value, number) = (sample.value(place), first + place);
+        for index in 0..sample.values.len() {
+            let (value, number) = (sample.value(index), first + index);
             for table in sample.tables().filter(|table| tables.contains(table)) {
                 let _ = if table.starts_with(BY_NUMBER) {
                     write!(

@@ -20,7 +20,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 
 /// With each row the server returns its name, its epoch and its WAL position.
 const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
@@ -29,12 +29,12 @@ const INSERT: &str = "INSERT INTO acknowledged (id) VALUES ($1) RETURNING
     (pg_current_wal_insert_lsn() - '0/0')::bigint";
 
 /// How long a member may take to accept a connection, or a row.
-const PATIENCE_OF_CLIENT: Duration = Duration::from_millis(700);
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(700);
 const PAUSE: Duration = Duration::from_millis(5);
 /// The pause before reconnecting after no member accepted writes.
-const PAUSE_OF_REFUSED: Duration = Duration::from_millis(25);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(25);
 /// The pause of a single-host client, whose member usually rejects writes.
-const PAUSE_OF_ONE: Duration = Duration::from_millis(50);
+const SINGLE_HOST_PAUSE: Duration = Duration::from_millis(50);
 
 /// A row that a server said was committed.
 #[derive(Debug, Clone)]
@@ -50,7 +50,7 @@ struct Acknowledgement {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct WriteLog {
     acknowledged: Vec<Acknowledgement>,
     /// How many of them belong to the multi-host client.
     count: usize,
@@ -63,7 +63,7 @@ struct Seen {
 struct Shared {
     stop: AtomicBool,
     next: AtomicU64,
-    seen: Mutex<Seen>,
+    seen: Mutex<WriteLog>,
 }
 
 /// The clients. A server that does not respond in time is abandoned, but its late acknowledgements are recorded too.
@@ -88,7 +88,7 @@ impl Writer {
         let of_one = cluster.nodes.iter().map(|node| Client {
             connection_strings: vec![one_member(cluster, node)],
             knows_all: false,
-            pause: PAUSE_OF_ONE,
+            pause: SINGLE_HOST_PAUSE,
         });
         let threads = std::iter::once(all).chain(of_one).map(|client| {
             let shared = Arc::clone(&shared);
@@ -100,8 +100,8 @@ impl Writer {
         }
     }
 
-    fn with<R>(&self, look: impl FnOnce(&mut Seen) -> R) -> R {
-        look(&mut self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<R>(&self, inspect: impl FnOnce(&mut WriteLog) -> R) -> R {
+        inspect(&mut self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The number of rows acknowledged to the multi-host client.
@@ -112,7 +112,7 @@ impl Writer {
     /// Waits until `count` more rows were acknowledged.
     pub(crate) fn wait_for_more(&self, count: usize) -> Result<()> {
         let before = self.acknowledged();
-        wait::until(&format!("{count} more rows are acknowledged"), PATIENCE, || {
+        wait::until(&format!("{count} more rows are acknowledged"), TIMEOUT, || {
             let now = self.acknowledged();
             Ok(Probe::when(
                 now >= before + count,
@@ -141,7 +141,7 @@ impl Writer {
             !acknowledged.is_empty(),
             "the writer was never acknowledged anything"
         );
-        one_after_the_other(&acknowledged)?;
+        check_epoch_order(&acknowledged)?;
         let primary = group::primary(cluster)?;
         let position = primary.text(&cluster.database, "SELECT pg_current_wal_flush_lsn()")?;
         for node in &cluster.nodes {
@@ -149,7 +149,7 @@ impl Writer {
                 let reached = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{position}', false)");
                 wait::until(
                     &format!("{} has replayed up to {position}", node.name),
-                    PATIENCE,
+                    TIMEOUT,
                     || {
                         let answer = node.text(&cluster.database, &reached)?;
                         Ok(Probe::when(answer == "t", "behind"))
@@ -176,7 +176,7 @@ impl Drop for Writer {
 /// Checks that each epoch has one node, and that no row is acknowledged in an epoch if it was sent after an
 /// acknowledgement in a later epoch. (A row sent earlier may be acknowledged late, by a server that was frozen just
 /// before its reply.)
-fn one_after_the_other(acknowledged: &[Acknowledgement]) -> Result<()> {
+fn check_epoch_order(acknowledged: &[Acknowledgement]) -> Result<()> {
     let mut first: BTreeMap<i64, &Acknowledgement> = BTreeMap::new();
     for row in acknowledged {
         let earlier = first.entry(row.epoch).or_insert(row);
@@ -293,16 +293,16 @@ fn run(shared: &Arc<Shared>, client: &Client) {
             // The server rejected the write or is gone. The waiting thread sees the progress signals end.
             let _ended = write_through(&writer, &of, &connection_string, &alive);
         });
-        let connected = signs.recv_timeout(PATIENCE_OF_CLIENT).is_ok();
-        while connected && signs.recv_timeout(PATIENCE_OF_CLIENT).is_ok() {}
+        let connected = signs.recv_timeout(CLIENT_TIMEOUT).is_ok();
+        while connected && signs.recv_timeout(CLIENT_TIMEOUT).is_ok() {}
         wait::pause(if connected {
             last_session = Instant::now();
             client.pause
         } else if client.knows_all {
             // Each attempt costs every member a process. A member that accepts writes meanwhile has its own client.
-            PAUSE_OF_REFUSED.max(last_session.elapsed() / 10)
+            RECONNECT_PAUSE.max(last_session.elapsed() / 10)
         } else {
-            PAUSE_OF_ONE
+            SINGLE_HOST_PAUSE
         });
     }
 }
@@ -347,7 +347,7 @@ fn write_through(
 }
 
 fn is_read_only(error: &anyhow::Error) -> bool {
-    sql::refusal(error).is_some_and(|refusal| refusal.sqlstate == "25006")
+    sql::server_error(error).is_some_and(|server_error| server_error.sqlstate == "25006")
 }
 
 fn write(
@@ -385,15 +385,15 @@ mod tests {
     }
 
     #[test]
-    fn two_primaries_at_once_are_found_out() {
-        let check = |rows: &[Acknowledgement]| one_after_the_other(rows).is_ok();
+    fn two_primaries_at_once_are_detected() {
+        let check = |rows: &[Acknowledgement]| check_epoch_order(rows).is_ok();
         assert!(check(&[row(1, "a", 1), row(2, "b", 2), row(3, "a", 3)]));
         assert!(!check(&[row(1, "a", 1), row(2, "b", 2), row(3, "a", 1)]));
         assert!(!check(&[row(1, "a", 1), row(2, "b", 1)]));
     }
 
     #[test]
-    fn lost_rows_are_found_out_unless_they_are_few_and_allowed() {
+    fn lost_rows_are_detected_unless_few_and_allowed() {
         let rows = [row(1, "a", 1), row(2, "a", 1), row(3, "a", 1), row(4, "b", 2)];
         let check =
             |there: &[i64], bytes| nothing_missing(&rows, &there.iter().copied().collect(), bytes).is_ok();

@@ -297,10 +297,10 @@ impl Job {
                 Err(error) => {
                     account.unknown.push(number);
                     session = None;
-                    if let Some(refusal) = crate::harness::sql::refusal(&error)
-                        && !is_shutdown(&refusal.sqlstate)
+                    if let Some(server_error) = crate::harness::sql::server_error(&error)
+                        && !is_shutdown(&server_error.sqlstate)
                     {
-                        account.errors.push(refusal.to_string());
+                        account.errors.push(server_error.to_string());
                         if account.errors.len() >= 10 {
                             break;
                         }
@@ -369,10 +369,10 @@ pub(crate) fn audit(node: &Node, database: &str, label: &str, account: &Account)
     }
     let sent = |number: &u64| account.acknowledged.contains(number) || account.unknown.contains(number);
     if found.len() > account.acknowledged.len()
-        && let Some(stranger) = found.iter().find(|number| !sent(number))
+        && let Some(unexpected) = found.iter().find(|number| !sent(number))
     {
         bail!(
-            "{} has transaction {label}:{stranger}, which the writer never sent",
+            "{} has transaction {label}:{unexpected}, which the writer never sent",
             node.name
         );
     }

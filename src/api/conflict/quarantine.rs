@@ -7,36 +7,36 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use crate::api::arguments::required;
-use crate::api::{refuse_in_recovery, require_local_node};
+use crate::api::{reject_in_recovery, require_local_node};
 use crate::logical::apply::exec;
 use crate::logical::apply::quarantine::file as files;
 use crate::logical::catalog::exceptions as catalog;
 use crate::node::events::{self, Severity};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, latch, xact};
 use crate::shmem::subscription;
 
 /// How often the retry worker is polled. Its exit also wakes this backend.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of retrying one transaction.
-pub(crate) struct Retried {
+pub(crate) struct RetryResult {
     pub(crate) exception_id: i64,
     pub(crate) ok: bool,
     pub(crate) message: String,
 }
 
 /// Retries the transaction that an exception belongs to, or all pending transactions.
-pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>> {
-    refuse_in_recovery("retry exceptions")?;
+pub(crate) fn exception_retry(exception_id: Option<i64>) -> SqlResult<Vec<RetryResult>> {
+    reject_in_recovery("retry exceptions")?;
     require_local_node()?;
     let one = exception_id.map(transaction_of).transpose()?;
     let wanted = match one {
         Some(id) => vec![id],
         None => catalog::pending(None)?,
     };
-    let tried = |outcome: &catalog::Outcome, before: &[Option<i64>], place: usize| {
-        before.get(place).is_none_or(|before| *before != outcome.tried_at)
+    let tried = |outcome: &catalog::RetryOutcome, before: &[Option<i64>], index: usize| {
+        before.get(index).is_none_or(|before| *before != outcome.tried_at)
     };
     let mut before = Vec::with_capacity(wanted.len());
     for id in &wanted {
@@ -44,7 +44,7 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
     }
     let waits = one.is_none() || !catalog::pending(one)?.is_empty();
     if waits && !wanted.is_empty() {
-        let running = bgworker::start_retrier(one.unwrap_or(0)).ok_or_else(|| {
+        let running = bgworker::start_retry_worker(one.unwrap_or(0)).ok_or_else(|| {
             Report::new(
                 Code::ERRCODE_INSUFFICIENT_RESOURCES,
                 "could not start the quarantine retry worker",
@@ -53,16 +53,16 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
             .hint("Raise max_worker_processes, or try again when a worker has exited.")
         })?;
         while running.is_running() {
-            latch::pause(PAUSE);
+            latch::pause(POLL_INTERVAL);
         }
     }
-    let mut answers = Vec::with_capacity(wanted.len());
-    for (place, id) in wanted.into_iter().enumerate() {
+    let mut results = Vec::with_capacity(wanted.len());
+    for (index, id) in wanted.into_iter().enumerate() {
         // The worker's commits must be visible, whatever this transaction's snapshot is.
         let Some(outcome) = bgworker::with_latest_snapshot(|| catalog::outcome(id))? else {
             continue;
         };
-        let was_tried = tried(&outcome, &before, place);
+        let was_tried = tried(&outcome, &before, index);
         let (ok, message) = match (outcome.state.as_str(), outcome.message.filter(|_| was_tried)) {
             ("applied", _) if waits => (true, "applied".to_owned()),
             ("applied", _) => (true, "it was applied before".to_owned()),
@@ -70,19 +70,19 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> Answer<Vec<Retried>>
             (_, Some(message)) => (false, message),
             (_, None) => (false, "it was not retried; see the server log".to_owned()),
         };
-        answers.push(Retried {
+        results.push(RetryResult {
             exception_id: exception_id.unwrap_or(outcome.exception_id),
             ok,
             message,
         });
     }
-    Ok(answers)
+    Ok(results)
 }
 
 /// Discards the transaction that an exception belongs to.
-pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
+pub(crate) fn exception_discard(exception_id: Option<i64>) -> SqlResult<bool> {
     let exception_id = required("exception_id", exception_id)?;
-    refuse_in_recovery("discard exceptions")?;
+    reject_in_recovery("discard exceptions")?;
     let id = transaction_of(exception_id)?;
     if let Some(pending) = catalog::find(id)? {
         // Until this commits, the applier must not decide whether a later change is blocked by the quarantine.
@@ -92,12 +92,12 @@ pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
         return Ok(false);
     };
     xact::after_commit(move || {
-        if let Some(place) = subscription::find(subscription_id) {
-            place.exceptions_generation.fetch_add(1, AcqRel);
+        if let Some(entry) = subscription::find(subscription_id) {
+            entry.exceptions_generation.fetch_add(1, AcqRel);
         }
         if spooled {
             // If this fails, the applier removes the file at its next start.
-            let _ = files::forget(subscription_id, id);
+            let _ = files::remove_file(subscription_id, id);
         }
         events::record(
             "exception_discarded",
@@ -109,7 +109,7 @@ pub(crate) fn exception_discard(exception_id: Option<i64>) -> Answer<bool> {
     Ok(true)
 }
 
-fn transaction_of(exception_id: i64) -> Answer<i64> {
+fn transaction_of(exception_id: i64) -> SqlResult<i64> {
     catalog::transaction_of(exception_id)?.ok_or_else(|| {
         Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,

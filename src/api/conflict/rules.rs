@@ -8,11 +8,11 @@ use pgrx::pg_sys::{self, Oid};
 
 use crate::api::doctor::server::Check;
 use crate::api::repset::tables::{require_relation, unsuitable};
-use crate::api::{arguments, quoted_list, refuse_in_recovery};
+use crate::api::{arguments, quoted_list, reject_in_recovery};
 use crate::guc;
-use crate::logical::catalog::conflict_rules::{self as rules, Column, Described, Function};
+use crate::logical::catalog::conflict_rules::{self as rules, Column, Function, RuleSummary};
 use crate::node::peer::connection::Peer;
-use crate::pg::error::{Answer, Report, rephrasing};
+use crate::pg::error::{Report, SqlResult, replace_error};
 use crate::pg::relation::{self, Relation};
 use crate::pg::server;
 
@@ -21,7 +21,7 @@ pub(crate) fn column_set_merge(
     relation: Option<Oid>,
     column: Option<String>,
     rule: Option<String>,
-) -> Answer<()> {
+) -> SqlResult<()> {
     let relation = require_relation(relation)?;
     let column = arguments::required_name("column_name", column)?;
     let name = arguments::required("rule", rule)?;
@@ -41,7 +41,7 @@ pub(crate) fn column_set_merge(
 }
 
 /// Applies `ALTER TABLE … ALTER COLUMN … SET (LOG_OLD_VALUE = …)`, after the rest of the statement has run.
-pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> Answer<()> {
+pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> SqlResult<()> {
     let relation = require_relation(Some(relation))?;
     if !on {
         // The option controls only `delta`; a `max` or `min` rule stays.
@@ -61,12 +61,12 @@ pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> Answer<()
     set(&relation, column, rule)
 }
 
-fn set(relation: &Relation, column: &str, rule: MergeRule) -> Answer<()> {
-    refuse_in_recovery("change a merge rule")?;
-    if let Some(refusal) = unsuitable(relation) {
-        return Err(refusal);
+fn set(relation: &Relation, column: &str, rule: MergeRule) -> SqlResult<()> {
+    reject_in_recovery("change a merge rule")?;
+    if let Some(error) = unsuitable(relation) {
+        return Err(error);
     }
-    refuse_partition(relation, "Rules")?;
+    reject_partition(relation, "Rules")?;
     let table = relation.quoted();
     let found = require_column(relation, column)?;
     let known = rules::merge_rules(relation.oid)?;
@@ -89,7 +89,7 @@ fn set(relation: &Relation, column: &str, rule: MergeRule) -> Answer<()> {
             rules::set_trigger(&table, None)?;
         }
     } else if trigger != Some(true) || changes {
-        rules::set_trigger(&table, Some(&rules::counted(relation.oid)?))?;
+        rules::set_trigger(&table, Some(&rules::delta_columns(relation.oid)?))?;
     }
     if rule == MergeRule::Delta && matches!(found.type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID) {
         Report::new(
@@ -106,7 +106,7 @@ fn set(relation: &Relation, column: &str, rule: MergeRule) -> Answer<()> {
     Ok(())
 }
 
-fn refuse_partition(relation: &Relation, what: &str) -> Answer<()> {
+fn reject_partition(relation: &Relation, what: &str) -> SqlResult<()> {
     let Some(root) = relation.partition_root else {
         return Ok(());
     };
@@ -119,7 +119,7 @@ fn refuse_partition(relation: &Relation, what: &str) -> Answer<()> {
     .hint(format!("Set it on table {root}.")))
 }
 
-fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
+fn require_column(relation: &Relation, column: &str) -> SqlResult<Column> {
     rules::column(relation.oid, column)?
         .ok_or_else(|| {
             let table = relation.quoted();
@@ -148,7 +148,7 @@ fn require_column(relation: &Relation, column: &str) -> Answer<Column> {
 }
 
 /// Types that support the `delta` rule.
-const SUMMED: [Oid; 8] = [
+const DELTA_TYPES: [Oid; 8] = [
     pg_sys::INT2OID,
     pg_sys::INT4OID,
     pg_sys::INT8OID,
@@ -160,7 +160,7 @@ const SUMMED: [Oid; 8] = [
 ];
 
 /// Types with an order that is the same on every server, whatever its locale.
-const ORDERED: [Oid; 5] = [
+const ORDERED_TYPES: [Oid; 5] = [
     pg_sys::DATEOID,
     pg_sys::TIMEOID,
     pg_sys::TIMETZOID,
@@ -169,7 +169,7 @@ const ORDERED: [Oid; 5] = [
 ];
 
 /// Checks that a rule can be used on a column.
-fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> Answer<()> {
+fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> SqlResult<()> {
     let table = relation.quoted();
     if !rules::has_key_index(relation.oid)? {
         return Err(Report::new(
@@ -195,7 +195,7 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
         .detail("Each node computes it from the row's other columns.")
         .hint("Set the rule for the columns that it is computed from."));
     }
-    let sums = SUMMED.contains(&found.type_oid);
+    let sums = DELTA_TYPES.contains(&found.type_oid);
     let (fits, wanted) = match rule {
         MergeRule::Delta => (
             sums,
@@ -203,7 +203,7 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
              interval.",
         ),
         _ => (
-            sums || ORDERED.contains(&found.type_oid),
+            sums || ORDERED_TYPES.contains(&found.type_oid),
             "The max and min rules support numbers, money, intervals, dates and times, which sort the same on \
              every server.",
         ),
@@ -229,7 +229,7 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
 }
 
 /// Rejects a change of a table's definition that would invalidate one of its merge rules.
-pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
+pub(crate) fn check_merge_rules(relation: Option<Oid>) -> SqlResult<()> {
     let Some(oid) = relation else { return Ok(()) };
     // A dump turns this off. It restores keys after the rules, and with --clean drops them before the table.
     if server::setting("check_function_bodies").as_deref() == Some("off") {
@@ -242,13 +242,13 @@ pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
         let Some(found) = rules::column(oid, &column)? else {
             continue;
         };
-        let refusal = match unsuitable(&relation) {
-            Some(refusal) => refusal,
-            None => match refuse_partition(&relation, "Rules")
+        let error = match unsuitable(&relation) {
+            Some(error) => error,
+            None => match reject_partition(&relation, "Rules")
                 .and_then(|()| check(&relation, &column, &found, rule))
             {
                 Ok(()) => continue,
-                Err(refusal) => refusal,
+                Err(error) => error,
             },
         };
         return Err(Report::new(
@@ -261,8 +261,8 @@ pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
         )
         .detail(format!(
             "The rule would fail this check: {}. {}",
-            refusal.message(),
-            refusal.detail_text().unwrap_or_default()
+            error.message(),
+            error.detail_text().unwrap_or_default()
         ))
         .hint(format!(
             "Remove the rule first: SELECT ha.column_set_merge({}, {}, 'last_update')",
@@ -274,7 +274,7 @@ pub(crate) fn check_merge_rules(relation: Option<Oid>) -> Answer<()> {
 }
 
 /// The conflict types that can have a resolver: those between a change and a local row with the same key.
-const DECIDED: [ConflictType; 4] = [
+const RESOLVABLE: [ConflictType; 4] = [
     ConflictType::InsertExists,
     ConflictType::UpdateOriginDiffers,
     ConflictType::UpdateExists,
@@ -286,14 +286,14 @@ pub(crate) fn table_set_conflict(
     relation: Option<Oid>,
     conflict_type: Option<String>,
     resolver: Option<String>,
-) -> Answer<()> {
+) -> SqlResult<()> {
     let relation = require_relation(relation)?;
     let kind = conflict_type_named(&arguments::required("conflict_type", conflict_type)?)?;
-    refuse_in_recovery("change a resolver")?;
-    if let Some(refusal) = unsuitable(&relation) {
-        return Err(refusal);
+    reject_in_recovery("change a resolver")?;
+    if let Some(error) = unsuitable(&relation) {
+        return Err(error);
     }
-    refuse_partition(&relation, "Resolvers")?;
+    reject_partition(&relation, "Resolvers")?;
     let Some(name) = resolver else {
         return Ok(rules::set_resolver(relation.oid, kind.as_str(), None)?);
     };
@@ -303,12 +303,12 @@ pub(crate) fn table_set_conflict(
     };
     let oid = function.as_ref().map(|function| function.oid);
     rules::set_resolver(relation.oid, kind.as_str(), Some((resolver.as_str(), oid)))?;
-    name_divergence(&relation, kind, resolver, function.as_ref());
+    warn_of_divergence(&relation, kind, resolver, function.as_ref());
     Ok(())
 }
 
-fn conflict_type_named(name: &str) -> Answer<ConflictType> {
-    let known = quoted_list(DECIDED.iter().map(|kind| kind.as_str()));
+fn conflict_type_named(name: &str) -> SqlResult<ConflictType> {
+    let known = quoted_list(RESOLVABLE.iter().map(|kind| kind.as_str()));
     match ConflictType::ALL.into_iter().find(|kind| kind.as_str() == name) {
         None => Err(Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -316,7 +316,7 @@ fn conflict_type_named(name: &str) -> Answer<ConflictType> {
         )
         .detail("Conflict types have the same names as in PostgreSQL 18.")
         .hint(format!("Use one of {known}."))),
-        Some(kind) if !DECIDED.contains(&kind) => Err(Report::new(
+        Some(kind) if !RESOLVABLE.contains(&kind) => Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
             format!("cannot set a resolver for conflict type \"{name}\""),
         )
@@ -328,7 +328,7 @@ fn conflict_type_named(name: &str) -> Answer<ConflictType> {
     }
 }
 
-fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
+fn function_named(name: &str, relation: &Relation) -> SqlResult<Function> {
     let signature = format!("({}) RETURNS text", rules::RESOLVER_ARGUMENTS);
     let builtin = "last_update_wins, first_update_wins, apply_remote, keep_local, skip, error";
     let hint = format!(
@@ -343,7 +343,7 @@ fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
         .hint(hint.clone())
     };
     let malformed = unknown("It is not a name of the form schema.function.".to_owned());
-    let parts = rephrasing(Code::ERRCODE_INVALID_PARAMETER_VALUE, &malformed, || {
+    let parts = replace_error(Code::ERRCODE_INVALID_PARAMETER_VALUE, &malformed, || {
         rules::parse_name(name)
     })?;
     let [schema, function] = parts.as_slice() else {
@@ -387,10 +387,15 @@ fn function_named(name: &str, relation: &Relation) -> Answer<Function> {
 }
 
 /// Warns if the resolver does not guarantee that all nodes converge.
-fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, function: Option<&Function>) {
+fn warn_of_divergence(
+    relation: &Relation,
+    kind: ConflictType,
+    resolver: Resolver,
+    function: Option<&Function>,
+) {
     let table = relation.quoted();
     let name = function.map_or(resolver.as_str(), |function| &function.signature);
-    let may = Report::new(
+    let warning = Report::new(
         Code::ERRCODE_SUCCESSFUL_COMPLETION,
         format!(
             "resolver {name} for {} may cause table {table} to diverge between nodes",
@@ -408,12 +413,12 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
             .hint("See ha.exceptions.")
             .notice();
         }
-        Some(false) => may
+        Some(false) => warning
             .detail("The nodes converge only if each row is written by a single node, so that there are no conflicts.")
             .hint("The resolver last_update_wins always converges. See \"Resolvers\" in docs/guides/conflicts.md.")
             .warn(),
         None => match function {
-            Some(function) => may
+            Some(function) => warning
                 .detail(if function.volatile {
                     "The function is VOLATILE, so two calls with the same rows may return different results."
                 } else {
@@ -422,7 +427,7 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
                 })
                 .hint("See \"Resolvers\" in docs/guides/conflicts.md.")
                 .warn(),
-            None => may
+            None => warning
                 .detail("The nodes converge if rows are only inserted and never changed.")
                 .hint("See \"Resolvers\" in docs/guides/conflicts.md.")
                 .notice(),
@@ -431,23 +436,23 @@ fn name_divergence(relation: &Relation, kind: ConflictType, resolver: Resolver, 
 }
 
 /// The rules of another node.
-pub(crate) struct Theirs {
-    described: Vec<Described>,
+pub(crate) struct RemoteRules {
+    described: Vec<RuleSummary>,
     setting: String,
     columns: Vec<[String; 4]>,
     resolvers: Vec<[String; 4]>,
 }
 
 /// Fetches a peer's rules for every table that has rules on either node.
-pub(crate) fn ask(peer: &mut Peer) -> Answer<Theirs> {
+pub(crate) fn fetch(peer: &mut Peer) -> SqlResult<RemoteRules> {
     let names: Vec<String> = names(&rules::describe(&[])?);
     let quoted = names
         .iter()
         .map(|name| format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"")));
     let asked = format!("{{{}}}", quoted.collect::<Vec<_>>().join(","));
-    let described = four(peer.query(rules::DESCRIBE, &[&asked])?)
+    let described = four_columns(peer.query(rules::DESCRIBE, &[&asked])?)
         .into_iter()
-        .map(|[schema, name, columns, resolvers]| Described {
+        .map(|[schema, name, columns, resolvers]| RuleSummary {
             schema,
             name,
             columns,
@@ -455,15 +460,15 @@ pub(crate) fn ask(peer: &mut Peer) -> Answer<Theirs> {
         })
         .collect();
     let setting = peer.query("SELECT pg_catalog.current_setting('ha.conflict_resolution')", &[])?;
-    Ok(Theirs {
+    Ok(RemoteRules {
         described,
         setting: setting.into_iter().flatten().flatten().next().unwrap_or_default(),
-        columns: four(peer.query(rules::COLUMNS, &[])?),
-        resolvers: four(peer.query(rules::RESOLVERS, &[])?),
+        columns: four_columns(peer.query(rules::COLUMNS, &[])?),
+        resolvers: four_columns(peer.query(rules::RESOLVERS, &[])?),
     })
 }
 
-fn four(rows: Vec<Vec<Option<String>>>) -> Vec<[String; 4]> {
+fn four_columns(rows: Vec<Vec<Option<String>>>) -> Vec<[String; 4]> {
     rows.into_iter()
         .map(|row| {
             let mut texts = row.into_iter().map(Option::unwrap_or_default);
@@ -472,7 +477,7 @@ fn four(rows: Vec<Vec<Option<String>>>) -> Vec<[String; 4]> {
         .collect()
 }
 
-fn names(tables: &[Described]) -> Vec<String> {
+fn names(tables: &[RuleSummary]) -> Vec<String> {
     tables
         .iter()
         .map(|table| pgrx::spi::quote_qualified_identifier(&table.schema, &table.name))
@@ -480,9 +485,9 @@ fn names(tables: &[Described]) -> Vec<String> {
 }
 
 /// Copies a provider's rules to the tables that have none here. Called after its schema was copied.
-pub(crate) fn adopt(theirs: &Theirs) -> Answer<()> {
+pub(crate) fn adopt(theirs: &RemoteRules) -> SqlResult<()> {
     let known = rules::describe(&[])?;
-    let oid_of = |schema: &str, name: &str| -> Answer<Option<Oid>> {
+    let oid_of = |schema: &str, name: &str| -> SqlResult<Option<Oid>> {
         if known
             .iter()
             .any(|ours| ours.schema == schema && ours.name == name)
@@ -505,13 +510,13 @@ pub(crate) fn adopt(theirs: &Theirs) -> Answer<()> {
 }
 
 /// The differences from another node's rules: one entry per table and kind of rule, and one for the setting.
-fn differences(theirs: &Theirs, theirs_name: &str) -> Answer<Vec<String>> {
+fn differences(theirs: &RemoteRules, remote_name: &str) -> SqlResult<Vec<String>> {
     let here = rules::describe(&names(&theirs.described))?;
-    let mut found = compare(&here, &theirs.described, theirs_name);
+    let mut found = compare(&here, &theirs.described, remote_name);
     let setting = guc::conflict_resolution().as_str();
     if theirs.setting != setting {
         found.push(format!(
-            "ha.conflict_resolution is {setting} here and {} on {theirs_name}",
+            "ha.conflict_resolution is {setting} here and {} on {remote_name}",
             theirs.setting
         ));
     }
@@ -519,7 +524,7 @@ fn differences(theirs: &Theirs, theirs_name: &str) -> Answer<Vec<String>> {
 }
 
 /// Compares the rules of the tables that both nodes have.
-fn compare(here: &[Described], there: &[Described], theirs_name: &str) -> Vec<String> {
+fn compare(here: &[RuleSummary], there: &[RuleSummary], remote_name: &str) -> Vec<String> {
     let shown = |rules: &str| {
         if rules.is_empty() {
             "none".to_owned()
@@ -542,7 +547,7 @@ fn compare(here: &[Described], there: &[Described], theirs_name: &str) -> Vec<St
         ] {
             if ours != theirs {
                 found.push(format!(
-                    "{what} of table {table}: {} here, {} on {theirs_name}",
+                    "{what} of table {table}: {} here, {} on {remote_name}",
                     shown(ours),
                     shown(theirs)
                 ));
@@ -553,35 +558,35 @@ fn compare(here: &[Described], there: &[Described], theirs_name: &str) -> Vec<St
 }
 
 /// Warns if the provider's rules differ. `ha.sub_create` continues regardless.
-pub(crate) fn warn_of_differences(theirs: &Theirs, theirs_name: &str) -> Answer<()> {
-    let found = differences(theirs, theirs_name)?;
+pub(crate) fn warn_of_differences(theirs: &RemoteRules, remote_name: &str) -> SqlResult<()> {
+    let found = differences(theirs, remote_name)?;
     if !found.is_empty() {
         Report::new(
             Code::ERRCODE_WARNING,
-            format!("this node and {theirs_name} resolve conflicts differently and will diverge"),
+            format!("this node and {remote_name} resolve conflicts differently and will diverge"),
         )
         .detail(format!("{}.", found.join("; ")))
-        .hint(SAME)
+        .hint(SAME_RULES_HINT)
         .warn();
     }
     Ok(())
 }
 
-const SAME: &str = "Set the same rules on all nodes with ha.column_set_merge(), ha.table_set_conflict() and \
+const SAME_RULES_HINT: &str = "Set the same rules on all nodes with ha.column_set_merge(), ha.table_set_conflict() and \
  ha.conflict_resolution.";
 
 /// The `ha.doctor` check that a peer has the same rules.
-pub(crate) fn check_against(peer: &mut Peer, theirs_name: &str, name: String) -> Check {
+pub(crate) fn check_against(peer: &mut Peer, remote_name: &str, name: String) -> Check {
     const WANTED: &str = "the same rules on both nodes";
-    match ask(peer).and_then(|theirs| differences(&theirs, theirs_name)) {
+    match fetch(peer).and_then(|theirs| differences(&theirs, remote_name)) {
         Err(report) => Check::failed(name, WANTED, &report),
         Ok(found) if found.is_empty() => Check::new(name, true, "the same", WANTED, ""),
-        Ok(found) => Check::new(name, false, found.join("; "), WANTED, SAME),
+        Ok(found) => Check::new(name, false, found.join("; "), WANTED, SAME_RULES_HINT),
     }
 }
 
 /// The `ha.doctor` check that every table with merge rules has a working trigger.
-pub(crate) fn check_triggers() -> Answer<Check> {
+pub(crate) fn check_triggers() -> SqlResult<Check> {
     let without = rules::without_trigger()?;
     Ok(Check::new(
         "merge columns: triggers",

@@ -9,7 +9,7 @@ use super::server::Check;
 use crate::group::slot_sync::archive::retention_limit;
 use crate::group::slot_sync::archive::state::ArchiveState;
 use crate::group::slot_sync::{self, physical};
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 use crate::pg::wal::files::archiver;
 use crate::pg::wal::{self, files};
 use crate::pg::{server, spi};
@@ -18,7 +18,7 @@ use crate::pg::{server, spi};
 const STALLED: Duration = Duration::from_secs(30);
 
 /// All archive and slot checks. A server without an archive and without such slots has none.
-pub(super) fn all() -> Answer<Vec<Check>> {
+pub(super) fn all() -> SqlResult<Vec<Check>> {
     let mut checks = Vec::new();
     if archiver::is_enabled() {
         if !server::in_recovery() || archiver::runs_always() {
@@ -34,7 +34,7 @@ pub(super) fn all() -> Answer<Vec<Check>> {
 }
 
 /// Whether the archiver is making progress.
-fn progress() -> Answer<Check> {
+fn progress() -> SqlResult<Check> {
     let check = |ok, found: String| {
         Check::new(
             "archiver",
@@ -163,7 +163,7 @@ fn takeover(state: &ArchiveState) -> Check {
 }
 
 /// Slots of other tools that have no client and retain more than a segment, or have lost their WAL.
-fn idle_slots() -> Answer<Vec<Check>> {
+fn idle_slots() -> SqlResult<Vec<Check>> {
     let slots = spi::read(
         "SELECT slot_name::text, restart_lsn::text, wal_status IS NOT DISTINCT FROM 'lost' \
            FROM pg_catalog.pg_replication_slots WHERE NOT active AND plugin IS DISTINCT FROM 'pg_ha' ORDER BY 1",

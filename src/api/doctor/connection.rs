@@ -3,8 +3,8 @@
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, spi};
 
 /// Connects, and fails unless the DSN reaches this server and database.
@@ -12,7 +12,7 @@ use crate::pg::{server, spi};
 /// A system identifier proves nothing, since standbys and clones share it. So this transaction takes an advisory lock
 /// on a random key, and the session at the other end looks for it: locks exist in one running
 /// server and one database only.
-pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
+pub(crate) fn require_local_dsn(dsn: &str) -> SqlResult<()> {
     let key = spi::random_key()?;
     if !spi::try_advisory_lock(key)? {
         return Err(Report::new(
@@ -20,7 +20,7 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
             "could not acquire a random advisory lock",
         ));
     }
-    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
     let rows = peer.query(
         "SELECT pg_catalog.current_database()::text, \
                 (SELECT system_identifier::text FROM pg_catalog.pg_control_system()), \
@@ -80,7 +80,7 @@ pub(crate) fn leads_here(dsn: &str) -> Answer<()> {
 }
 
 /// Fails unless the connection's role has `REPLICATION` and is a member of `ha_replication`.
-pub(crate) fn require_role(peer: &mut Peer) -> Answer<()> {
+pub(crate) fn require_role(peer: &mut Peer) -> SqlResult<()> {
     let rows = peer.query(
         "SELECT r.rolname::text, (r.rolsuper OR r.rolreplication)::text, \
                 (r.rolsuper OR EXISTS (SELECT FROM pg_catalog.pg_roles g WHERE g.rolname = 'ha_replication' \

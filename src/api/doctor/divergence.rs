@@ -2,14 +2,14 @@
 
 use super::server::Check;
 use crate::logical::catalog::membership::{self, extension_relation};
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
 
-pub(super) fn checks() -> Answer<Vec<Check>> {
+pub(super) fn checks() -> SqlResult<Vec<Check>> {
     Ok(vec![delete_triggers()?, unsent_changes()?])
 }
 
-fn delete_triggers() -> Answer<Check> {
+fn delete_triggers() -> SqlResult<Check> {
     let tables: Vec<String> = read(
         "SELECT DISTINCT c.oid::pg_catalog.regclass::text FROM ha.replication_set_tables m \
           CROSS JOIN LATERAL (SELECT m.relation::oid UNION \
@@ -35,7 +35,7 @@ fn delete_triggers() -> Answer<Check> {
     ))
 }
 
-fn unsent_changes() -> Answer<Check> {
+fn unsent_changes() -> SqlResult<Check> {
     let mut found = Vec::new();
     // The 0.1.0 catalog has no such table.
     if extension_relation(c"unsent_changes").is_some() {

@@ -15,8 +15,8 @@ use crate::group::membership;
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{FORMAT, invalid};
-use crate::pg::error::Answer;
-use crate::pg::libpq::Patience;
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::server::in_recovery;
 use crate::shmem::mailbox::request::{self, MemberFault, MemberInfo};
 
@@ -38,7 +38,7 @@ struct Findings {
 }
 
 /// Answers a request of `ha.node_exchange()` if it asks for this member's findings.
-pub(crate) fn answer(request: &Value) -> Answer<Option<Value>> {
+pub(crate) fn respond(request: &Value) -> SqlResult<Option<Value>> {
     let Some(asked) = request.get("findings") else {
         return Ok(None);
     };
@@ -55,7 +55,7 @@ pub(crate) fn answer(request: &Value) -> Answer<Option<Value>> {
 }
 
 /// The members, if this server is the primary of a group of several.
-fn members_of_primary() -> Answer<Vec<MemberInfo>> {
+fn members_of_primary() -> SqlResult<Vec<MemberInfo>> {
     if in_recovery() || !crate::shmem::is_group_of_several() {
         return Ok(Vec::new());
     }
@@ -69,7 +69,7 @@ pub(super) fn checks(own: &[Check]) -> Vec<Check> {
     group_checks(own).unwrap_or_else(|report| vec![Check::failed("controller", "an answer", &report)])
 }
 
-fn group_checks(own: &[Check]) -> Answer<Vec<Check>> {
+fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
     const WANTED: &str = "no findings of the member's own doctor";
     let members = members_of_primary()?;
     // A member would wait for the same unreachable nodes, and report nothing new.
@@ -169,7 +169,7 @@ fn failover_check(candidates: &[CandidateRow], members: &[MemberInfo]) -> Check 
 }
 
 /// Each member's eligibility for promotion, with the reason. On the primary the reason includes the member's findings.
-pub(crate) fn explain_failover() -> Answer<Vec<CandidateRow>> {
+pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
     let members = members_of_primary()?;
     let request = FindingsRequest { other_groups: false };
     // For a member that does not respond in time, only its controller's report is used.
@@ -213,8 +213,8 @@ fn fault(findings: &[Check]) -> Option<MemberFault> {
     }
 }
 
-fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> Answer<Findings> {
-    let mut peer = Peer::connect_within(&member.dsn, Purpose::Sql, Patience::Interruptible, timeout)?;
+fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> SqlResult<Findings> {
+    let mut peer = Peer::connect_within(&member.dsn, Purpose::Sql, InterruptMode::Interruptible, timeout)?;
     let request = json!({ "format": FORMAT, "findings": request }).to_string();
     let rows = peer.query(
         "SELECT (ha.node_exchange($1::jsonb) -> 'findings')::text",
@@ -230,7 +230,7 @@ fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> An
 }
 
 /// Release 0.1.0 ignores the request. Its `ha.doctor()` needs the privileges of `pg_monitor` and overlooks paused replay.
-fn fetch_from_0_1_0(peer: &mut Peer, member: &MemberInfo) -> Answer<Findings> {
+fn fetch_from_0_1_0(peer: &mut Peer, member: &MemberInfo) -> SqlResult<Findings> {
     let rows = peer.query(
         "SELECT (CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused() END)::text, \
                 pg_catalog.has_function_privilege('ha.doctor()', 'EXECUTE')::text",

@@ -11,14 +11,14 @@ use crate::guc;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::{session_limits, state_dir};
-use crate::pg::error::Answer;
-use crate::pg::libpq::Patience;
+use crate::pg::error::SqlResult;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::server;
 
 /// All member checks.
-pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
+pub(crate) fn all(local: &Node, members: usize) -> SqlResult<Vec<Check>> {
     let mut checks = super::server::member_checks();
-    checks.push(survives());
+    checks.push(state_directory_check());
     checks.extend(super::rejoin::checks());
     checks.extend(settings::checks());
     if guc::lacks_restart_command() {
@@ -37,14 +37,14 @@ pub(crate) fn all(local: &Node, members: usize) -> Answer<Vec<Check>> {
 
 /// Checks that the state directory is as durable as the data. A member that loses it has to be admitted again. This
 /// happens when only the data directory is on a volume.
-fn survives() -> Check {
+fn state_directory_check() -> Check {
     let (data, state) = (server::data_directory(), state_dir::directory());
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
     let kind = file_system(&state).unwrap_or_default();
-    let passing = ["overlay", "aufs", "tmpfs", "ramfs"].contains(&kind.as_str());
+    let ephemeral = ["overlay", "aufs", "tmpfs", "ramfs"].contains(&kind.as_str());
     let together = device(&data).is_some() && device(&data) == device(&state);
     // An explicitly configured directory on another persistent disk is taken as intended.
-    let chosen = guc::state_directory().is_some() && !passing;
+    let chosen = guc::state_directory().is_some() && !ephemeral;
     Check::new(
         "state directory: survives",
         together || chosen,
@@ -69,8 +69,8 @@ fn file_system(path: &Path) -> Option<String> {
     mounts
         .lines()
         .filter_map(|line| {
-            let (place, kind) = line.split_once(" - ")?;
-            let point = Path::new(place.split(' ').nth(4)?);
+            let (mount, kind) = line.split_once(" - ")?;
+            let point = Path::new(mount.split(' ').nth(4)?);
             let kind = kind.split(' ').next()?;
             path.starts_with(point)
                 .then(|| (point.as_os_str().len(), kind.to_owned()))
@@ -80,7 +80,7 @@ fn file_system(path: &Path) -> Option<String> {
 }
 
 /// Settings that limit replication on whichever member is primary.
-const ALIKE: [&str; 4] = [
+const CAPACITY_SETTINGS: [&str; 4] = [
     "max_replication_slots",
     "max_wal_senders",
     "max_worker_processes",
@@ -88,11 +88,11 @@ const ALIKE: [&str; 4] = [
 ];
 
 /// Checks that another member has the same replication limits as this one.
-pub(super) fn alike(node: &Node) -> Check {
+pub(super) fn same_capacity(node: &Node) -> Check {
     const WANTED: &str = "the same replication limits as this member";
     let name = format!("member \"{}\": settings", node.node_name);
-    let names = format!("{{{}}}", ALIKE.join(","));
-    let found = Peer::connect(&node.dsn, Purpose::Sql, Patience::Interruptible).and_then(|mut peer| {
+    let names = format!("{{{}}}", CAPACITY_SETTINGS.join(","));
+    let found = Peer::connect(&node.dsn, Purpose::Sql, InterruptMode::Interruptible).and_then(|mut peer| {
         peer.query(
             "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY ($1::text[]) ORDER BY name",
             &[&names],
@@ -125,7 +125,7 @@ pub(super) fn alike(node: &Node) -> Check {
 }
 
 /// Checks that the other members can always connect. A primary that they cannot reach loses its lease.
-fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
+fn sessions(local: &Node, members: usize) -> SqlResult<Vec<Check>> {
     // Per other member: one control connection, and two for streaming and rewinds.
     let wanted = 3 * members.saturating_sub(1).max(1);
     let conninfo = parse_dsn(&local.dsn)?;
@@ -136,7 +136,7 @@ fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
     let enough = |limit: i32| usize::try_from(limit).map_or(true, |limit| limit >= wanted);
     // Connection limits do not apply to superusers.
     let limits = found.is_superuser || enough(found.of_role) && enough(found.of_database);
-    let room = found.is_superuser || usize::try_from(found.free).is_ok_and(|free| free >= wanted);
+    let has_capacity = found.is_superuser || usize::try_from(found.free).is_ok_and(|free| free >= wanted);
     let shown = |limit: i32| match limit {
         ..0 => "none".to_owned(),
         limit => limit.to_string(),
@@ -156,7 +156,7 @@ fn sessions(local: &Node, members: usize) -> Answer<Vec<Check>> {
         ),
         Check::new(
             "members: free connections",
-            room,
+            has_capacity,
             format!("{} for non-superusers", found.free.max(0)),
             format!("at least {wanted}"),
             "A member whose connection breaks could not reconnect. Raise max_connections on each member, \

@@ -3,17 +3,17 @@
 use pgrx::spi::quote_literal;
 
 use super::server::Check;
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 use crate::pg::spi;
 
 /// The checks of a primary. A standby runs no subscriptions, and its catalogs are the primary's.
-pub(super) fn checks() -> Answer<Vec<Check>> {
+pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = subscriptions()?;
     checks.extend(dropped_origins()?);
     Ok(checks)
 }
 
-fn subscriptions() -> Answer<Vec<Check>> {
+fn subscriptions() -> SqlResult<Vec<Check>> {
     let rows = spi::read(
         "SELECT subscription_name::text, status, last_error, exceptions FROM ha.status_subscriptions ORDER BY 1",
         &[],
@@ -63,7 +63,7 @@ fn exceptions(name: &str, pending: i64) -> Check {
 }
 
 /// PostgreSQL reuses the number of a dropped origin, so the name has to match as well.
-fn dropped_origins() -> Answer<Vec<Check>> {
+fn dropped_origins() -> SqlResult<Vec<Check>> {
     Ok(spi::read(
         "SELECT i.roident::int, coalesce(n.node_name::text, i.node_id::text) \
            FROM ha.origin_ids i LEFT JOIN ha.node_catalog n USING (node_id) \

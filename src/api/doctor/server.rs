@@ -4,7 +4,7 @@
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::state_dir;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 
 /// The name of the check on the state directory.
@@ -50,7 +50,7 @@ impl Check {
 
 /// The replication load that the server's settings must allow for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Load {
+pub(crate) struct ReplicationLoad {
     /// Streams from other nodes to this one.
     pub(crate) subscriptions: usize,
     /// Streams from this node to others.
@@ -60,8 +60,8 @@ pub(crate) struct Load {
 }
 
 /// All checks on this server's settings and state directory.
-pub(crate) fn server_checks(load: Load) -> Vec<Check> {
-    let here = Settings(&server::setting);
+pub(crate) fn server_checks(load: ReplicationLoad) -> Vec<Check> {
+    let here = SettingLookup(&server::setting);
     let origins = load.origins.max(load.subscriptions);
     let has_setting = server::version_number() >= 180_000;
     // Before PostgreSQL 18, max_replication_slots limits slots and origins, each separately.
@@ -79,7 +79,7 @@ pub(crate) fn server_checks(load: Load) -> Vec<Check> {
 
 /// The additional prerequisites in a group with several members.
 pub(crate) fn member_checks() -> Vec<Check> {
-    let here = Settings(&server::setting);
+    let here = SettingLookup(&server::setting);
     let rewinds = ["wal_log_hints", "data_checksums"]
         .iter()
         .any(|name| here.found(name) == "on");
@@ -108,11 +108,11 @@ pub(crate) fn member_checks() -> Vec<Check> {
 
 /// The prerequisite of the subscription option `two_phase`.
 pub(crate) fn can_prepare() -> Check {
-    Settings(&server::setting).at_least("max_prepared_transactions", 1)
+    SettingLookup(&server::setting).at_least("max_prepared_transactions", 1)
 }
 
 /// The prerequisites of a provider. The settings are this server's or a peer's.
-pub(crate) fn provider_checks(settings: &Settings<'_>, slots: usize, senders: usize) -> Vec<Check> {
+pub(crate) fn provider_checks(settings: &SettingLookup<'_>, slots: usize, senders: usize) -> Vec<Check> {
     let mut checks = vec![
         settings.exactly("wal_level", "logical"),
         settings.exactly("track_commit_timestamp", "on"),
@@ -124,19 +124,19 @@ pub(crate) fn provider_checks(settings: &Settings<'_>, slots: usize, senders: us
 }
 
 /// Returns the first failed check as an error. `provider` names the checked server if it is not this one.
-pub(crate) fn require(checks: Vec<Check>, place: Option<&str>) -> Answer<()> {
+pub(crate) fn require(checks: Vec<Check>, provider: Option<&str>) -> SqlResult<()> {
     match checks.into_iter().find(|check| !check.ok) {
         None => Ok(()),
         Some(check) => Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            match place {
+            match provider {
                 None => format!("{} must be {}", check.name, check.wanted),
                 Some(_) => format!("on the provider, {} must be {}", check.name, check.wanted),
             },
         )
-        .detail(match place {
+        .detail(match provider {
             None => format!("It is {}.", check.found),
-            Some(place) => format!("It is {} on {place}.", check.found),
+            Some(provider) => format!("It is {} on {provider}.", check.found),
         })
         .hint(check.hint)),
     }
@@ -153,9 +153,9 @@ fn line_to_set(name: &str, value: &str) -> String {
 }
 
 /// A lookup of a server's settings by name. It returns `None` for an unknown setting.
-pub(crate) struct Settings<'s>(pub(crate) &'s dyn Fn(&str) -> Option<String>);
+pub(crate) struct SettingLookup<'s>(pub(crate) &'s dyn Fn(&str) -> Option<String>);
 
-impl Settings<'_> {
+impl SettingLookup<'_> {
     fn found(&self, name: &str) -> String {
         (self.0)(name).unwrap_or_else(|| "missing".to_owned())
     }

@@ -11,12 +11,12 @@ use pgrx::{name, pg_extern};
 
 use super::text;
 use crate::api::group::{self, NewStandby};
-use crate::pg::error::answer;
+use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text};
 
 #[pg_extern(sql = false)]
 fn control(message: Option<&[u8]>) -> Vec<u8> {
-    answer(group::control(message))
+    or_raise(group::control(message))
 }
 
 #[pg_extern(sql = false)]
@@ -26,7 +26,7 @@ fn standby_create(
     priority: Option<i32>,
     region: Option<Text>,
 ) -> i32 {
-    answer(group::standby_create(NewStandby {
+    or_raise(group::standby_create(NewStandby {
         node_name: text(node_name),
         dsn: text(dsn),
         priority,
@@ -36,37 +36,37 @@ fn standby_create(
 
 #[pg_extern(sql = false)]
 fn witness_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Text>) -> i32 {
-    answer(group::witness_create(text(node_name), text(dsn), text(region)))
+    or_raise(group::witness_create(text(node_name), text(dsn), text(region)))
 }
 
 #[pg_extern(sql = false)]
 fn promote(node_name: Option<Name>, force: Option<bool>) -> Text {
-    Text(answer(group::promote(text(node_name), force)))
+    Text(or_raise(group::promote(text(node_name), force)))
 }
 
 #[pg_extern(sql = false)]
 fn switchover(target: Option<Name>, at: Option<TimestampWithTimeZone>) -> Text {
-    Text(answer(group::switchover(text(target), at)))
+    Text(or_raise(group::switchover(text(target), at)))
 }
 
 #[pg_extern(sql = false)]
 fn pause() -> bool {
-    answer(group::set_paused(true))
+    or_raise(group::set_paused(true))
 }
 
 #[pg_extern(sql = false)]
 fn resume() -> bool {
-    answer(group::set_paused(false))
+    or_raise(group::set_paused(false))
 }
 
 #[pg_extern(sql = false)]
 fn rejoin(node_name: Option<Name>) -> Text {
-    Text(answer(group::rejoin(text(node_name))))
+    Text(or_raise(group::rejoin(text(node_name))))
 }
 
 #[pg_extern(sql = false)]
 fn config_set(option: Option<Text>, value: Option<Text>) {
-    answer(group::config_set(text(option), text(value)));
+    or_raise(group::config_set(text(option), text(value)));
 }
 
 #[pg_extern(sql = false)]
@@ -79,7 +79,7 @@ fn config_read() -> TableIterator<
         name!(description, Text),
     ),
 > {
-    TableIterator::new(answer(group::config_read()).into_iter().map(
+    TableIterator::new(or_raise(group::config_read()).into_iter().map(
         |(option, value, default, description)| {
             (Text(option), value.map(Text), Text(default), Text(description))
         },
@@ -99,7 +99,7 @@ fn history_read() -> TableIterator<
         name!(generation, i32),
     ),
 > {
-    TableIterator::new(answer(group::history_read()).into_iter().map(|row| {
+    TableIterator::new(or_raise(group::history_read()).into_iter().map(|row| {
         (
             row.epoch,
             Name(row.node_name),
@@ -125,7 +125,7 @@ fn explain_failover() -> TableIterator<
         name!(priority, i32),
     ),
 > {
-    TableIterator::new(answer(group::explain_failover()).into_iter().map(|row| {
+    TableIterator::new(or_raise(group::explain_failover()).into_iter().map(|row| {
         (
             Name(row.node_name),
             row.eligible,

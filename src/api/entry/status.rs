@@ -196,7 +196,7 @@ fn wait_for_sync_event(origin_node: Option<Name>, lsn: Option<i64>, timeout: Opt
     };
     let Some(lsn) = lsn else { required("lsn") };
     let timeout = timeout.map(super::duration);
-    error::answer(sync_event::wait_for_sync_event(&origin.0, lsn as u64, timeout))
+    error::or_raise(sync_event::wait_for_sync_event(&origin.0, lsn as u64, timeout))
 }
 
 #[pg_extern(sql = false)]
@@ -221,7 +221,7 @@ fn slot_states() -> TableIterator<
 
 #[pg_extern(sql = false)]
 fn applied_after(start: i64) -> TableIterator<'static, (name!(roident, i32), name!(lsn, i64))> {
-    let found = error::answer(crate::logical::output::origin_progress::all(
+    let found = error::or_raise(crate::logical::output::origin_progress::all(
         start.cast_unsigned(),
     ));
     TableIterator::new(
@@ -233,7 +233,7 @@ fn applied_after(start: i64) -> TableIterator<'static, (name!(roident, i32), nam
 
 #[pg_extern(sql = false)]
 fn pass_sync_event(origin_node: Name, lsn: i64, timeout: Interval, asked: Vec<i32>) -> Option<i64> {
-    error::answer(sync_event::pass_sync_event(
+    error::or_raise(sync_event::pass_sync_event(
         &origin_node.0,
         lsn.cast_unsigned(),
         super::duration(timeout),
@@ -258,7 +258,7 @@ fn asked_row(
         name!(origin, Option<pg_sys::Oid>),
     ),
 > {
-    let (row, root) = error::answer(asked_row_api::asked_row(
+    let (row, root) = error::or_raise(asked_row_api::asked_row(
         &relation.0,
         &column_names.present(),
         key_names.present(),

@@ -6,31 +6,31 @@ use crate::api::doctor::connection::require_role;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{self, Request};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::server;
 
 /// The server that a DSN reaches.
-struct Found {
+struct ServerInfo {
     /// Its name in messages.
     name: String,
     system_identifier: String,
 }
 
-fn refused(message: &str, found: String, hint: impl Into<String>) -> Report {
+fn unsuitable_server(message: &str, found: String, hint: impl Into<String>) -> Report {
     Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .detail(found)
         .hint(hint)
 }
 
 /// Checks that a server can become the witness of this name, and returns its system identifier.
-pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
+pub(super) fn validate_server(name: &str, dsn: &str) -> SqlResult<String> {
     const MESSAGE: &str = "DSN points to a server that cannot be a witness";
-    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
-    let found = look(&mut peer)?;
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    let found = identify(&mut peer)?;
     let own = server::system_identifier().to_string();
     if found.system_identifier == own {
-        return Err(refused(
+        return Err(unsuitable_server(
             MESSAGE,
             format!(
                 "{} has the data of this group (system identifier {own}).",
@@ -50,14 +50,14 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
         .flatten()
         .filter(|other| !other.is_empty() && other != name)
     {
-        return Err(refused(
+        return Err(unsuitable_server(
             MESSAGE,
             format!("{} has ha.node_name set to \"{other}\".", found.name),
             "Pass that name, or change the setting on that server and restart it.",
         ));
     }
     if columns.next().flatten().as_deref() == Some("true") {
-        return Err(refused(
+        return Err(unsuitable_server(
             MESSAGE,
             format!("{} is a standby of another server.", found.name),
             "A witness must be a separate server created with initdb.",
@@ -65,7 +65,7 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
     }
     require_role(&mut peer)?;
     if let Some(node) = handshake::ask(&mut peer, &Request::default())?.node {
-        return Err(refused(
+        return Err(unsuitable_server(
             MESSAGE,
             format!("{} is node \"{}\".", found.name, node.node_name),
             "A data node votes in its own group. Create a separate server for the witness with initdb; it can \
@@ -76,9 +76,9 @@ pub(super) fn can_be_one(name: &str, dsn: &str) -> Answer<String> {
 }
 
 /// Fails unless the DSN reaches this witness.
-pub(crate) fn is_at(witness: &Node, dsn: &str) -> Answer<()> {
-    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
-    let found = look(&mut peer)?;
+pub(crate) fn require_dsn_reaches(witness: &Node, dsn: &str) -> SqlResult<()> {
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    let found = identify(&mut peer)?;
     if found.system_identifier == witness.system_identifier {
         return Ok(());
     }
@@ -94,7 +94,7 @@ pub(crate) fn is_at(witness: &Node, dsn: &str) -> Answer<()> {
 }
 
 /// Identifies a server. Fails unless it has loaded the library and has the extension in the DSN's database.
-fn look(peer: &mut Peer) -> Answer<Found> {
+fn identify(peer: &mut Peer) -> SqlResult<ServerInfo> {
     const MESSAGE: &str = "DSN points to a server without pg_ha";
     let name = peer.name().to_owned();
     let rows = peer.query(
@@ -107,7 +107,7 @@ fn look(peer: &mut Peer) -> Answer<Found> {
     let mut columns = rows.into_iter().flatten().map(Option::unwrap_or_default);
     let system_identifier = columns.next().unwrap_or_default();
     if columns.next().as_deref() != Some("true") {
-        return Err(refused(
+        return Err(unsuitable_server(
             MESSAGE,
             format!("{name} has not loaded the library."),
             "Add this line to that server's postgresql.conf and restart it: shared_preload_libraries = \
@@ -116,13 +116,13 @@ fn look(peer: &mut Peer) -> Answer<Found> {
     }
     if columns.next().as_deref() != Some("true") {
         let database = columns.next().unwrap_or_default();
-        return Err(refused(
+        return Err(unsuitable_server(
             MESSAGE,
             format!("{name} does not have extension \"pg_ha\" in database \"{database}\"."),
             "Run on that server as a superuser: CREATE EXTENSION pg_ha",
         ));
     }
-    Ok(Found {
+    Ok(ServerInfo {
         name,
         system_identifier,
     })

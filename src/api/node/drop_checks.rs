@@ -7,12 +7,12 @@ use super::standby_slots;
 use crate::api::{local_node, quoted_list};
 use crate::logical::catalog::{subscription_names, subscriptions};
 use crate::node::{catalog, identity};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 use crate::shmem;
 
 /// Rejects DROP DATABASE for the node's database. Runs in another database.
-pub(crate) fn database(oid: u32) -> Answer<()> {
+pub(crate) fn database(oid: u32) -> SqlResult<()> {
     let Some(identity) = identity::current()? else {
         return Ok(());
     };
@@ -50,7 +50,7 @@ pub(crate) fn database(oid: u32) -> Answer<()> {
 
 /// A command that PostgreSQL runs only while no other session is connected to the database.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exclusive {
+pub(crate) enum ExclusiveCommand {
     Rename,
     SetTablespace,
     UseAsTemplate,
@@ -58,7 +58,7 @@ pub(crate) enum Exclusive {
 
 /// Rejects such a command for the node's database, to which pg_ha's workers are always connected. PostgreSQL would wait
 /// for five seconds and then blame "other users".
-pub(crate) fn exclusive_use(oid: u32, command: Exclusive) -> Answer<()> {
+pub(crate) fn exclusive_use(oid: u32, command: ExclusiveCommand) -> SqlResult<()> {
     let Some(identity) = identity::current()?.filter(|identity| identity.database_oid == oid) else {
         return Ok(());
     };
@@ -67,9 +67,9 @@ pub(crate) fn exclusive_use(oid: u32, command: Exclusive) -> Answer<()> {
     }
     let name = server::database_name(oid).unwrap_or(identity.database);
     let done = match command {
-        Exclusive::Rename => "renamed",
-        Exclusive::SetTablespace => "moved to another tablespace",
-        Exclusive::UseAsTemplate => "used as a template",
+        ExclusiveCommand::Rename => "renamed",
+        ExclusiveCommand::SetTablespace => "moved to another tablespace",
+        ExclusiveCommand::UseAsTemplate => "used as a template",
     };
     let others = if shmem::is_group_of_several() {
         "its subscriptions and the other members of its group"
@@ -90,17 +90,17 @@ pub(crate) fn exclusive_use(oid: u32, command: Exclusive) -> Answer<()> {
         identity.node_name
     ))
     .hint(match command {
-        Exclusive::Rename => format!("To rename it, {drop_node}"),
-        Exclusive::SetTablespace => {
+        ExclusiveCommand::Rename => format!("To rename it, {drop_node}"),
+        ExclusiveCommand::SetTablespace => {
             format!("Move its tables with ALTER TABLE ALL IN TABLESPACE. Or {drop_node}")
         }
-        Exclusive::UseAsTemplate => format!("Copy it with pg_dump. Or {drop_node}"),
+        ExclusiveCommand::UseAsTemplate => format!("Copy it with pg_dump. Or {drop_node}"),
     }))
 }
 
 /// Rejects DROP EXTENSION pg_ha while this database is a node or has subscriptions or pg_ha slots.
-pub(crate) fn extension() -> Answer<()> {
-    let refuse = |detail: String, hint: String| {
+pub(crate) fn extension() -> SqlResult<()> {
+    let reject = |detail: String, hint: String| {
         Err(Report::new(
             Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
             "cannot drop extension \"pg_ha\" because it is in use",
@@ -110,7 +110,7 @@ pub(crate) fn extension() -> Answer<()> {
     };
     let subscriptions = subscriptions::all()?;
     if let Some(first) = subscriptions.first() {
-        return refuse(
+        return reject(
             format!(
                 "This database has subscriptions: {}.",
                 quoted_list(
@@ -126,7 +126,7 @@ pub(crate) fn extension() -> Answer<()> {
         );
     }
     if let Some(node) = local_node()? {
-        return refuse(
+        return reject(
             format!("This database is node \"{}\".", node.node_name),
             format!(
                 "Drop the node first: SELECT ha.node_drop({})",
@@ -139,7 +139,7 @@ pub(crate) fn extension() -> Answer<()> {
         .map(|(slot, _)| slot)
         .collect();
     if let Some(first) = slots.first() {
-        return refuse(
+        return reject(
             format!(
                 "Slots of this database use its output plugin: {}.",
                 quoted_list(slots.iter().map(String::as_str))

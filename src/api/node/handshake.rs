@@ -7,18 +7,18 @@ use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pgrx::JsonB;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::api::{doctor, local_node, refuse_in_recovery};
+use crate::api::{doctor, local_node, reject_in_recovery};
 use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::identity;
-use crate::node::peer::handshake::{FORMAT, Request, Response, Standing, invalid, merge};
-use crate::pg::error::{Answer, Report};
+use crate::node::peer::handshake::{FORMAT, Request, Response, WriterStatus, invalid, merge};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, xact};
 use crate::shmem;
 
 /// The SQL function.
-pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
-    if let Some(findings) = doctor::group::answer(&request.0)? {
+pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
+    if let Some(findings) = doctor::group::respond(&request.0)? {
         return Ok(JsonB(findings));
     }
     let request: Request = serde_json::from_value(request.0).map_err(|error| invalid("request", &error))?;
@@ -33,7 +33,7 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
     let local = local_node()?;
     let mut added = Vec::new();
     if !request.nodes.is_empty() || !request.forget.is_empty() {
-        refuse_in_recovery("exchange nodes")?;
+        reject_in_recovery("exchange nodes")?;
         let Some(local) = &local else {
             return Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -43,7 +43,7 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
             .hint("Create it first: SELECT ha.node_create('<name>', '<dsn>')"));
         };
         added = merge(&request.nodes, request.from.as_deref(), local, "the calling node")?;
-        forget(&request.forget, local)?;
+        remove_nodes(&request.forget, local)?;
     }
     let response = Response {
         format: FORMAT,
@@ -54,7 +54,7 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
         encoding: server::encoding(),
         node: local,
         origin: identity::current()?.map(|identity| identity.group_id),
-        standing: Some(Standing::here()),
+        standing: Some(WriterStatus::here()),
         nodes: catalog::all()?,
         added,
     };
@@ -64,7 +64,7 @@ pub(crate) fn node_exchange(request: JsonB) -> Answer<JsonB> {
 }
 
 /// Removes nodes that an earlier call added, unless a subscription or slot now depends on them.
-fn forget(uids: &[String], local: &Node) -> Answer<()> {
+fn remove_nodes(uids: &[String], local: &Node) -> SqlResult<()> {
     if uids.is_empty() {
         return Ok(());
     }

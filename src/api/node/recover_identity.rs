@@ -8,12 +8,12 @@ use crate::api::doctor::connection;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, xact};
 use crate::{guc, shmem};
 
 /// The node that this server was, if it has no identity and exactly one catalog row matches.
-pub(crate) fn former(name: Option<&str>) -> Answer<Option<Node>> {
+pub(crate) fn former_node(name: Option<&str>) -> SqlResult<Option<Node>> {
     if server::in_recovery() || identity::current()?.is_some() {
         return Ok(None);
     }
@@ -28,7 +28,7 @@ pub(crate) fn former(name: Option<&str>) -> Answer<Option<Node>> {
 }
 
 /// Restores the node's identity. The controller then bootstraps the group again, in a new generation.
-pub(crate) fn regain(node: &Node) -> Answer<String> {
+pub(crate) fn recover(node: &Node) -> SqlResult<String> {
     let name = node.node_name.clone();
     if let Some(configured) = guc::node_name().filter(|configured| *configured != name) {
         return Err(Report::new(
@@ -39,9 +39,9 @@ pub(crate) fn regain(node: &Node) -> Answer<String> {
         .hint("Pass that name, or change ha.node_name in postgresql.conf and restart the server."));
     }
     // A copy that runs elsewhere is not the node.
-    connection::leads_here(&node.dsn)?;
+    connection::require_local_dsn(&node.dsn)?;
     let lock = identity::lock_for_change()?;
-    let founder = catalog::all()?
+    let first_member = catalog::all()?
         .into_iter()
         .find(|other| other.group_name == node.group_name && other.is_origin());
     let database_oid = server::database_oid();
@@ -51,7 +51,7 @@ pub(crate) fn regain(node: &Node) -> Answer<String> {
             node_name: name.clone(),
             node_id: node.node_id,
             node_uid: node.node_uid.clone(),
-            group_id: founder.map_or(node.node_id, |founder| founder.node_id),
+            group_id: first_member.map_or(node.node_id, |first_member| first_member.node_id),
             group_name: node.group_name.clone(),
             database: server::database_name(database_oid).unwrap_or_default(),
             database_oid,
@@ -61,7 +61,7 @@ pub(crate) fn regain(node: &Node) -> Answer<String> {
         },
         lock,
     );
-    let answer = format!(
+    let message = format!(
         "this server is node \"{name}\" again; its subscriptions resume unless a provider rejects them: see \
          ha.status_subscriptions"
     );
@@ -75,5 +75,5 @@ pub(crate) fn regain(node: &Node) -> Answer<String> {
         );
         shmem::catalog_changed();
     });
-    Ok(answer)
+    Ok(message)
 }

@@ -1,6 +1,6 @@
 //! Slots that would stay behind when the last node of a group is dropped while its former standbys still run.
 
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 use crate::pg::{spi, wal};
 
 /// Ends a slot's reader and drops the slot. The standby reconnects at once, and the controller may drop the slot too, so
@@ -32,7 +32,7 @@ $$";
 
 /// Drops all standby slots of a server that has no other members. Once it is no longer a node nothing would remove
 /// them, and they would retain WAL indefinitely after their standbys stop.
-pub(super) fn drop_all() -> Answer<()> {
+pub(super) fn drop_all() -> SqlResult<()> {
     if !wal::standby_slots().is_empty() {
         spi::execute(DROP, &[])?;
     }
@@ -54,7 +54,7 @@ $$";
 
 /// Gives dropped members the time to find out, which they do by asking this node. Each then disconnects, and drops the
 /// slots that it kept for the others.
-pub(super) fn wait_for_dropped_members() -> Answer<()> {
+pub(super) fn wait_for_dropped_members() -> SqlResult<()> {
     spi::execute(WAIT, &[])?;
     Ok(())
 }

@@ -4,15 +4,15 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::require;
-use crate::api::{arguments, refuse_in_recovery};
+use crate::api::{arguments, reject_in_recovery};
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
 use crate::node::peer::connection::Peer;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::relation::{self, Relation};
 use crate::pg::xact;
 use crate::shmem;
 
-fn require_sequence(relation: Option<Oid>) -> Answer<Relation> {
+fn require_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
     let oid = arguments::required("relation", relation)?;
     let relation = relation::by_oid(oid)?.ok_or_else(|| {
         Report::new(
@@ -23,13 +23,13 @@ fn require_sequence(relation: Option<Oid>) -> Answer<Relation> {
         .hint("Pass the name of a sequence.")
     })?;
     let name = relation.quoted();
-    let refuse = |what: String, detail: &str, hint: &str| {
+    let reject = |what: String, detail: &str, hint: &str| {
         Err(Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, what)
             .detail(detail)
             .hint(hint))
     };
     if relation.kind != 'S' {
-        return refuse(
+        return reject(
             format!("{name} is not a sequence"),
             "Only sequences are replicated by their value.",
             "Add a table with ha.repset_add_table(). To find the sequence of a column, use \
@@ -37,19 +37,19 @@ fn require_sequence(relation: Option<Oid>) -> Answer<Relation> {
         );
     }
     if relation.is_system {
-        return refuse(
+        return reject(
             format!("cannot replicate system sequence {name}"),
             "It belongs to PostgreSQL or to pg_ha and is local to this server.",
             "Add only user sequences.",
         );
     }
     match relation.persistence {
-        't' => refuse(
+        't' => reject(
             format!("cannot replicate temporary sequence {name}"),
             "It exists in one session only.",
             "Make it an ordinary sequence.",
         ),
-        'u' => refuse(
+        'u' => reject(
             format!("cannot replicate unlogged sequence {name}"),
             "It is reset after a crash.",
             &format!("ALTER SEQUENCE {name} SET LOGGED"),
@@ -63,11 +63,11 @@ pub(crate) fn repset_add_seq(
     set_name: Option<String>,
     relation: Option<Oid>,
     synchronize_data: Option<bool>,
-) -> Answer<bool> {
+) -> SqlResult<bool> {
     let set = require(set_name)?;
     let relation = require_sequence(relation)?;
     let synchronize = arguments::required("synchronize_data", synchronize_data)?;
-    refuse_in_recovery("change a replication set")?;
+    reject_in_recovery("change a replication set")?;
     if sequences::contains(set.id, relation.oid)? {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
@@ -82,17 +82,17 @@ pub(crate) fn repset_add_seq(
     }
     sequences::insert(set.id, relation.oid)?;
     if synchronize {
-        sequences::tell(relation.oid, true)?;
+        sequences::announce(relation.oid, true)?;
     }
     xact::after_commit(shmem::catalog_changed);
     Ok(true)
 }
 
 /// Removes a sequence from a set.
-pub(crate) fn repset_remove_seq(set_name: Option<String>, relation: Option<Oid>) -> Answer<bool> {
+pub(crate) fn repset_remove_seq(set_name: Option<String>, relation: Option<Oid>) -> SqlResult<bool> {
     let set = require(set_name)?;
     let relation = require_sequence(relation)?;
-    refuse_in_recovery("change a replication set")?;
+    reject_in_recovery("change a replication set")?;
     if !sequences::delete(set.id, relation.oid)? {
         return Err(not_in_a_set(&relation, Some(&set.name)));
     }
@@ -114,17 +114,17 @@ fn not_in_a_set(relation: &Relation, set: Option<&str>) -> Report {
 }
 
 /// Sends a sequence's value to subscribers with the current transaction. False if the sequence has not been used yet.
-pub(crate) fn sync_seq(relation: Option<Oid>) -> Answer<bool> {
+pub(crate) fn sync_seq(relation: Option<Oid>) -> SqlResult<bool> {
     let relation = require_sequence(relation)?;
-    refuse_in_recovery("send the value of a sequence")?;
+    reject_in_recovery("send the value of a sequence")?;
     if sequences::sets_of(relation.oid)?.is_empty() {
         return Err(not_in_a_set(&relation, None));
     }
-    Ok(sequences::tell(relation.oid, true)?)
+    Ok(sequences::announce(relation.oid, true)?)
 }
 
 /// A sequence of the provider whose value a subscription starts with.
-pub(crate) struct Wanted {
+pub(crate) struct RemoteSequence {
     value: SequenceValue,
     /// In one of the sets, rather than only used by a column of a table in one.
     published: bool,
@@ -132,7 +132,7 @@ pub(crate) struct Wanted {
 
 /// Fetches the provider's values of the sequences in these sets. With `of_columns`, also of the sequences owned by
 /// columns of the sets' tables.
-pub(crate) fn ask(peer: &mut Peer, sets: &[String], of_columns: bool) -> Answer<Vec<Wanted>> {
+pub(crate) fn fetch(peer: &mut Peer, sets: &[String], of_columns: bool) -> SqlResult<Vec<RemoteSequence>> {
     let sets: Vec<String> = sets.iter().map(pgrx::spi::quote_literal).collect();
     let rows = peer.query(
         &format!(
@@ -153,7 +153,7 @@ pub(crate) fn ask(peer: &mut Peer, sets: &[String], of_columns: bool) -> Answer<
                     Some(ascending),
                     Some(published),
                 ],
-            ) => Some(Wanted {
+            ) => Some(RemoteSequence {
                 value: SequenceValue {
                     schema,
                     name,
@@ -169,7 +169,7 @@ pub(crate) fn ask(peer: &mut Peer, sets: &[String], of_columns: bool) -> Answer<
 
 /// Advances the local sequences to at least these values. A sequence that is in no set is skipped if it is missing here
 /// or runs in the other direction.
-pub(crate) fn set_all(wanted: &[Wanted]) -> Answer<()> {
+pub(crate) fn set_all(wanted: &[RemoteSequence]) -> SqlResult<()> {
     for sequence in wanted {
         match sequences::set(&sequence.value) {
             Err(SetError::Missing(_) | SetError::Direction { .. }) if !sequence.published => {}

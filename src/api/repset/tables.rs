@@ -7,15 +7,15 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{INSERT_ONLY, require};
-use crate::api::{arguments, quoted_list, refuse_in_recovery};
+use crate::api::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::repset_tables::{self as members, Member};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
 use crate::logical::catalog::{row_filter, subscription_tables};
-use crate::pg::error::{Answer, Report, rephrasing, sentence};
+use crate::pg::error::{Report, SqlResult, replace_error, sentence};
 use crate::pg::relation::{self, ColumnKind, Relation};
 
 /// The arguments of `ha.repset_add_table`.
-pub(crate) struct NewMember {
+pub(crate) struct NewSetTable {
     pub(crate) set_name: Option<String>,
     pub(crate) relation: Option<Oid>,
     pub(crate) synchronize_data: Option<bool>,
@@ -24,7 +24,7 @@ pub(crate) struct NewMember {
     pub(crate) include_partitions: Option<bool>,
 }
 
-pub(crate) fn require_relation(relation: Option<Oid>) -> Answer<Relation> {
+pub(crate) fn require_relation(relation: Option<Oid>) -> SqlResult<Relation> {
     let oid = arguments::required("relation", relation)?;
     relation::by_oid(oid)?.ok_or_else(|| {
         Report::new(
@@ -39,11 +39,11 @@ pub(crate) fn require_relation(relation: Option<Oid>) -> Answer<Relation> {
 /// The error for a relation that cannot be in any set.
 pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
     let name = relation.quoted();
-    let refuse = |code, what: String, detail: &str, hint: &str| {
+    let reject = |code, what: String, detail: &str, hint: &str| {
         Some(Report::new(code, what).detail(detail).hint(hint))
     };
     let wrong_kind = |kind: &str, hint: &str| {
-        refuse(
+        reject(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is {kind} and cannot be replicated"),
             "Only ordinary and partitioned tables can be replicated.",
@@ -52,7 +52,7 @@ pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
     };
     let base = "Add its underlying tables.";
     if relation.is_system {
-        return refuse(
+        return reject(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is a system catalog and cannot be replicated"),
             "It belongs to PostgreSQL or to pg_ha and is local to this server.",
@@ -84,13 +84,13 @@ pub(crate) fn unsuitable(relation: &Relation) -> Option<Report> {
         _ => return wrong_kind("not a table", "Add a table."),
     }
     match relation.persistence {
-        't' => refuse(
+        't' => reject(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is a temporary table and cannot be replicated"),
             "It exists in one session only, and its changes are not in the WAL.",
             "Make it an ordinary table.",
         ),
-        'u' => refuse(
+        'u' => reject(
             Code::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is an unlogged table and cannot be replicated"),
             "Its changes are not in the WAL.",
@@ -123,14 +123,14 @@ fn keyless(relation: &Relation, set_name: &str) -> Report {
 }
 
 /// Adds one table.
-pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
+pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
     let set = require(new.set_name)?;
     let relation = require_relation(new.relation)?;
     let synchronize = arguments::required("synchronize_data", new.synchronize_data)?;
     let include_partitions = arguments::required("include_partitions", new.include_partitions)?;
-    refuse_in_recovery("change a replication set")?;
-    if let Some(refusal) = unsuitable(&relation) {
-        return Err(refusal);
+    reject_in_recovery("change a replication set")?;
+    if let Some(error) = unsuitable(&relation) {
+        return Err(error);
     }
     let columns = match new.columns {
         Some(columns) => Some(require_columns(&relation, columns)?),
@@ -160,7 +160,7 @@ pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
     }
     let row_filter = new
         .row_filter
-        .map(|filter| row_filter::write_down(relation.oid, &filter))
+        .map(|filter| row_filter::canonical_text(relation.oid, &filter))
         .transpose()?;
     let member = Member {
         relation: relation.oid,
@@ -168,7 +168,7 @@ pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
         row_filter,
         include_partitions,
     };
-    require_shape(&relation, &member, &set.name, set.actions)?;
+    require_replicable(&relation, &member, &set.name, set.actions)?;
     if members::contains(set.id, relation.oid)? {
         return Err(Report::new(
             Code::ERRCODE_DUPLICATE_OBJECT,
@@ -201,10 +201,10 @@ pub(crate) fn repset_add_table(new: NewMember) -> Answer<bool> {
     )
     .detail("They must fit in one 8 kB catalog row, so that logical decoding can read their past values.")
     .hint("Name fewer columns, or write a shorter filter.");
-    rephrasing(too_long.code(), &too_long, || members::insert(set.id, &member))?;
+    replace_error(too_long.code(), &too_long, || members::insert(set.id, &member))?;
     if synchronize {
         // Before the first change that is sent through the set.
-        subscription_tables::tell_to_copy(relation.oid, &set.name)?;
+        subscription_tables::emit_copy_request(relation.oid, &set.name)?;
     }
     Ok(true)
 }
@@ -224,35 +224,35 @@ fn unlogged(tables: &[Relation]) -> Option<Report> {
 
 /// Checks that the set can replicate the table and each of its partitions. It must be logged. For updates and deletes
 /// it needs a replica identity, which the column list must include and to which the row filter is limited.
-pub(super) fn require_shape(
+pub(super) fn require_replicable(
     relation: &Relation,
     member: &Member,
     set_name: &str,
     actions: Actions,
-) -> Answer<()> {
+) -> SqlResult<()> {
     let filter_columns = match &member.row_filter {
         Some(filter) => row_filter::check(relation.oid, filter)?,
         None => Vec::new(),
     };
-    let mut carriers = vec![relation.clone()];
+    let mut tables = vec![relation.clone()];
     if relation.kind == 'p' && member.include_partitions {
-        carriers.extend(relation::leaf_partitions(relation.oid)?);
+        tables.extend(relation::leaf_partitions(relation.oid)?);
     }
-    if let Some(refusal) = unlogged(&carriers) {
-        return Err(refusal);
+    if let Some(error) = unlogged(&tables) {
+        return Err(error);
     }
     if !actions.need_key() {
         return Ok(());
     }
     let sends = format!("Set \"{set_name}\" replicates updates or deletes");
-    for carrier in carriers {
-        if !carrier.has_identity {
-            return Err(keyless(&carrier, set_name));
+    for table in tables {
+        if !table.has_identity {
+            return Err(keyless(&table, set_name));
         }
-        let name = carrier.quoted();
-        let key = relation::identity_columns(carrier.oid)?;
+        let name = table.quoted();
+        let key = relation::identity_columns(table.oid)?;
         let list = |columns: &[String]| quoted_list(columns.iter().map(String::as_str));
-        let sent = relation::columns(carrier.oid)?;
+        let sent = relation::columns(table.oid)?;
         if let Some(generated) = key.iter().find(|column| !sent.contains(column)) {
             return Err(Report::new(
                 Code::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -292,7 +292,7 @@ pub(super) fn require_shape(
     Ok(())
 }
 
-fn require_columns(relation: &Relation, columns: Vec<Option<String>>) -> Answer<Vec<String>> {
+fn require_columns(relation: &Relation, columns: Vec<Option<String>>) -> SqlResult<Vec<String>> {
     let columns = arguments::names("columns", Some(columns))?;
     let name = relation.quoted();
     if columns.is_empty() {
@@ -330,7 +330,7 @@ fn require_columns(relation: &Relation, columns: Vec<Option<String>>) -> Answer<
 }
 
 /// The result for one table.
-pub(crate) struct Outcome {
+pub(crate) struct AddTableResult {
     pub(crate) relation: Oid,
     /// The set it is in now, if any.
     pub(crate) set_name: Option<String>,
@@ -342,10 +342,10 @@ pub(crate) fn repset_add_tables(
     set_name: Option<String>,
     pattern: Option<String>,
     path: &[u32],
-) -> Answer<Vec<Outcome>> {
+) -> SqlResult<Vec<AddTableResult>> {
     let set = require(set_name)?;
     let text = arguments::required("pattern", pattern)?;
-    refuse_in_recovery("change a replication set")?;
+    reject_in_recovery("change a replication set")?;
     let invalid = |detail: &str| {
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -356,7 +356,7 @@ pub(crate) fn repset_add_tables(
     };
     let pattern = Pattern::parse(&text).map_err(|error| invalid(&sentence(&error.to_string())))?;
     let broken = invalid("The unquoted part is not a valid regular expression.");
-    let mut matching = rephrasing(Code::ERRCODE_INVALID_REGULAR_EXPRESSION, &broken, || {
+    let mut matching = replace_error(Code::ERRCODE_INVALID_REGULAR_EXPRESSION, &broken, || {
         relation::tables_matching(pattern.schema.as_deref(), Some(&pattern.name))
     })?;
     if pattern.schema.is_none() {
@@ -379,23 +379,26 @@ pub(crate) fn repset_add_tables(
 
 /// The tables that can be named without their schema, as psql shows them.
 fn visible(tables: Vec<Relation>, path: &[u32]) -> Vec<Relation> {
-    let place = |table: &Relation| path.iter().position(|schema| *schema == table.schema_oid);
+    let path_index = |table: &Relation| path.iter().position(|schema| *schema == table.schema_oid);
     let first = tables
         .iter()
-        .filter_map(|table| Some((place(table)?, table.name.clone())))
-        .fold(std::collections::HashMap::new(), |mut first, (place, name)| {
-            let best = first.entry(name).or_insert(place);
-            *best = place.min(*best);
-            first
-        });
+        .filter_map(|table| Some((path_index(table)?, table.name.clone())))
+        .fold(
+            std::collections::HashMap::new(),
+            |mut first, (path_index, name)| {
+                let best = first.entry(name).or_insert(path_index);
+                *best = path_index.min(*best);
+                first
+            },
+        );
     tables
         .into_iter()
-        .filter(|table| place(table).is_some() && place(table) == first.get(&table.name).copied())
+        .filter(|table| path_index(table).is_some() && path_index(table) == first.get(&table.name).copied())
         .collect()
 }
 
 /// Adds the eligible tables. A partition is skipped if its root is among the tables, because the root covers it.
-fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> Answer<Vec<Outcome>> {
+fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> SqlResult<Vec<AddTableResult>> {
     let oids: HashSet<Oid> = tables.iter().map(|table| table.oid).collect();
     let fallback = repsets::by_name(INSERT_ONLY)?;
     let mut outcomes = Vec::new();
@@ -408,14 +411,14 @@ fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> An
             _ => Vec::new(),
         };
         let skipped = match unsuitable(&table).or_else(|| unlogged(&partitions)) {
-            Some(refusal) => Some(refusal.message().to_owned()),
+            Some(error) => Some(error.message().to_owned()),
             // CREATE EXTENSION fills such a table on every node. One that was added by name stays.
             None if members::contains(set.id, table.oid)? => None,
             None => members::extension_of(table.oid)?
                 .map(|extension| format!("table {} belongs to extension \"{extension}\"", table.quoted())),
         };
         if let Some(why) = skipped {
-            outcomes.push(Outcome {
+            outcomes.push(AddTableResult {
                 relation: table.oid,
                 set_name: None,
                 reason: format!("skipped: {why}"),
@@ -433,11 +436,11 @@ fn add_all(set: &ReplicationSet, tables: Vec<Relation>, synchronize: bool) -> An
         if added {
             members::insert(target.id, &Member::whole(table.oid))?;
             if synchronize && target.actions.insert {
-                subscription_tables::tell_to_copy(table.oid, &target.name)?;
+                subscription_tables::emit_copy_request(table.oid, &target.name)?;
             }
         }
         let done = if added { "added" } else { "already in the set" };
-        outcomes.push(Outcome {
+        outcomes.push(AddTableResult {
             relation: table.oid,
             set_name: Some(target.name.clone()),
             reason: if lacks_key {
@@ -455,11 +458,11 @@ pub(crate) fn repset_add_all_tables(
     set_name: Option<String>,
     schema_names: Option<Vec<Option<String>>>,
     synchronize_data: Option<bool>,
-) -> Answer<bool> {
+) -> SqlResult<bool> {
     let set = require(set_name)?;
     let schemas = arguments::names("schema_names", schema_names)?;
     let synchronize = arguments::required("synchronize_data", synchronize_data)?;
-    refuse_in_recovery("change a replication set")?;
+    reject_in_recovery("change a replication set")?;
     let mut tables = Vec::new();
     for schema in &schemas {
         if !relation::schema_exists(schema)? {
@@ -500,10 +503,10 @@ pub(crate) fn repset_add_all_tables(
 }
 
 /// Removes a table from a set.
-pub(crate) fn repset_remove_table(set_name: Option<String>, relation: Option<Oid>) -> Answer<bool> {
+pub(crate) fn repset_remove_table(set_name: Option<String>, relation: Option<Oid>) -> SqlResult<bool> {
     let set = require(set_name)?;
     let relation = require_relation(relation)?;
-    refuse_in_recovery("change a replication set")?;
+    reject_in_recovery("change a replication set")?;
     if members::delete(set.id, relation.oid)? {
         return Ok(true);
     }
@@ -521,7 +524,7 @@ pub(crate) fn repset_remove_table(set_name: Option<String>, relation: Option<Oid
 
 /// Rejects a change of a table's definition after which the set could not replicate it. Decoding uses historic
 /// definitions, so a later fix would not help the changes made in between.
-pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> Answer<()> {
+pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> SqlResult<()> {
     let (Some(set), Some(oid)) = (repsets::by_id(arguments::required("set_id", set_id)?)?, relation) else {
         return Ok(());
     };
@@ -539,11 +542,11 @@ pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> 
         Some(columns) => require_columns(&relation, columns).map(drop),
         None => Ok(()),
     };
-    let Err(refusal) = checked.and_then(|()| require_shape(&relation, &member, &set.name, set.actions))
+    let Err(error) = checked.and_then(|()| require_replicable(&relation, &member, &set.name, set.actions))
     else {
         return Ok(());
     };
-    let (code, hint) = match refusal.code() {
+    let (code, hint) = match error.code() {
         // Unlike a replica identity, this can be set when a partition is created. So it gets a SQLSTATE that the event
         // trigger does not downgrade to a warning.
         Code::ERRCODE_WRONG_OBJECT_TYPE => (
@@ -564,9 +567,9 @@ pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> 
             relation.quoted()
         ),
     )
-    .detail(match refusal.detail_text() {
-        Some(detail) => format!("{} {detail}", sentence(refusal.message())),
-        None => sentence(refusal.message()),
+    .detail(match error.detail_text() {
+        Some(detail) => format!("{} {detail}", sentence(error.message())),
+        None => sentence(error.message()),
     })
     .hint(hint))
 }

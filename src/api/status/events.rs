@@ -4,7 +4,7 @@ use pgrx::datum::TimestampWithTimeZone;
 use serde_json::Value;
 
 use crate::node::events;
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 
 /// A row of the view.
 pub(crate) struct EventRow {
@@ -20,7 +20,7 @@ pub(crate) struct EventRow {
 const POSTGRES_EPOCH: i64 = 946_684_800_000_000;
 
 /// All events that are kept, oldest first.
-pub(crate) fn events_read() -> Answer<Vec<EventRow>> {
+pub(crate) fn events_read() -> SqlResult<Vec<EventRow>> {
     Ok(events::read_all()?
         .into_iter()
         .map(|event| EventRow {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{slots, tablesync};
 use crate::api::repset::sequences;
-use crate::api::{arguments, local_node, quoted_list, refuse_in_recovery, subscription as creation};
+use crate::api::{arguments, local_node, quoted_list, reject_in_recovery, subscription as creation};
 use crate::logical::apply::two_phase::commit;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{exceptions, pending_cleanup, prepared, subscription_names, worker_config};
@@ -17,8 +17,8 @@ use crate::logical::supervisor::remote_cleanup;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::xact;
 use crate::{guc, shmem};
 
@@ -30,15 +30,15 @@ fn missing(name: &str) -> Report {
     .detail("This node has no subscription of that name.")
 }
 
-pub(crate) fn require(name: Option<String>) -> Answer<Subscription> {
+pub(crate) fn require(name: Option<String>) -> SqlResult<Subscription> {
     let name = arguments::required("subscription_name", name)?;
-    refuse_in_recovery("change a subscription")?;
+    reject_in_recovery("change a subscription")?;
     subscriptions::by_name(&name)?
         .ok_or_else(|| missing(&name).hint("See ha.subscriptions for the existing subscriptions."))
 }
 
 /// Drops a subscription.
-pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<bool> {
+pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> SqlResult<bool> {
     let if_exists = arguments::required("if_exists", if_exists)?;
     let name = arguments::required("subscription_name", name)?;
     if if_exists && subscriptions::by_name(&name)?.is_none() {
@@ -46,12 +46,12 @@ pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<
         return Ok(false);
     }
     let subscription = require(Some(name))?;
-    mind_exceptions(&subscription)?;
-    warn_of_kept(&subscription)?;
+    check_pending_exceptions(&subscription)?;
+    warn_of_deferred(&subscription)?;
     subscriptions::delete(subscription.id)?;
     warn_of_prepared(&subscription)?;
     if local_node()?.is_none() {
-        leave_slot_alone(&subscription);
+        warn_slot_not_dropped(&subscription);
         return Ok(true);
     }
     let provider = catalog::by_id(subscription.provider_node_id)?.map(|node| node.node_uid);
@@ -61,8 +61,8 @@ pub(crate) fn sub_drop(name: Option<String>, if_exists: Option<bool>) -> Answer<
 }
 
 /// Warns that the provider's prepared transactions that were deferred here are discarded with the subscription.
-fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
-    let lost = prepared::kept_gids(subscription.id)?;
+fn warn_of_deferred(subscription: &Subscription) -> SqlResult<()> {
+    let lost = prepared::deferred_gids(subscription.id)?;
     if lost.is_empty() {
         return Ok(());
     }
@@ -89,10 +89,10 @@ fn warn_of_kept(subscription: &Subscription) -> Answer<()> {
 
 /// Warns that pending quarantined transactions can no longer be applied and will not be sent again. Fails instead if an
 /// overlapping subscription may have skipped them as duplicates, because it would continue without them.
-fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
+fn check_pending_exceptions(subscription: &Subscription) -> SqlResult<()> {
     let pending = exceptions::count_pending(subscription.id)?;
     if pending > 0
-        && !worker_config::beside(
+        && !worker_config::overlapping(
             subscription.id,
             &worker_config::subscriptions(None)?,
             &worker_config::nodes()?,
@@ -133,7 +133,7 @@ fn mind_exceptions(subscription: &Subscription) -> Answer<()> {
 
 /// Warns that transactions prepared here for the provider remain, with their locks. The administrator must finish them
 /// according to their outcome on the provider.
-fn warn_of_prepared(subscription: &Subscription) -> Answer<()> {
+fn warn_of_prepared(subscription: &Subscription) -> SqlResult<()> {
     let left = prepared::local_gids(&commit::gid_prefix(subscription.id))?;
     if left.is_empty() {
         return Ok(());
@@ -158,7 +158,7 @@ fn warn_of_prepared(subscription: &Subscription) -> Answer<()> {
 
 /// Warns that the slot is not dropped. This database is a copy of a node or has lost its identity, so the slot may
 /// belong to another database.
-fn leave_slot_alone(subscription: &Subscription) {
+fn warn_slot_not_dropped(subscription: &Subscription) {
     Report::new(
         Code::ERRCODE_WARNING,
         format!(
@@ -194,7 +194,7 @@ fn after_drop(subscription: &Subscription, provider_uid: Option<&str>, members: 
     );
     if let Err(error) = dropped {
         pending_cleanup::try_slot_later(&subscription.provider_dsn, slot, provider_uid);
-        slots::warn_left(slot, &provider, error);
+        slots::warn_not_dropped(slot, &provider, error);
     }
 }
 
@@ -219,16 +219,16 @@ fn stop(subscription: &Subscription) -> bool {
 }
 
 /// Enables a subscription.
-pub(crate) fn sub_enable(name: Option<String>) -> Answer<bool> {
+pub(crate) fn sub_enable(name: Option<String>) -> SqlResult<bool> {
     set_enabled(require(name)?, true)
 }
 
 /// Disables a subscription.
-pub(crate) fn sub_disable(name: Option<String>) -> Answer<bool> {
+pub(crate) fn sub_disable(name: Option<String>) -> SqlResult<bool> {
     set_enabled(require(name)?, false)
 }
 
-fn set_enabled(subscription: Subscription, enabled: bool) -> Answer<bool> {
+fn set_enabled(subscription: Subscription, enabled: bool) -> SqlResult<bool> {
     if subscription.enabled == enabled {
         return Ok(false);
     }
@@ -259,13 +259,17 @@ pub(crate) fn sub_add_repset(
     name: Option<String>,
     set: Option<String>,
     synchronize_data: Option<bool>,
-) -> Answer<bool> {
+) -> SqlResult<bool> {
     let set = arguments::required_name("replication_set", set)?;
     let subscription = require(name)?;
     if subscription.replication_sets.contains(&set) {
         return Ok(false);
     }
-    let mut peer = Peer::connect(&subscription.provider_dsn, Purpose::Sql, Patience::Interruptible)?;
+    let mut peer = Peer::connect(
+        &subscription.provider_dsn,
+        Purpose::Sql,
+        InterruptMode::Interruptible,
+    )?;
     creation::require_sets(&mut peer, std::slice::from_ref(&set))?;
     let mut sets = subscription.replication_sets.clone();
     sets.push(set.clone());
@@ -286,16 +290,16 @@ pub(crate) fn sub_add_repset(
     } else {
         Vec::new()
     };
-    let values = sequences::ask(&mut peer, std::slice::from_ref(&set), false)?;
+    let values = sequences::fetch(&mut peer, std::slice::from_ref(&set), false)?;
     drop(peer);
     set_sets(&subscription, sets)?;
     sequences::set_all(&values)?;
-    tablesync::ask_for_all(subscription.id, &to_copy)?;
+    tablesync::request_copies(subscription.id, &to_copy)?;
     Ok(true)
 }
 
 /// Removes a set from a subscription.
-pub(crate) fn sub_remove_repset(name: Option<String>, set: Option<String>) -> Answer<bool> {
+pub(crate) fn sub_remove_repset(name: Option<String>, set: Option<String>) -> SqlResult<bool> {
     let set = arguments::required_name("replication_set", set)?;
     let subscription = require(name)?;
     let mut sets = subscription.replication_sets.clone();
@@ -318,7 +322,7 @@ pub(crate) fn sub_remove_repset(name: Option<String>, set: Option<String>) -> An
     Ok(true)
 }
 
-fn set_sets(subscription: &Subscription, sets: Vec<String>) -> Answer<()> {
+fn set_sets(subscription: &Subscription, sets: Vec<String>) -> SqlResult<()> {
     subscriptions::set_replication_sets(subscription.id, &sets)?;
     let (id, name) = (subscription.id, subscription.name.clone());
     xact::after_commit(move || {
@@ -337,11 +341,11 @@ fn set_sets(subscription: &Subscription, sets: Vec<String>) -> Answer<()> {
 }
 
 /// Requests that the transaction ending at this provider LSN be skipped. `None` cancels the request.
-pub(crate) fn sub_skip_lsn(name: Option<String>, lsn: Option<u64>) -> Answer<bool> {
+pub(crate) fn sub_skip_lsn(name: Option<String>, lsn: Option<u64>) -> SqlResult<bool> {
     let subscription = require(name)?;
     if let Some(lsn) = lsn.map(Lsn) {
         let progress = Lsn(subscriptions::progress(subscription.id)?);
-        let refuse = |detail: String| {
+        let reject = |detail: String| {
             Report::new(
                 Code::ERRCODE_INVALID_PARAMETER_VALUE,
                 format!("cannot skip transaction ending at LSN {lsn}"),
@@ -350,10 +354,10 @@ pub(crate) fn sub_skip_lsn(name: Option<String>, lsn: Option<u64>) -> Answer<boo
             .hint("Use the LSN shown in ha.status_subscriptions.last_error.")
         };
         if !lsn.is_valid() {
-            return Err(refuse("The LSN is not valid.".to_owned()));
+            return Err(reject("The LSN is not valid.".to_owned()));
         }
         if lsn <= progress {
-            return Err(refuse(format!(
+            return Err(reject(format!(
                 "Subscription \"{}\" has applied everything up to {progress}.",
                 subscription.name
             )));

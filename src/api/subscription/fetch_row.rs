@@ -3,8 +3,8 @@
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::logical::output::fetch_row::{self, AskedError, AskedRow};
-use crate::pg::error::{Answer, Report};
+use crate::logical::output::fetch_row::{self, FetchRowError, FetchedRow};
+use crate::pg::error::{Report, SqlResult};
 
 /// Returns the row, and the table under which its row versions are recorded.
 pub(crate) fn asked_row(
@@ -12,7 +12,7 @@ pub(crate) fn asked_row(
     columns: &[String],
     key: Vec<String>,
     values: Vec<String>,
-) -> Answer<(AskedRow, Oid)> {
+) -> SqlResult<(FetchedRow, Oid)> {
     let asked = fetch_row::table(relation)?
         .filter(|asked| asked.may_be_read)
         .ok_or_else(|| {
@@ -24,14 +24,14 @@ pub(crate) fn asked_row(
             .hint("Add it to a replication set again, or grant SELECT on it to that role.")
         })?;
     let row = fetch_row::find(&asked, columns, key, values).map_err(|error| match error {
-        AskedError::Table(error) => Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
+        FetchRowError::Table(error) => Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
             .detail(
                 error
                     .detail()
                     .unwrap_or_else(|| "The table was dropped concurrently.".to_owned()),
             )
             .hint("Subscribers fetch rows as the table's owner, which must be able to read all of them."),
-        AskedError::Catalog(error) => error.into(),
+        FetchRowError::Catalog(error) => error.into(),
     })?;
     Ok((row, asked.root))
 }

@@ -11,16 +11,16 @@ use super::slots;
 use crate::api::wait::slot_confirm;
 use crate::guc;
 use crate::node::catalog::Node;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::view;
 use crate::pg::{latch, origin, server, spi};
 
 /// How often running transactions are polled.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// If the provider subscribes to this node, waits until it has all deletes that left no tombstone. The provider's
 /// changes from before that point are not sent, because the slot is created afterwards.
-pub(crate) fn tell(provider: &Node) -> Answer<()> {
+pub(crate) fn wait_for_provider(provider: &Node) -> SqlResult<()> {
     let readers = view::confirmed_by(&slots::prefix(provider.node_id))?;
     if readers.is_empty() {
         return Ok(());
@@ -40,7 +40,7 @@ pub(crate) fn tell(provider: &Node) -> Answer<()> {
             ))
             .hint("Look for long transactions in pg_stat_activity and pg_prepared_xacts, or raise ha.slot_timeout."));
         }
-        latch::pause(PAUSE);
+        latch::pause(POLL_INTERVAL);
     }
     let end = origin::log_message(spi::SYNC_MESSAGE, "before the first subscription", false);
     server::flush_wal(end);

@@ -5,12 +5,17 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::api::quoted_list;
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 
 /// Rejects nodes that the provider does not know, the provider itself (always sent) and the local node (never sent).
-pub(crate) fn require(wanted: &[String], known_there: &[String], provider: &str, local: &str) -> Answer<()> {
-    let refuse = |message: String, detail: String| {
+pub(crate) fn require(
+    wanted: &[String],
+    known_there: &[String],
+    provider: &str,
+    local: &str,
+) -> SqlResult<()> {
+    let reject = |message: String, detail: String| {
         Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
             .detail(detail)
             .hint(format!(
@@ -19,13 +24,13 @@ pub(crate) fn require(wanted: &[String], known_there: &[String], provider: &str,
     };
     for name in wanted.iter().filter(|name| *name != ALL) {
         if name == provider {
-            return refuse(
+            return reject(
                 format!("forward_origins cannot contain the provider \"{name}\""),
                 "The provider's own changes are always sent.".to_owned(),
             );
         }
         if name == local {
-            return refuse(
+            return reject(
                 format!("forward_origins cannot contain the local node \"{name}\""),
                 "A node's changes are never sent back to it.".to_owned(),
             );
@@ -48,11 +53,11 @@ pub(crate) fn require(wanted: &[String], known_there: &[String], provider: &str,
 }
 
 /// Like [`require`], for an existing subscription: fetches the node names from its provider.
-pub(super) fn require_at(dsn: &str, wanted: &[String], provider: &str, local: &str) -> Answer<()> {
+pub(super) fn require_at(dsn: &str, wanted: &[String], provider: &str, local: &str) -> SqlResult<()> {
     if wanted.iter().all(|name| name == ALL) {
         return Ok(());
     }
-    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
     let rows = peer.query("SELECT node_name::text FROM ha.nodes ORDER BY node_id", &[])?;
     let known: Vec<String> = rows.into_iter().flatten().flatten().collect();
     require(wanted, &known, provider, local)

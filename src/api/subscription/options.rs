@@ -11,17 +11,17 @@ use crate::api::{arguments, require_local_node};
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, xact};
 use crate::shmem;
 
 /// Options that are not implemented yet. They accept only their default.
-const NOT_YET: [&str; 1] = ["workers"];
+const UNSUPPORTED: [&str; 1] = ["workers"];
 
 const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// Changes options of a subscription. Returns false if nothing changed.
-pub(crate) fn sub_alter_options(name: Option<String>, options: Option<Value>) -> Answer<bool> {
+pub(crate) fn sub_alter_options(name: Option<String>, options: Option<Value>) -> SqlResult<bool> {
     let change = arguments::required("options", options)?;
     let subscription = alter::require(name)?;
     let altered = subscription.options.alter(&change)?;
@@ -68,12 +68,12 @@ pub(crate) fn sub_alter_options(name: Option<String>, options: Option<Value>) ->
 }
 
 /// Parses an apply delay into microseconds.
-fn apply_delay(text: &str) -> Answer<i64> {
+fn apply_delay(text: &str) -> SqlResult<i64> {
     checked_delay(subscriptions::interval_length(text)?, text)
 }
 
 /// Rejects a negative or infinite (`None`) delay.
-pub(super) fn checked_delay(length: Option<i64>, given: &str) -> Answer<i64> {
+pub(super) fn checked_delay(length: Option<i64>, given: &str) -> SqlResult<i64> {
     match length {
         Some(length) if length >= 0 => Ok(length),
         _ => Err(Report::new(
@@ -86,7 +86,7 @@ pub(super) fn checked_delay(length: Option<i64>, given: &str) -> Answer<i64> {
 }
 
 /// `two_phase` needs `max_prepared_transactions`, and cannot be turned off again.
-fn require_two_phase(before: bool, after: bool) -> Answer<()> {
+fn require_two_phase(before: bool, after: bool) -> SqlResult<()> {
     if before && !after {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -115,12 +115,12 @@ fn require_two_phase(before: bool, after: bool) -> Answer<()> {
     Ok(())
 }
 
-fn require_supported(change: &Value) -> Answer<()> {
+fn require_supported(change: &Value) -> SqlResult<()> {
     let unsupported = change
         .as_object()
         .into_iter()
         .flatten()
-        .find(|(key, value)| NOT_YET.contains(&key.as_str()) && !is_default(key, value));
+        .find(|(key, value)| UNSUPPORTED.contains(&key.as_str()) && !is_default(key, value));
     match unsupported {
         None => Ok(()),
         Some((key, value)) => Err(Report::new(

@@ -5,8 +5,8 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::pending_cleanup;
 use crate::node::peer::connection::{self, Peer, PeerError, Purpose};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::{guc, pg};
 
 /// The name prefix of all slots of a subscriber. An id out of range, which the catalog cannot hold, gives a prefix that
@@ -16,11 +16,11 @@ pub(crate) fn prefix(subscriber_node_id: i32) -> String {
 }
 
 /// The slot of a subscription.
-pub(crate) fn name(subscriber_node_id: i32, subscription: &str) -> Answer<String> {
+pub(crate) fn name(subscriber_node_id: i32, subscription: &str) -> SqlResult<String> {
     Ok(slot_name::slot_name(node_id(subscriber_node_id)?, subscription))
 }
 
-fn node_id(number: i32) -> Answer<NodeId> {
+fn node_id(number: i32) -> SqlResult<NodeId> {
     NodeId::new(u32::try_from(number).unwrap_or_default())
         .map_err(|error| Report::new(Code::ERRCODE_DATA_CORRUPTED, error.to_string()))
 }
@@ -32,8 +32,8 @@ fn node_id(number: i32) -> Answer<NodeId> {
 ///
 /// The pending cleanup entry is marked as soon as this call may have created the slot. If the wait is interrupted the
 /// provider continues, so the slot may exist already or appear later.
-pub(crate) fn create(dsn: &str, slot: &str) -> Answer<u64> {
-    let mut peer = Peer::connect(dsn, Purpose::Replication, Patience::Interruptible)?;
+pub(crate) fn create(dsn: &str, slot: &str) -> SqlResult<u64> {
+    let mut peer = Peer::connect(dsn, Purpose::Replication, InterruptMode::Interruptible)?;
     let existing = peer.simple(&format!(
         "SELECT active::text FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
         connection::literal(slot)
@@ -54,26 +54,26 @@ pub(crate) fn create(dsn: &str, slot: &str) -> Answer<u64> {
             peer.simple(&format!("DROP_REPLICATION_SLOT \"{slot}\""))?;
         }
     }
-    let forerunner = Forerunner::make(dsn)?;
+    let helper = SnapshotHelperSlot::create(dsn)?;
     pending_cleanup::set_slot_made(dsn, slot, true)?;
     let command = format!("CREATE_REPLICATION_SLOT \"{slot}\" LOGICAL pg_ha NOEXPORT_SNAPSHOT");
     let begins = match peer.simple_within(&command, guc::slot_timeout()) {
-        Ok(made) => begins_at(made, slot)?,
+        Ok(made) => start_lsn(made, slot)?,
         Err(error) => {
             if matches!(error, PeerError::Server { .. }) {
                 // The provider created nothing, so a slot of that name would not be ours.
                 pending_cleanup::set_slot_made(dsn, slot, false)?;
             }
-            return Err(not_made(error));
+            return Err(creation_error(error));
         }
     };
-    if let Some(forerunner) = forerunner {
-        forerunner.read_to(begins)?;
+    if let Some(helper) = helper {
+        helper.advance_to(begins)?;
     }
     Ok(begins)
 }
 
-fn not_made(error: PeerError) -> Report {
+fn creation_error(error: PeerError) -> Report {
     let PeerError::Timeout { peer, seconds } = error else {
         return error.into();
     };
@@ -96,16 +96,16 @@ fn not_made(error: PeerError) -> Report {
 ///
 /// A snapshot that another slot has serialized to disk is complete, and decoding prefers it. So the helper slot is
 /// advanced past the start of the real one.
-struct Forerunner {
+struct SnapshotHelperSlot {
     peer: Peer,
     slot: String,
 }
 
-impl Forerunner {
+impl SnapshotHelperSlot {
     /// Returns `None` if the provider has no free slot. Most slots work without a helper.
-    fn make(dsn: &str) -> Answer<Option<Self>> {
+    fn create(dsn: &str) -> SqlResult<Option<Self>> {
         // SQL, since that takes none of the provider's walsenders.
-        let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Interruptible)?;
+        let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
         // A unique name: the helper of an interrupted attempt may exist for as long as transactions run.
         let slot = format!("ha_forerunner_{:x}", pg::now());
         let command = format!(
@@ -114,13 +114,13 @@ impl Forerunner {
         );
         match peer.simple_within(&command, guc::slot_timeout()) {
             Ok(_) => Ok(Some(Self { peer, slot })),
-            Err(PeerError::Server { error, .. }) if error.sqlstate == NO_ROOM => Ok(None),
-            Err(error) => Err(not_made(error)),
+            Err(PeerError::Server { error, .. }) if error.sqlstate == NO_FREE_SLOT => Ok(None),
+            Err(error) => Err(creation_error(error)),
         }
     }
 
     /// Advances to the start LSN of the real slot. The helper is dropped when the connection closes.
-    fn read_to(mut self, position: u64) -> Answer<()> {
+    fn advance_to(mut self, position: u64) -> SqlResult<()> {
         let command = format!(
             "SELECT pg_catalog.pg_replication_slot_advance({}, '{}')",
             connection::literal(&self.slot),
@@ -132,10 +132,10 @@ impl Forerunner {
 }
 
 /// configuration_limit_exceeded: "all replication slots are in use".
-const NO_ROOM: &str = "53400";
+const NO_FREE_SLOT: &str = "53400";
 
 /// The LSN in the result of CREATE_REPLICATION_SLOT, which is its second column.
-fn begins_at(made: Vec<Vec<Option<String>>>, slot: &str) -> Answer<u64> {
+fn start_lsn(made: Vec<Vec<Option<String>>>, slot: &str) -> SqlResult<u64> {
     let position = made.into_iter().flatten().flatten().nth(1);
     position
         .as_deref()
@@ -152,7 +152,7 @@ fn begins_at(made: Vec<Vec<Option<String>>>, slot: &str) -> Answer<u64> {
 }
 
 /// Warns that a slot remains on the provider, and explains how to drop it.
-pub(crate) fn warn_left(slot: &str, provider: &str, error: PeerError) {
+pub(crate) fn warn_not_dropped(slot: &str, provider: &str, error: PeerError) {
     let reason = Report::from(error);
     let detail = match reason.detail_text() {
         Some(detail) => format!("{}: {detail}", reason.message()),

@@ -10,14 +10,14 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::alter;
-use crate::api::{arguments, quoted_list, refuse_in_recovery};
+use crate::api::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::subscription_tables::{self as tables, ExistingRows, NewTable};
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::tablesync::schema_dump;
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Answer, Report, explaining};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult, catch_as_report};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{bgworker, latch, relation, xact};
 use crate::shmem::{self, Status, subscription, tablesync};
 
@@ -27,7 +27,7 @@ pub(crate) fn published(
     peer: &mut Peer,
     sets: &[String],
     only: Option<(&str, &str)>,
-) -> Answer<Vec<NewTable>> {
+) -> SqlResult<Vec<NewTable>> {
     let (schema, name) = only.unwrap_or_default();
     let rows = peer.query(
         &format!(
@@ -66,15 +66,15 @@ pub(crate) fn published(
 }
 
 /// Requests the initial copy of these tables.
-pub(super) fn ask_for_all(subscription_id: i32, found: &[NewTable]) -> Answer<()> {
+pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlResult<()> {
     for table in found {
-        tables::ask(subscription_id, table, ExistingRows::Refuse, None)?;
+        tables::request_copy(subscription_id, table, ExistingRows::Refuse, None)?;
     }
     Ok(())
 }
 
 /// Dumps the schema of the provider's database.
-pub(super) fn structure(dsn: &str) -> Answer<String> {
+pub(super) fn dump_schema(dsn: &str) -> SqlResult<String> {
     let roles = crate::pg::spi::roles()?;
     schema_dump::dump(dsn, &roles).map_err(|error| {
         Report::new(
@@ -90,8 +90,8 @@ pub(super) fn structure(dsn: &str) -> Answer<String> {
 }
 
 /// Restores the provider's schema. This is atomic, because it runs in the caller's transaction.
-pub(super) fn create_structure(script: &str) -> Answer<()> {
-    explaining(
+pub(super) fn restore_schema(script: &str) -> SqlResult<()> {
+    catch_as_report(
         |code, words| {
             Report::new(code, "could not restore the schema of the provider's database")
                 .detail(words)
@@ -110,7 +110,7 @@ pub(crate) fn sub_resync_table(
     name: Option<String>,
     relation: Option<Oid>,
     truncate: Option<bool>,
-) -> Answer<bool> {
+) -> SqlResult<bool> {
     let relation = arguments::required("relation", relation)?;
     let truncate = arguments::required("truncate", truncate)?;
     let subscription = alter::require(name)?;
@@ -132,7 +132,11 @@ pub(crate) fn sub_resync_table(
         .hint("Name an ordinary or a partitioned table."));
     }
     require_idle(&subscription, &table.schema, &table.name, &shown)?;
-    let mut peer = Peer::connect(&subscription.provider_dsn, Purpose::Sql, Patience::Interruptible)?;
+    let mut peer = Peer::connect(
+        &subscription.provider_dsn,
+        Purpose::Sql,
+        InterruptMode::Interruptible,
+    )?;
     let found = published(
         &mut peer,
         &subscription.replication_sets,
@@ -159,7 +163,7 @@ pub(crate) fn sub_resync_table(
     } else {
         ExistingRows::Keep
     };
-    tables::ask(subscription.id, &found, existing, None)?;
+    tables::request_copy(subscription.id, &found, existing, None)?;
     xact::after_commit(move || {
         events::record(
             "table_resync",
@@ -176,7 +180,7 @@ pub(crate) fn sub_resync_table(
 }
 
 /// Fails while the table is being copied, because the end of that copy would also complete the new request.
-fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &str) -> Answer<()> {
+fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &str) -> SqlResult<()> {
     let running = tables::id_of(subscription.id, schema, name)?
         .is_some_and(|table_id| tablesync::find(subscription.id, table_id).is_some());
     if !running {
@@ -191,7 +195,7 @@ fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &s
 }
 
 /// Cancels the copy of a table. The table need not exist on either node.
-pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> Answer<bool> {
+pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> SqlResult<bool> {
     let table = arguments::required("table_name", table)?;
     let subscription = alter::require(name)?;
     let mut found = tables::named(subscription.id, &table)?;
@@ -217,7 +221,7 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
     if !due {
         return Ok(false);
     }
-    let Some(replaces) = tables::give_up(table_id, written_there(&subscription))? else {
+    let Some(replaces) = tables::cancel_copy(table_id, provider_wal_end(&subscription))? else {
         return Ok(false);
     };
     if replaces || tables::oid_of(&shown)?.is_some() && tables::holds_rows(&shown)? {
@@ -249,26 +253,31 @@ pub(crate) fn sub_cancel_copy(name: Option<String>, table: Option<String>) -> An
 }
 
 /// The end of the provider's WAL, or its last reported position if the provider is unreachable.
-fn written_there(subscription: &Subscription) -> u64 {
-    let heard = subscription::find(subscription.id).map_or(0, |place| place.provider_lsn.load(Acquire));
-    let now = Peer::connect(&subscription.provider_dsn, Purpose::Sql, Patience::Interruptible)
-        .and_then(|mut peer| peer.query("SELECT pg_catalog.pg_current_wal_insert_lsn()::text", &[]));
+fn provider_wal_end(subscription: &Subscription) -> u64 {
+    let last_reported =
+        subscription::find(subscription.id).map_or(0, |entry| entry.provider_lsn.load(Acquire));
+    let now = Peer::connect(
+        &subscription.provider_dsn,
+        Purpose::Sql,
+        InterruptMode::Interruptible,
+    )
+    .and_then(|mut peer| peer.query("SELECT pg_catalog.pg_current_wal_insert_lsn()::text", &[]));
     let now = now
         .ok()
         .and_then(|rows| rows.into_iter().flatten().flatten().next());
     now.and_then(|lsn| lsn.parse::<Lsn>().ok())
-        .map_or(heard, |lsn| lsn.0)
+        .map_or(last_reported, |lsn| lsn.0)
 }
 
 /// Waits until the stream runs and every table that the subscription copies is copied.
-pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>) -> Answer<bool> {
-    refuse_in_recovery("wait for a subscription")?;
+pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>) -> SqlResult<bool> {
+    reject_in_recovery("wait for a subscription")?;
     let subscription = alter::require(name)?;
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     let mut pause = Duration::from_millis(2);
-    let mut said = None;
+    let mut last_warning = None;
     loop {
-        let (now, unready, error) = bgworker::with_latest_snapshot(|| -> Answer<_> {
+        let (now, unready, error) = bgworker::with_latest_snapshot(|| -> SqlResult<_> {
             let now = subscriptions::by_name(&subscription.name)?.filter(|now| now.id == subscription.id);
             let (unready, error) = tables::unready(subscription.id)?;
             Ok((now, unready, error))
@@ -293,18 +302,18 @@ pub(crate) fn sub_wait_for_sync(name: Option<String>, timeout: Option<Duration>)
             }
         }
         let streams =
-            subscription::find(subscription.id).is_some_and(|place| place.status() == Status::Replicating);
+            subscription::find(subscription.id).is_some_and(|entry| entry.status() == Status::Replicating);
         if streams && unready == 0 {
             return Ok(true);
         }
         if let Some(error) = error
-            && said.as_ref() != Some(&error)
+            && last_warning.as_ref() != Some(&error)
         {
             Report::new(Code::ERRCODE_WARNING, error.clone())
                 .detail("The copy is retried automatically, and this session continues to wait.")
                 .hint("Fix the cause of the error. See ha.status_tables for the state of each table.")
                 .warn();
-            said = Some(error);
+            last_warning = Some(error);
         }
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if left.is_some_and(|left| left.is_zero()) {

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::api::{local_node, quoted_list};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::view;
 use crate::pg::{self, latch, origin, server, spi};
 
 /// The longest interval between two polls of the slots.
-const PAUSE: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until the consumers of the slot, or of all slots of pg_ha, have confirmed `target` (by default the end of the
 /// durable WAL as of now). Returns false on timeout.
@@ -18,7 +18,7 @@ pub(crate) fn wait_slot_confirm_lsn(
     slot_name: Option<String>,
     target: Option<u64>,
     timeout: Option<Duration>,
-) -> Answer<bool> {
+) -> SqlResult<bool> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     require(slot_name.as_deref())?;
     let target = target.unwrap_or_else(end_of_wal);
@@ -37,14 +37,14 @@ pub(crate) fn wait_slot_confirm_lsn(
         // that the message follows the target.
         if !asked && end_of_wal() >= target {
             asked = true;
-            ask_for_confirmation()?;
+            request_confirmation()?;
         }
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if left.is_some_and(|left| left.is_zero()) {
             return Ok(false);
         }
         latch::pause(left.map_or(pause, |left| pause.min(left)));
-        pause = (pause * 2).min(PAUSE);
+        pause = (pause * 2).min(MAX_POLL_INTERVAL);
     }
 }
 
@@ -56,7 +56,7 @@ fn end_of_wal() -> u64 {
     }
 }
 
-fn ask_for_confirmation() -> Answer<()> {
+fn request_confirmation() -> SqlResult<()> {
     if server::in_recovery() {
         return Ok(());
     }
@@ -66,7 +66,7 @@ fn ask_for_confirmation() -> Answer<()> {
     Ok(())
 }
 
-fn require(slot_name: Option<&str>) -> Answer<()> {
+fn require(slot_name: Option<&str>) -> SqlResult<()> {
     let Some(name) = slot_name else { return Ok(()) };
     if !view::confirmed(Some(name))?.is_empty() {
         return Ok(());

@@ -11,22 +11,22 @@ use pg_ha_model::Lsn;
 use pg_ha_replication::origin::forwarding;
 use pgrx::PgSqlErrorCode as Code;
 
-use crate::api::{refuse_in_recovery, require_local_node};
+use crate::api::{reject_in_recovery, require_local_node};
 use crate::guc;
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::node::catalog;
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Answer, Report};
-use crate::pg::libpq::Patience;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{latch, origin, server, spi};
 use crate::shmem::subscription;
 
 /// The longest time that another node is asked to wait in one call.
-const QUESTION: Duration = Duration::from_secs(1);
+const MAX_REMOTE_WAIT: Duration = Duration::from_secs(1);
 
 /// Writes the marker, flushes it (only flushed WAL is sent) and returns its end LSN.
-pub(crate) fn sync_event() -> Answer<i64> {
-    refuse_in_recovery("write a sync event")?;
+pub(crate) fn sync_event() -> SqlResult<i64> {
+    reject_in_recovery("write a sync event")?;
     let node = require_local_node()?;
     let lsn = origin::log_message(spi::SYNC_MESSAGE, &node.node_name, false);
     server::flush_wal(lsn);
@@ -34,12 +34,12 @@ pub(crate) fn sync_event() -> Answer<i64> {
 }
 
 /// Waits until everything that the origin committed before `lsn` is applied here.
-pub(crate) fn wait_for_sync_event(origin: &str, lsn: u64, timeout: Option<Duration>) -> Answer<bool> {
+pub(crate) fn wait_for_sync_event(origin: &str, lsn: u64, timeout: Option<Duration>) -> SqlResult<bool> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     match wait(origin, lsn, deadline, &[])? {
-        Came::All => Ok(true),
-        Came::NotYet => Ok(false),
-        Came::Never => Err(unknown(origin)?),
+        WaitResult::Applied => Ok(true),
+        WaitResult::TimedOut => Ok(false),
+        WaitResult::NotSubscribed => Err(unknown(origin)?),
     }
 }
 
@@ -50,23 +50,23 @@ pub(crate) fn pass_sync_event(
     lsn: u64,
     timeout: Duration,
     asked: &[i32],
-) -> Answer<Option<i64>> {
+) -> SqlResult<Option<i64>> {
     match wait(origin, lsn, Some(Instant::now() + timeout), asked)? {
-        Came::All => sync_event().map(Some),
-        Came::NotYet => Ok(None),
-        Came::Never => Ok(Some(0)),
+        WaitResult::Applied => sync_event().map(Some),
+        WaitResult::TimedOut => Ok(None),
+        WaitResult::NotSubscribed => Ok(Some(0)),
     }
 }
 
 /// The result of waiting for an origin's changes.
-enum Came {
-    All,
-    NotYet,
+enum WaitResult {
+    Applied,
+    TimedOut,
     /// No subscription delivers them.
-    Never,
+    NotSubscribed,
 }
 
-fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Answer<Came> {
+fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> SqlResult<WaitResult> {
     let subscriptions = worker_config::subscriptions(None)?;
     let nodes = worker_config::nodes()?;
     // Any member's name identifies its group, because the marker was written by the member that was primary then.
@@ -75,45 +75,45 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Ans
         Some(node.group_name.as_str())
     };
     let group = group_of(origin);
-    let brings = |from: &&PlannedSubscription| group.is_some() && group_of(&from.provider_name) == group;
-    if let Some(from) = subscriptions.iter().find(brings) {
+    let delivers = |from: &&PlannedSubscription| group.is_some() && group_of(&from.provider_name) == group;
+    if let Some(from) = subscriptions.iter().find(delivers) {
         return Ok(wait_applied(from, lsn, deadline));
     }
-    let mut came = Came::Never;
-    let forwards = |way: &&PlannedSubscription| {
-        !asked.contains(&way.provider_node)
-            && way
+    let mut result = WaitResult::NotSubscribed;
+    let forwards = |path: &&PlannedSubscription| {
+        !asked.contains(&path.provider_node)
+            && path
                 .forward_origins
                 .iter()
                 .any(|name| name == origin || name == forwarding::ALL)
     };
     // Wait for every path, because each may deliver different tables.
-    for way in subscriptions.iter().filter(forwards) {
-        let Some(marker) = ask(way, origin, lsn, deadline, asked)? else {
-            return Ok(Came::NotYet);
+    for path in subscriptions.iter().filter(forwards) {
+        let Some(marker) = wait_on_provider(path, origin, lsn, deadline, asked)? else {
+            return Ok(WaitResult::TimedOut);
         };
         if marker == 0 {
             continue;
         }
-        came = wait_applied(way, marker, deadline);
-        if !matches!(came, Came::All) {
-            return Ok(came);
+        result = wait_applied(path, marker, deadline);
+        if !matches!(result, WaitResult::Applied) {
+            return Ok(result);
         }
     }
-    Ok(came)
+    Ok(result)
 }
 
 /// Waits until a subscription has applied its provider's changes up to `lsn`.
-fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> Came {
+fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> WaitResult {
     let mut pause = Duration::from_millis(1);
     loop {
-        let applied = subscription::find(from.id).map_or(0, |place| place.applied_lsn.load(Acquire));
+        let applied = subscription::find(from.id).map_or(0, |entry| entry.applied_lsn.load(Acquire));
         if applied >= lsn {
-            return Came::All;
+            return WaitResult::Applied;
         }
         let left = left(deadline);
         if left.is_some_and(|left| left.is_zero()) {
-            return Came::NotYet;
+            return WaitResult::TimedOut;
         }
         latch::pause(left.map_or(pause, |left| pause.min(left)));
         pause = (pause * 2).min(Duration::from_millis(50));
@@ -125,22 +125,25 @@ fn left(deadline: Option<Instant>) -> Option<Duration> {
 }
 
 /// Polls a forwarding provider until it has the origin's changes, and returns its marker that follows them.
-fn ask(
-    way: &PlannedSubscription,
+fn wait_on_provider(
+    path: &PlannedSubscription,
     origin: &str,
     lsn: u64,
     deadline: Option<Instant>,
     asked: &[i32],
-) -> Answer<Option<u64>> {
+) -> SqlResult<Option<u64>> {
     let local = require_local_node()?.node_id;
     let asked: Vec<String> = asked.iter().chain([&local]).map(i32::to_string).collect();
     let asked = format!("{{{}}}", asked.join(","));
     // Leave it time to ask other nodes in turn.
-    let most = QUESTION.min(guc::connect_timeout() / 4);
-    let mut peer = Peer::connect(&way.dsn, Purpose::Sql, Patience::Interruptible)?;
+    let max_wait = MAX_REMOTE_WAIT.min(guc::connect_timeout() / 4);
+    let mut peer = Peer::connect(&path.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
     loop {
         let left = left(deadline);
-        let time = format!("{} ms", left.map_or(most, |left| left.min(most)).as_millis());
+        let time = format!(
+            "{} ms",
+            left.map_or(max_wait, |left| left.min(max_wait)).as_millis()
+        );
         let rows = peer.query(
             "SELECT ha.pass_sync_event($1, $2::pg_lsn, $3::interval, $4::integer[])::text",
             &[origin, &Lsn(lsn).to_string(), &time, &asked],
@@ -162,7 +165,7 @@ fn ask(
     }
 }
 
-fn unknown(origin: &str) -> Answer<Report> {
+fn unknown(origin: &str) -> SqlResult<Report> {
     let subscriptions = worker_config::subscriptions(None)?;
     let providers: Vec<String> = subscriptions
         .iter()

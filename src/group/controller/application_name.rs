@@ -30,7 +30,7 @@ pub(super) fn upstream_conninfo(state: &GroupState, me: MemberId, source: &Membe
     conninfo
         .set("application_name", &application_name(state.group, me))
         .ok()?;
-    peer::notice_silence(&mut conninfo).ok()?;
+    peer::set_keepalives(&mut conninfo).ok()?;
     crate::pg::pinned_settings::accept_any_server(&mut conninfo).ok()?;
     Some(conninfo.to_conninfo())
 }

@@ -1,11 +1,11 @@
 //! Bootstrap: creating a group of one, on a server that has no group or has lost its state.
 
-use pg_ha_consensus::{Founding, found, founding_records};
-use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, Reign, Standing};
+use pg_ha_consensus::{Bootstrap, bootstrap, bootstrap_records};
+use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole};
 use pg_ha_model::{NodeId, PgTimestamp};
 
-use super::raft::Core;
-use super::{Controller, Part};
+use super::raft::RaftDriver;
+use super::{Controller, LocalMember};
 use crate::group::membership::{self, Membership};
 use crate::node::identity::{self, Identity};
 use crate::pg::{random, server};
@@ -13,17 +13,17 @@ use crate::pg::{random, server};
 impl Controller {
     /// The parameters for a new generation, if the administrator has restored a group of one to another timeline. Its
     /// state then describes WAL that no longer exists, and there is no other member to consult.
-    pub(super) fn lost_history(&self, state: &GroupState, me: MemberId) -> Option<Founding> {
+    pub(super) fn bootstrap_after_restore(&self, state: &GroupState, me: MemberId) -> Option<Bootstrap> {
         if state.members.len() > 1 || server::in_recovery() {
             return None;
         }
         let end = crate::pg::wal::end();
-        let timeline = match state.reign {
-            Reign::Confirmed { timeline, .. } => timeline,
+        let timeline = match state.primary_state {
+            PrimaryState::Confirmed { timeline, .. } => timeline,
             _ => return None,
         };
         let member = state.members.get(&me.node)?.clone();
-        (timeline != end.timeline).then(|| Founding {
+        (timeline != end.timeline).then(|| Bootstrap {
             group: state.group,
             generation: state.epoch.generation.saturating_add(1),
             member,
@@ -34,9 +34,9 @@ impl Controller {
     }
 
     /// Bootstraps a group of one on a primary that has a node but no group yet.
-    pub(super) fn found_part(&mut self) -> Result<Option<Part>, String> {
+    pub(super) fn bootstrap_if_primary(&mut self) -> Result<Option<LocalMember>, String> {
         // A primary that is restarting as a standby has a group, although it has lost its membership.
-        if self.upkeep.rests() || server::in_recovery() || self.observer.stopping {
+        if self.maintenance.is_backing_off() || server::in_recovery() || self.observer.stopping {
             return Ok(None);
         }
         let own = server::system_identifier().to_string();
@@ -54,14 +54,14 @@ impl Controller {
         };
         let me = MemberId { node, incarnation: 1 };
         let group = random::number();
-        let founding = Founding {
+        let params = Bootstrap {
             group,
             generation: if self.lost_state || identity.regained {
                 2
             } else {
                 1
             },
-            member: founder(me, &identity),
+            member: first_member(me, &identity),
             wal: crate::pg::wal::end(),
             at: PgTimestamp(crate::pg::now()),
             reason: "the group was founded".to_owned(),
@@ -72,29 +72,33 @@ impl Controller {
             identity.node_name.clone(),
             server::system_identifier().to_string(),
         );
-        self.refound(membership, founding)
+        self.bootstrap_group(membership, params)
     }
 
-    pub(super) fn refound(&self, membership: Membership, founding: Founding) -> Result<Option<Part>, String> {
-        let me = founding.member.id;
-        let state = found(founding).map_err(|refusal| refusal.to_string())?;
-        let records: Vec<Vec<u8>> = founding_records(&state)
+    pub(super) fn bootstrap_group(
+        &self,
+        membership: Membership,
+        params: Bootstrap,
+    ) -> Result<Option<LocalMember>, String> {
+        let me = params.member.id;
+        let state = bootstrap(params).map_err(|error| error.to_string())?;
+        let records: Vec<Vec<u8>> = bootstrap_records(&state)
             .iter()
             .map(pg_ha_consensus::Record::encode)
             .collect();
         membership::replace_log(&records).map_err(|error| error.to_string())?;
         membership::save(&membership).map_err(|error| error.to_string())?;
-        let core = Core::start(me, membership.group).map_err(|error| error.to_string())?;
-        Ok(Some(self.part(membership, me, core)))
+        let core = RaftDriver::start(me, membership.group).map_err(|error| error.to_string())?;
+        Ok(Some(self.new_local_member(membership, me, core)))
     }
 }
 
-fn founder(me: MemberId, identity: &Identity) -> Member {
+fn first_member(me: MemberId, identity: &Identity) -> Member {
     Member {
         id: me,
         name: identity.node_name.clone(),
         kind: MemberKind::Data,
-        standing: Standing::Voter,
+        raft_role: RaftRole::Voter,
         dsn: String::new(),
         region: String::new(),
         priority: 100,

@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::requests::no_member;
-use super::transport::Health;
-use super::{Controller, Part, application_name};
+use super::transport::PeerHealth;
+use super::{Controller, LocalMember, application_name};
 use crate::group::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir;
 use crate::shmem;
-use crate::shmem::mailbox::request::{MemberInfo, Outcome, Refused};
+use crate::shmem::mailbox::request::{MemberInfo, RequestError, RequestResult};
 
 /// PostgreSQL silently truncates `primary_conninfo` to MAXCONNINFO - 1 bytes.
 const PRIMARY_CONNINFO_MAX_BYTES: usize = 1023;
@@ -41,7 +41,7 @@ fn excess_bytes(state: &GroupState, member: &Member) -> usize {
 }
 
 /// Rejects `dsn` for a member if standbys could not stream with it.
-pub(super) fn check_length(state: &GroupState, member: &Member, dsn: &str) -> Result<(), Refused> {
+pub(super) fn check_length(state: &GroupState, member: &Member, dsn: &str) -> Result<(), RequestError> {
     let changed = Member {
         dsn: dsn.to_owned(),
         ..member.clone()
@@ -49,7 +49,7 @@ pub(super) fn check_length(state: &GroupState, member: &Member, dsn: &str) -> Re
     match excess_bytes(state, &changed) {
         0 => Ok(()),
         excess => Err(
-            Refused::new("22023", format!("DSN of node \"{}\" is too long", member.name))
+            RequestError::new("22023", format!("DSN of node \"{}\" is too long", member.name))
                 .detail(format!(
                     "It exceeds the limit by {excess} bytes. A standby's \"primary_conninfo\" holds \
                  {PRIMARY_CONNINFO_MAX_BYTES} bytes, including the options that pg_ha adds."
@@ -116,18 +116,24 @@ impl Repairs {
 
 impl Controller {
     /// Starts a repair, for `ha.node_set`.
-    pub(super) fn repair_dsn(&mut self, node_id: u32, dsn: String) -> Outcome {
-        let state = self.part.as_ref().and_then(Part::state).ok_or_else(no_member)?;
+    pub(super) fn repair_dsn(&mut self, node_id: u32, dsn: String) -> RequestResult {
+        let state = self
+            .local
+            .as_ref()
+            .and_then(LocalMember::state)
+            .ok_or_else(no_member)?;
         let member = NodeId::new(node_id)
             .ok()
             .and_then(|node| state.members.get(&node))
-            .ok_or_else(|| Refused::new("42704", format!("node {node_id} is not a member of the group")))?;
+            .ok_or_else(|| {
+                RequestError::new("42704", format!("node {node_id} is not a member of the group"))
+            })?;
         check_length(state, member, &dsn)?;
         let mut repairs = self.repairs.by_node.clone();
         let replaces = member.dsn.clone();
         repairs.insert(node_id, Repair { replaces, dsn });
         save(&repairs).map_err(|error| {
-            Refused::new("58030", "could not store the DSN")
+            RequestError::new("58030", "could not store the DSN")
                 .detail(error.to_string())
                 .hint("Check the free space and the permissions of the state directory.")
         })?;
@@ -137,8 +143,8 @@ impl Controller {
     }
 
     /// Proposes the pending repairs and removes the finished ones.
-    pub(super) fn pursue_repairs(&mut self) {
-        let Some(state) = self.part.as_ref().and_then(Part::state) else {
+    pub(super) fn propose_repairs(&mut self) {
+        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
             return;
         };
         let repairs = &mut self.repairs;
@@ -167,22 +173,22 @@ impl Controller {
                 .map(|(node, repair)| (u32::from(node.get()), repair.clone()))
                 .collect();
             if let Err(error) = save(&repairs.by_node) {
-                self.complain(error.to_string());
+                self.log_once(error.to_string());
             }
         }
         for (node, repair) in pending {
             let change = MemberChange::Dsn(repair.dsn);
             let command = Command::SetMember { node, change };
-            if let Some(Err(error)) = self.part.as_mut().map(|part| part.core.propose(&command)) {
-                self.broken(&error);
+            if let Some(Err(error)) = self.local.as_mut().map(|local| local.core.propose(&command)) {
+                self.handle_raft_error(&error);
             }
         }
     }
 
     /// The members and how this one reaches them.
-    pub(super) fn member_infos(&self) -> Outcome {
-        let part = self.part.as_ref().ok_or_else(no_member)?;
-        let state = part.state().ok_or_else(no_member)?;
+    pub(super) fn member_infos(&self) -> RequestResult {
+        let local = self.local.as_ref().ok_or_else(no_member)?;
+        let state = local.state().ok_or_else(no_member)?;
         let infos: Vec<MemberInfo> = state
             .members
             .iter()
@@ -192,11 +198,12 @@ impl Controller {
                 dsn: self.repairs.dsn_of(member),
                 repairing: self.repairs.pending(member).is_some(),
                 excess_bytes: excess_bytes(state, member),
-                is_local: member.id == part.me,
+                is_local: member.id == local.me,
                 is_witness: member.kind == MemberKind::Witness,
                 // A server whose controller keeps failing looks like one that starts.
                 responds: self.peers.get(node).is_some_and(|peer| {
-                    peer.health == Health::Starting || peer.health == Health::Accepting && self.answers(*node)
+                    peer.health == PeerHealth::Starting
+                        || peer.health == PeerHealth::Accepting && self.is_responsive(*node)
                 }),
             })
             .collect();

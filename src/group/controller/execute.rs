@@ -3,29 +3,29 @@
 use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::rejoin::Mend;
+use pg_ha_failover::rejoin::RejoinMethod;
 use pg_ha_failover::{Action, FenceReason, Order, ServerRole};
-use pg_ha_model::group::{MemberKind, Reign, SyncRule};
+use pg_ha_model::group::{MemberKind, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::json;
 
 use super::streams::followers;
-use super::{Controller, Part, application_name};
-use crate::group::rejoin::journal::{self, Incomplete, Rejoin, Step};
+use super::{Controller, LocalMember, application_name};
+use crate::group::rejoin::journal::{self, Incomplete, Rejoin, RejoinStep};
 use crate::group::rejoin::{self};
 use crate::group::restart::{self, systemd};
 use crate::group::settings;
 use crate::guc;
 use crate::node::events::{self, Severity};
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, wal};
-use crate::shmem::fence::{self, Reason};
+use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self};
 
 /// The fence state last reported in `ha.events` and the log. Nothing is reported until the fence first opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum FenceTold {
+pub(super) enum FenceReported {
     #[default]
     Nothing,
     Open,
@@ -38,50 +38,50 @@ pub(super) struct Promotion {
     /// The new timeline.
     timeline: Timeline,
     /// When it was ordered, or replay last advanced.
-    moved: Instant,
+    last_progress: Instant,
     /// The replay position at that time.
     replayed: Lsn,
 }
 
 /// The longest wait for the postmaster to stop notifying its service manager.
-const TELLING: Duration = Duration::from_secs(1);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long `ha.restart_command` may take to end the server.
-const RESTARTING: Duration = Duration::from_secs(60);
+const RESTART_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Controller {
     pub(super) fn perform(&mut self, actions: Vec<Action>) {
         for action in actions {
-            if self.part.is_none() {
+            if self.local.is_none() {
                 // The member has lost its state or was dropped, so the remaining actions no longer apply.
                 return;
             }
             match action {
                 Action::Send { to, message } => self.send(to, &message),
                 Action::Propose(command) => {
-                    if let Some(part) = &mut self.part
-                        && let Err(error) = part.core.propose(&command)
+                    if let Some(local) = &mut self.local
+                        && let Err(error) = local.core.propose(&command)
                     {
                         // The rules propose again if the state still calls for it.
-                        self.broken(&error);
+                        self.handle_raft_error(&error);
                     }
                 }
-                Action::LetLead(node) => {
-                    if let Some(part) = &mut self.part
-                        && let Err(error) = part.core.let_lead(node)
+                Action::TransferLeadership(node) => {
+                    if let Some(local) = &mut self.local
+                        && let Err(error) = local.core.transfer_leadership(node)
                     {
-                        self.broken(&error);
+                        self.handle_raft_error(&error);
                     }
                 }
                 Action::Checkpoint => {
                     wal::request_checkpoint();
                     self.observer.await_checkpoint();
-                    self.hurry();
+                    self.poll_fast();
                 }
                 Action::Order { ticket, order } => {
-                    if let Err(report) = self.carry_out(ticket, &order) {
+                    if let Err(report) = self.execute_order(ticket, &order) {
                         let detail = report.detail_text().unwrap_or_default().to_owned();
-                        self.complain(format!("{} ({detail})", report.message()));
+                        self.log_once(format!("{} ({detail})", report.message()));
                         self.observer.done = self.observer.done.max(ticket);
                     }
                 }
@@ -90,7 +90,7 @@ impl Controller {
                     self.close_fence(reason);
                     self.observer.done = self.observer.done.max(ticket);
                 }
-                Action::Note(text) => {
+                Action::Log(text) => {
                     log!("pg_ha controller: {text}");
                     events::record("failover", Severity::Warning, &text, json!({}));
                 }
@@ -100,18 +100,18 @@ impl Controller {
 
     /// Whether the fence applies. A group of one needs no lease, and a witness has no data to protect.
     fn is_fenced_group(&self) -> bool {
-        self.part
+        self.local
             .as_ref()
-            .is_some_and(|part| part.has_others() && !part.is_witness())
+            .is_some_and(|local| local.has_others() && !local.is_witness())
     }
 
     fn open_fence(&mut self, until: Millis) {
         let Some(area) = shmem::area() else { return };
         // Shared memory may have been reinitialized since the sync rule was published, which is not repeated.
         let waits = self
-            .part
+            .local
             .as_ref()
-            .and_then(Part::state)
+            .and_then(LocalMember::state)
             .is_some_and(|state| state.coverage.iter().any(|rule| rule.required > 0));
         area.fence
             .commits_wait
@@ -121,7 +121,7 @@ impl Controller {
         } else {
             fence::open_until(&area.fence, until.0);
         }
-        if self.fence_told == FenceTold::Closed {
+        if self.fence_reported == FenceReported::Closed {
             events::record(
                 "unfenced",
                 Severity::Info,
@@ -129,7 +129,7 @@ impl Controller {
                 json!({}),
             );
         }
-        self.fence_told = FenceTold::Open;
+        self.fence_reported = FenceReported::Open;
     }
 
     fn close_fence(&mut self, reason: FenceReason) {
@@ -139,56 +139,56 @@ impl Controller {
             return;
         }
         let reason = match reason {
-            FenceReason::Starting => Reason::Starting,
-            FenceReason::LeaseLapsed => Reason::LeaseLapsed,
-            FenceReason::NotPrimary | FenceReason::Deposed => Reason::Deposed,
-            FenceReason::HandingOver => Reason::Switchover,
+            FenceReason::Starting => ClosedReason::Starting,
+            FenceReason::LeaseLapsed => ClosedReason::LeaseLapsed,
+            FenceReason::NotPrimary | FenceReason::Deposed => ClosedReason::Deposed,
+            FenceReason::Switchover => ClosedReason::Switchover,
             FenceReason::Unconfirmed | FenceReason::NamesUnknown | FenceReason::TooFewStandbys => {
-                Reason::SynchronizationPending
+                ClosedReason::SynchronizationPending
             }
-            FenceReason::Out => Reason::NotAMember,
+            FenceReason::Removed => ClosedReason::NotAMember,
         };
         fence::close(&area.fence, reason);
-        if self.fence_told == FenceTold::Open {
-            let text = format!("commits are refused: {}", reason.sentence());
+        if self.fence_reported == FenceReported::Open {
+            let text = format!("commits are refused: {}", reason.detail());
             log!("pg_ha controller: {text}");
             events::record("fenced", Severity::Warning, &text, json!({}));
-            self.fence_told = FenceTold::Closed;
+            self.fence_reported = FenceReported::Closed;
         }
     }
 
-    fn carry_out(&mut self, ticket: u64, order: &Order) -> Answer<()> {
+    fn execute_order(&mut self, ticket: u64, order: &Order) -> SqlResult<()> {
         let done = match order {
-            Order::Cut => self.cut().map(|()| true),
+            Order::Detach => self.detach().map(|()| true),
             Order::Follow(node) => self.follow(*node).map(|()| true),
             Order::Promote { timeline, .. } => self.promote(ticket, *timeline).map(|()| false),
             Order::Publish(rule) => self.publish(rule).map(|()| true),
             Order::Demote => self.demote().map(|()| false),
-            Order::HandOver => self.end_as_standby(false).map(|()| false),
-            Order::Mend { how, source } => self.mend(*how, *source),
+            Order::Switchover => self.restart_as_standby(false).map(|()| false),
+            Order::Rejoin { method, source } => self.plan_rejoin(*method, *source),
         }?;
         if done {
             self.observer.done = self.observer.done.max(ticket);
         }
-        self.hurry();
+        self.poll_fast();
         self.observer.files_changed();
         Ok(())
     }
 
     /// Stops streaming and restoring from the archive. This survives a restart.
-    fn cut(&mut self) -> Answer<()> {
+    fn detach(&mut self) -> SqlResult<()> {
         restart::withdraw_promotion();
         if server::setting("primary_conninfo").is_some_and(|conninfo| conninfo.is_empty()) {
             // Already detached. The startup process stops the walreceiver only when it needs WAL, and it may be busy
             // with replay or blocked by a query.
-            wal::end_receiver();
+            wal::terminate_receiver();
         }
         settings::detach()?;
         restart::reload();
         Ok(())
     }
 
-    fn follow(&mut self, node: NodeId) -> Answer<()> {
+    fn follow(&mut self, node: NodeId) -> SqlResult<()> {
         restart::withdraw_promotion();
         settings::follow(&self.settings_to_follow(node)?)?;
         restart::reload();
@@ -196,7 +196,7 @@ impl Controller {
     }
 
     /// The settings of a standby that streams from this member.
-    fn settings_to_follow(&self, node: NodeId) -> Answer<Vec<(String, Option<String>)>> {
+    fn settings_to_follow(&self, node: NodeId) -> SqlResult<Vec<(String, Option<String>)>> {
         let unknown = || {
             Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
@@ -204,22 +204,22 @@ impl Controller {
             )
             .detail("Its connection string is unknown or invalid.")
         };
-        let part = self.part.as_ref().ok_or_else(unknown)?;
-        let state = part.state().ok_or_else(unknown)?;
+        let local = self.local.as_ref().ok_or_else(unknown)?;
+        let state = local.state().ok_or_else(unknown)?;
         let source = state
             .members
             .get(&node)
             .filter(|source| !source.dsn.is_empty())
             .ok_or_else(unknown)?;
-        let conninfo = application_name::upstream_conninfo(state, part.me, source).ok_or_else(unknown)?;
-        let slot_name = application_name::slot_name(part.me.node);
+        let conninfo = application_name::upstream_conninfo(state, local.me, source).ok_or_else(unknown)?;
+        let slot_name = application_name::slot_name(local.me.node);
         Ok(vec![
             ("primary_conninfo".to_owned(), Some(conninfo)),
             ("primary_slot_name".to_owned(), Some(slot_name)),
         ])
     }
 
-    fn promote(&mut self, ticket: u64, timeline: Timeline) -> Answer<()> {
+    fn promote(&mut self, ticket: u64, timeline: Timeline) -> SqlResult<()> {
         let failed = |error: std::io::Error| {
             Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not promote this server")
                 .detail(error.to_string())
@@ -234,8 +234,13 @@ impl Controller {
             .detail(format!("Timeline {last} already exists on this server.")));
         }
         // Publish the new epoch's sync rule first, so that it is in force as soon as the server is primary.
-        let rule = match self.part.as_ref().and_then(Part::state).map(|state| &state.reign) {
-            Some(Reign::Chosen { rule, .. }) => Some(rule.clone()),
+        let rule = match self
+            .local
+            .as_ref()
+            .and_then(LocalMember::state)
+            .map(|state| &state.primary_state)
+        {
+            Some(PrimaryState::Chosen { rule, .. }) => Some(rule.clone()),
             _ => None,
         };
         if let Some(rule) = rule {
@@ -246,13 +251,13 @@ impl Controller {
         self.promoting = Some(Promotion {
             ticket,
             timeline,
-            moved: Instant::now(),
+            last_progress: Instant::now(),
             replayed: wal::replayed(),
         });
         Ok(())
     }
 
-    fn publish(&mut self, rule: &SyncRule) -> Answer<()> {
+    fn publish(&mut self, rule: &SyncRule) -> SqlResult<()> {
         if !self.is_fenced_group() {
             // `synchronous_standby_names` belongs to the administrator.
             return Ok(());
@@ -266,30 +271,34 @@ impl Controller {
                     .store(1, std::sync::atomic::Ordering::Release);
             }
         }
-        match self.part.as_ref().and_then(Part::state) {
-            Some(state) => self.names.publish(state, rule),
+        match self.local.as_ref().and_then(LocalMember::state) {
+            Some(state) => self.standby_names.publish(state, rule),
             None => Ok(()),
         }
     }
 
-    fn demote(&mut self) -> Answer<()> {
-        if self.part.as_ref().is_some_and(|part| part.rules.is_set_back()) {
-            journal::note_incomplete(Incomplete::Parted)?;
+    fn demote(&mut self) -> SqlResult<()> {
+        if self
+            .local
+            .as_ref()
+            .is_some_and(|local| local.rules.has_stale_data())
+        {
+            journal::mark_incomplete(Incomplete::Parted)?;
             self.observer.incomplete = Some(Incomplete::Parted);
         }
-        self.end_as_standby(true)
+        self.restart_as_standby(true)
     }
 
     /// Restarts this server as a detached standby. `deposed`: no standby needs its remaining WAL.
-    fn end_as_standby(&mut self, deposed: bool) -> Answer<()> {
+    fn restart_as_standby(&mut self, deposed: bool) -> SqlResult<()> {
         settings::detach()?;
         settings::set_synchronous_standby_names("")?;
         rejoin::make_standby()?;
-        let kept: Vec<i32> = match self.part.as_ref().and_then(Part::state) {
+        let kept: Vec<i32> = match self.local.as_ref().and_then(LocalMember::state) {
             // The shutdown checkpoint must reach the standbys.
             Some(state) if !deposed => followers(state)
                 .iter()
-                .filter(|follower| follower.sender.streams && self.answers(follower.node))
+                .filter(|follower| follower.sender.streams && self.is_responsive(follower.node))
                 .map(|follower| follower.sender.pid)
                 .collect(),
             _ => Vec::new(),
@@ -298,31 +307,31 @@ impl Controller {
     }
 
     /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
-    pub(super) fn answers(&self, node: NodeId) -> bool {
-        let state = self.part.as_ref().and_then(Part::state);
+    pub(super) fn is_responsive(&self, node: NodeId) -> bool {
+        let state = self.local.as_ref().and_then(LocalMember::state);
         let lease = state.map_or(2000, |state| state.settings.lease_duration.0);
-        self.heard
+        self.peer_status
             .get(&node)
-            .is_some_and(|heard| heard.at.elapsed() < Duration::from_millis(lease))
+            .is_some_and(|peer| peer.at.elapsed() < Duration::from_millis(lease))
     }
 
     /// Plans a rewind or re-clone and restarts this server, which performs it during startup. Returns true if the order
     /// is finished without a restart, for example because the source is not ready.
-    fn mend(&mut self, how: Mend, source: NodeId) -> Answer<bool> {
+    fn plan_rejoin(&mut self, method: RejoinMethod, source: NodeId) -> SqlResult<bool> {
         let ready = self
-            .heard
+            .peer_status
             .get(&source)
-            .is_some_and(|heard| heard.vitals.checkpoint_timeline == heard.vitals.timeline);
+            .is_some_and(|peer| peer.vitals.checkpoint_timeline == peer.vitals.timeline);
         let settings = self.settings_to_follow(source)?;
         let Some(member) = self
-            .part
+            .local
             .as_ref()
-            .and_then(Part::state)
+            .and_then(LocalMember::state)
             .and_then(|state| state.members.get(&source))
         else {
             return Ok(true);
         };
-        if journal::failed_just_now() {
+        if journal::is_backing_off() {
             return Ok(true);
         }
         if !ready {
@@ -333,9 +342,9 @@ impl Controller {
             "pg_ha controller: restarting to rejoin because this server cannot follow \"{}\"",
             member.name
         );
-        journal::note_rejoin(&Rejoin {
-            step: Step::Planned,
-            clone: how == Mend::Clone,
+        journal::save_rejoin(&Rejoin {
+            step: RejoinStep::Planned,
+            clone: method == RejoinMethod::Clone,
             source_name: member.name.clone(),
             source_dsn: member.dsn.clone(),
             others: self.others_with_data(source),
@@ -349,9 +358,9 @@ impl Controller {
     /// Names and connection strings of the data members, except this one and `source`.
     fn others_with_data(&self, source: NodeId) -> Vec<(String, String)> {
         let Some((me, state)) = self
-            .part
+            .local
             .as_ref()
-            .and_then(|part| Some((part.me.node, part.state()?)))
+            .and_then(|local| Some((local.me.node, local.state()?)))
         else {
             return Vec::new();
         };
@@ -367,21 +376,21 @@ impl Controller {
 
     /// Schedules a restart. Walsenders that are not in `kept` are terminated first, or the shutdown would wait until
     /// their clients have received all WAL.
-    pub(super) fn restart_server(&mut self, kept: &[i32]) -> Answer<()> {
+    pub(super) fn restart_server(&mut self, kept: &[i32]) -> SqlResult<()> {
         if guc::restart_command().is_none() {
-            journal::want_restart(server::postmaster_id(), server::started_at())?;
+            journal::request_restart(server::postmaster_id(), server::started_at())?;
             systemd::silence();
         }
         for sender in wal::senders() {
             if !kept.contains(&sender.pid) {
-                wal::end_sender(&sender);
+                wal::terminate_sender(&sender);
             }
         }
         self.observer.stopping = true;
         self.status.role = ServerRole::Stopping;
         // Sessions that requested this get their response first.
-        self.leave_at = Some(Instant::now() + self.requests.farewell());
-        self.hurry();
+        self.stop_at = Some(Instant::now() + self.requests.response_grace());
+        self.poll_fast();
         Ok(())
     }
 }
@@ -389,48 +398,48 @@ impl Controller {
 impl Controller {
     /// Completes the promotion order once it has succeeded, timed out or become obsolete.
     pub(super) fn finish_promotion(&mut self) {
-        const LONGEST: Duration = Duration::from_secs(30);
+        const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
         let Some(promotion) = &mut self.promoting else {
             return;
         };
         let replayed = wal::replayed();
         if promotion.replayed != replayed {
-            (promotion.replayed, promotion.moved) = (replayed, Instant::now());
+            (promotion.replayed, promotion.last_progress) = (replayed, Instant::now());
         }
-        let part = self.part.as_ref();
-        let wanted = part
-            .and_then(|part| Some((part.me.node, &part.state()?.reign)))
-            .is_some_and(|(me, reign)| {
-                matches!(reign, Reign::Chosen { node, timeline, .. } | Reign::Confirmed { node, timeline }
+        let local = self.local.as_ref();
+        let wanted = local
+            .and_then(|local| Some((local.me.node, &local.state()?.primary_state)))
+            .is_some_and(|(me, primary_state)| {
+                matches!(primary_state, PrimaryState::Chosen { node, timeline, .. } | PrimaryState::Confirmed { node, timeline }
                 if *node == me && *timeline == promotion.timeline)
             });
         if !wanted {
             // This member is no longer chosen, and the others wait for its position report.
             restart::withdraw_promotion();
         }
-        if !wanted || !server::in_recovery() || promotion.moved.elapsed() > LONGEST {
+        if !wanted || !server::in_recovery() || promotion.last_progress.elapsed() > PROMOTION_TIMEOUT {
             self.observer.done = self.observer.done.max(promotion.ticket);
             self.promoting = None;
-            self.upkeep.checkpoint_wanted();
+            self.maintenance.checkpoint_wanted();
             // A primary has the administrator's restore_command again.
             restart::reload();
         }
     }
 
     /// Begins the scheduled restart when it is due.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn stop_if_due(&mut self) {
         self.watch_restart_command();
         let Some(late) = self
-            .leave_at
+            .stop_at
             .and_then(|at| Instant::now().checked_duration_since(at))
         else {
             return;
         };
         let command = guc::restart_command();
-        if command.is_none() && late < TELLING && !systemd::silence() {
+        if command.is_none() && late < NOTIFY_TIMEOUT && !systemd::silence() {
             return;
         }
-        self.leave_at = None;
+        self.stop_at = None;
         let Some(command) = command else {
             restart::shut_down();
             return;
@@ -457,7 +466,7 @@ impl Controller {
         let what = match child.try_wait() {
             Ok(Some(status)) if !status.success() => format!("the command failed with {status}"),
             Err(error) => error.to_string(),
-            _ if since.elapsed() > RESTARTING => "the server was not stopped".to_owned(),
+            _ if since.elapsed() > RESTART_COMMAND_TIMEOUT => "the server was not stopped".to_owned(),
             _ => return,
         };
         self.restart_failed(&what);
@@ -468,6 +477,6 @@ impl Controller {
         self.observer.stopping = false;
         let text = format!("could not restart the server with \"ha.restart_command\": {what}");
         events::record("restart_failed", Severity::Error, &text, json!({}));
-        self.complain(text);
+        self.log_once(text);
     }
 }

@@ -1,21 +1,21 @@
 //! Forced promotion and its aftermath. `ha.promote(force => true)` starts a new generation with this member alone;
 //! `ha.rejoin` readmits the members of the stale generation.
 
-use pg_ha_consensus::{force, founding_records};
+use pg_ha_consensus::{bootstrap_records, force};
 use pg_ha_failover::{Input, Loss, ServerRole};
-use pg_ha_model::group::{Command, Member, MemberId, Standing};
+use pg_ha_model::group::{Command, Member, MemberId, RaftRole};
 use pg_ha_model::{Epoch, NodeId};
 
 use super::requests::{self, Goal, no_member};
-use super::{Controller, Part, now, raft};
+use super::{Controller, LocalMember, now, raft};
 use crate::group::{membership, restart, settings};
 use crate::node::events::{self, Severity};
 use crate::shmem::mailbox::Taken;
-use crate::shmem::mailbox::request::{Refused, Request};
+use crate::shmem::mailbox::request::{Request, RequestError};
 
 impl Controller {
     /// Handles the requests that act on this server, not only on the Raft log.
-    pub(super) fn take_own_request(&mut self, taken: Taken, request: Request) {
+    pub(super) fn handle_local_request(&mut self, taken: Taken, request: Request) {
         let begun = match request {
             Request::Promote { node_name, .. } => self.promote_by_force(node_name.as_deref()),
             Request::Rejoin { node_name } => self.rejoin(node_name.as_deref()),
@@ -27,11 +27,11 @@ impl Controller {
         }
     }
 
-    fn promote_by_force(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), Refused> {
-        let part = self.part.as_mut().ok_or_else(no_member)?;
-        let state = part.state().ok_or_else(no_member)?.clone();
-        let own = part.membership.node_name.clone();
-        let refused = |message: &str| Refused::new("55000", message);
+    fn promote_by_force(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), RequestError> {
+        let local = self.local.as_mut().ok_or_else(no_member)?;
+        let state = local.state().ok_or_else(no_member)?.clone();
+        let own = local.membership.node_name.clone();
+        let refused = |message: &str| RequestError::new("55000", message);
         if let Some(other) = name.filter(|name| *name != own) {
             return Err(refused("cannot force the promotion of another member")
                 .detail(format!("This server is node \"{own}\"."))
@@ -39,18 +39,18 @@ impl Controller {
                     "Connect to node \"{other}\" and call ha.promote() there."
                 )));
         }
-        if part.is_witness() {
+        if local.is_witness() {
             return Err(refused("cannot promote a witness")
                 .detail("A witness has no data.")
                 .hint("Call ha.promote() on a member with data."));
         }
-        if let Some(why) = &part.membership.left_behind {
+        if let Some(why) = &local.membership.left_behind {
             return Err(refused("cannot promote this member").detail(sentence(why)).hint(
                 "If the new generation is lost as well, make this server a group of its own: stop it, remove its state \
                  directory, start it, and promote it with pg_promote().",
             ));
         }
-        if !part.rules.needs_force() {
+        if !local.rules.needs_force() {
             return Err(refused("cannot force a promotion while the group has a quorum")
                 .detail("A majority of the members is reachable, including those that have all commits.")
                 .hint("Omit \"force\". If the other members have only just failed, wait a few seconds."));
@@ -60,29 +60,29 @@ impl Controller {
                 .detail("It has not reached a consistent state yet, or is being restarted.")
                 .hint("Try again in a moment."));
         }
-        let lost = loss_in_words(part.rules.loss());
+        let lost = describe_loss(local.rules.loss());
         let next = force(
             &state,
-            part.me.node,
+            local.me.node,
             self.status.end,
             "promoted by force, without a quorum",
         )
-        .map_err(|refusal| refused("cannot promote this member").detail(format!("{refusal}.")))?;
+        .map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
         let failed =
-            |error: String| Refused::new("58030", "could not store the new generation").detail(error);
+            |error: String| RequestError::new("58030", "could not store the new generation").detail(error);
         // No standby is left to wait for.
         settings::set_synchronous_standby_names("").map_err(|report| failed(report.message().to_owned()))?;
         restart::reload();
-        let records: Vec<Vec<u8>> = founding_records(&next)
+        let records: Vec<Vec<u8>> = bootstrap_records(&next)
             .iter()
             .map(pg_ha_consensus::Record::encode)
             .collect();
         // The log is authoritative: after a crash between these two writes, the next start corrects the membership.
         membership::replace_log(&records).map_err(|error| failed(error.to_string()))?;
-        let membership = part.membership.as_incarnation(next.founder);
+        let membership = local.membership.as_incarnation(next.founder);
         membership::save(&membership).map_err(|error| failed(error.to_string()))?;
-        let core =
-            raft::Core::start(next.founder, membership.group).map_err(|error| failed(error.to_string()))?;
+        let core = raft::RaftDriver::start(next.founder, membership.group)
+            .map_err(|error| failed(error.to_string()))?;
         let generation = next.epoch.generation;
         let message =
             format!("node \"{own}\" was promoted by force and starts generation {generation}. {lost}");
@@ -93,12 +93,12 @@ impl Controller {
             &message,
             serde_json::json!({"generation": generation}),
         );
-        let part = self.part(membership, next.founder, core);
-        self.names = super::sync_standby_names::Names::default();
-        self.begin(part);
+        let local = self.new_local_member(membership, next.founder, core);
+        self.standby_names = super::sync_standby_names::SyncStandbyNames::default();
+        self.activate(local);
         Ok((
             None,
-            Goal::NewReign {
+            Goal::NewEpoch {
                 after: Epoch {
                     number: next.epoch.number.saturating_sub(1),
                     ..next.epoch
@@ -109,27 +109,27 @@ impl Controller {
     }
 
     /// Readmits a member of a stale generation. Can be called on that member or in the new generation.
-    fn rejoin(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), Refused> {
-        let part = self.part.as_mut().ok_or_else(no_member)?;
-        let own = part.membership.node_name.clone();
+    fn rejoin(&mut self, name: Option<&str>) -> Result<(Option<Command>, Goal), RequestError> {
+        let local = self.local.as_mut().ok_or_else(no_member)?;
+        let own = local.membership.node_name.clone();
         let name = name.unwrap_or(&own).to_owned();
-        if name == own && part.membership.left_behind.is_some() {
-            part.wants_back = true;
-            self.hurry();
-            let part = self.part.as_ref().ok_or_else(no_member)?;
-            return Ok((None, Goal::TakenBack { from: part.me }));
+        if name == own && local.membership.left_behind.is_some() {
+            local.wants_rejoin = true;
+            self.poll_fast();
+            let local = self.local.as_ref().ok_or_else(no_member)?;
+            return Ok((None, Goal::Readmitted { from: local.me }));
         }
-        let state = part.state().ok_or_else(no_member)?;
+        let state = local.state().ok_or_else(no_member)?;
         if let Some(left) = state.detached.iter().find(|member| member.name == name) {
-            let command = renewal(part, left.id.node).ok_or_else(no_member)?;
-            return Ok((Some(command), Goal::TakenBack { from: left.id }));
+            let command = readmit_command(local, left.id.node).ok_or_else(no_member)?;
+            return Ok((Some(command), Goal::Readmitted { from: left.id }));
         }
         let Some(member) = state.members.values().find(|member| member.name == name) else {
             return Err(
-                Refused::new("42704", format!("node \"{name}\" is not a member of the group"))
+                RequestError::new("42704", format!("node \"{name}\" is not a member of the group"))
                     .detail(format!(
                         "Members of a stale generation: {}.",
-                        names(&state.detached)
+                        quoted_names(&state.detached)
                     ))
                     .hint("Register a new member with ha.standby_create()."),
             );
@@ -137,45 +137,45 @@ impl Controller {
         let id = member.id;
         if name == own {
             // Retry at once whatever is waiting for a delay.
-            self.upkeep.try_now();
+            self.maintenance.try_now();
         }
         Ok((
             None,
-            Goal::TakenBack {
+            Goal::Readmitted {
                 from: MemberId { incarnation: 0, ..id },
             },
         ))
     }
 
     /// Proposes to readmit a member of a stale generation, at its request.
-    pub(super) fn take_back(&mut self, node: NodeId) {
-        let Some(part) = &mut self.part else { return };
-        if let Some(command) = renewal(part, node)
-            && let Err(error) = part.core.propose(&command)
+    pub(super) fn readmit(&mut self, node: NodeId) {
+        let Some(local) = &mut self.local else { return };
+        if let Some(command) = readmit_command(local, node)
+            && let Err(error) = local.core.propose(&command)
         {
-            self.broken(&error);
+            self.handle_raft_error(&error);
         }
     }
 
     /// Marks this member as of a stale generation. It must neither vote nor commit until it is readmitted.
-    pub(super) fn be_left_behind(&mut self, why: &str) {
-        let Some(part) = &mut self.part else { return };
-        if part.membership.left_behind.is_none() {
-            part.membership.left_behind = Some(why.to_owned());
-            if let Err(error) = membership::save(&part.membership) {
-                self.complain(error.to_string());
+    pub(super) fn mark_stale_generation(&mut self, why: &str) {
+        let Some(local) = &mut self.local else { return };
+        if local.membership.left_behind.is_none() {
+            local.membership.left_behind = Some(why.to_owned());
+            if let Err(error) = membership::save(&local.membership) {
+                self.log_once(error.to_string());
             }
             events::record("left_behind", Severity::Warning, why, serde_json::json!({}));
         }
-        let Some(part) = &mut self.part else { return };
-        let actions = part.rules.step(now(), Input::Superseded);
+        let Some(local) = &mut self.local else { return };
+        let actions = local.rules.step(now(), Input::Superseded);
         self.perform(actions);
     }
 }
 
 /// The command that readmits a detached member, as a learner with a new incarnation.
-fn renewal(part: &Part, node: NodeId) -> Option<Command> {
-    let state = part.state()?;
+fn readmit_command(local: &LocalMember, node: NodeId) -> Option<Command> {
+    let state = local.state()?;
     let mut member = state
         .detached
         .iter()
@@ -183,11 +183,11 @@ fn renewal(part: &Part, node: NodeId) -> Option<Command> {
         .clone();
     let last = state.incarnations.get(&node).copied().unwrap_or(0);
     member.id.incarnation = last.max(member.id.incarnation).saturating_add(1);
-    member.standing = Standing::Learner;
+    member.raft_role = RaftRole::Learner;
     Some(Command::AddLearner(member))
 }
 
-fn names(members: &[Member]) -> String {
+fn quoted_names(members: &[Member]) -> String {
     if members.is_empty() {
         return "none".to_owned();
     }
@@ -198,7 +198,7 @@ fn names(members: &[Member]) -> String {
     names.join(", ")
 }
 
-fn loss_in_words(loss: Loss) -> String {
+fn describe_loss(loss: Loss) -> String {
     match loss {
         Loss::Nothing => "This server has every acknowledged commit.".to_owned(),
         Loss::Possible { here, primary } => {

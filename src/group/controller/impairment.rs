@@ -8,7 +8,7 @@ use pg_ha_failover::{Impairment, Impairments};
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
 
-use super::{Controller, Part};
+use super::{Controller, LocalMember};
 use crate::group::recovery_settings;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
@@ -61,10 +61,10 @@ impl Controller {
     /// Checks this member, and returns the impairments of all members.
     pub(super) fn check_impairments(&mut self) -> Impairments {
         let Some(me) = self
-            .part
+            .local
             .as_ref()
-            .filter(|part| part.has_others())
-            .map(|part| part.me.node)
+            .filter(|local| local.has_others())
+            .map(|local| local.me.node)
         else {
             self.observer.fault = None;
             return Impairments::new();
@@ -77,16 +77,16 @@ impl Controller {
             None => paused.then(MemberFault::paused_replay),
         };
         if let Some(fault) = fault.as_ref().filter(|_| fault != self.observer.fault) {
-            self.complain(format!(
+            self.log_once(format!(
                 "this member may be unable to take over: {}",
                 fault.reason
             ));
         }
         self.observer.fault = fault;
         let others = self
-            .heard
+            .peer_status
             .iter()
-            .map(|(node, heard)| (*node, &heard.vitals.fault));
+            .map(|(node, peer)| (*node, &peer.vitals.fault));
         others
             .chain([(me, &self.observer.fault)])
             .filter_map(|(node, fault)| Some((node, Impairment::from(fault.clone()?))))
@@ -123,17 +123,17 @@ impl Controller {
             serde_json::json!({}),
         );
         if let Err(report) = self.restart_server(&[]) {
-            self.complain(report.message().to_owned());
+            self.log_once(report.message().to_owned());
         }
     }
 
     /// Standbys restart in the order of their ids. Without a working primary there is no majority to protect.
     fn restart_delay(&self) -> Duration {
-        let me = self.part.as_ref().map(|part| part.me.node);
-        let Some(state) = self.part.as_ref().and_then(Part::state) else {
+        let me = self.local.as_ref().map(|local| local.me.node);
+        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
             return Duration::ZERO;
         };
-        let Some(primary) = state.confirmed().filter(|primary| self.answers(*primary)) else {
+        let Some(primary) = state.confirmed().filter(|primary| self.is_responsive(*primary)) else {
             return Duration::ZERO;
         };
         let earlier = state.members.iter().filter(|(node, member)| {

@@ -4,10 +4,10 @@
 use pg_ha_failover::Input;
 use pg_ha_failover::clone_detection::Claim;
 use pg_ha_model::Millis;
-use pg_ha_model::group::{MemberId, Standing};
+use pg_ha_model::group::{MemberId, RaftRole};
 
-use super::transport::packet::{Invitation, Packet, Verdict};
-use super::{Controller, Part, now, raft};
+use super::transport::packet::{Invitation, Packet, RejectReason};
+use super::{Controller, LocalMember, now, raft};
 use crate::group::membership::{self, Membership};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::settings;
@@ -18,31 +18,31 @@ use crate::pg::{self, server, wal};
 use crate::shmem::{self, fence};
 
 /// The reason why a packet was rejected. An empty reason marks a transient rejection, which is not logged.
-pub(super) struct Refusal {
+pub(super) struct PacketRejection {
     pub(super) why: String,
-    pub(super) verdict: Option<Verdict>,
+    pub(super) verdict: Option<RejectReason>,
 }
 
-impl From<String> for Refusal {
-    fn from(why: String) -> Refusal {
-        Refusal { why, verdict: None }
+impl From<String> for PacketRejection {
+    fn from(why: String) -> PacketRejection {
+        PacketRejection { why, verdict: None }
     }
 }
 
-impl From<&str> for Refusal {
-    fn from(why: &str) -> Refusal {
+impl From<&str> for PacketRejection {
+    fn from(why: &str) -> PacketRejection {
         why.to_owned().into()
     }
 }
 
-impl Part {
+impl LocalMember {
     /// Whether this server votes only.
     pub(super) fn is_witness(&self) -> bool {
         self.membership.witness.is_some()
     }
 
     /// The rejection for a sender that is no longer a member.
-    fn judge(&self, sender: MemberId) -> Option<Refusal> {
+    fn check_sender(&self, sender: MemberId) -> Option<PacketRejection> {
         // A member of a stale generation has no authority over others.
         let state = self.state().filter(|_| self.membership.left_behind.is_none())?;
         let known = |id: &MemberId| *id == sender;
@@ -50,63 +50,63 @@ impl Part {
             return None;
         }
         if let Some(left) = state.detached.iter().find(|member| known(&member.id)) {
-            return Some(Refusal {
+            return Some(PacketRejection {
                 why: format!(
                     "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; to readmit it, \
                      run SELECT ha.rejoin('{0}')",
                     left.name, self.membership.node_name
                 ),
-                verdict: Some(Verdict::LeftBehind),
+                verdict: Some(RejectReason::LeftBehind),
             });
         }
         let gone = state
             .incarnations
             .get(&sender.node)
             .is_some_and(|last| *last >= sender.incarnation);
-        gone.then(|| Refusal {
+        gone.then(|| PacketRejection {
             why: "the group has dropped this member".to_owned(),
-            verdict: Some(Verdict::Removed),
+            verdict: Some(RejectReason::Removed),
         })
     }
 }
 
 impl Controller {
     /// Checks that the packet is for this member. A server without a membership accepts the packet's invitation.
-    pub(super) fn welcome(&mut self, packet: &Packet) -> Result<(), Refusal> {
+    pub(super) fn admit(&mut self, packet: &Packet) -> Result<(), PacketRejection> {
         let to = packet.addressee().ok_or("the packet has no valid addressee")?;
-        if let Some(part) = &self.part {
-            let name = &part.membership.node_name;
-            if part.membership.group != packet.group {
+        if let Some(local) = &self.local {
+            let name = &local.membership.node_name;
+            if local.membership.group != packet.group {
                 return Err(format!("this server is member \"{name}\" of another group").into());
             }
             if let Some(sender) = packet.sender()
-                && let Some(refusal) = part.judge(sender)
+                && let Some(rejection) = local.check_sender(sender)
             {
-                if packet.wants_back && refusal.verdict == Some(Verdict::LeftBehind) {
-                    self.take_back(sender.node);
+                if packet.wants_back && rejection.verdict == Some(RejectReason::LeftBehind) {
+                    self.readmit(sender.node);
                 }
-                return Err(refusal);
+                return Err(rejection);
             }
-            if part.me == to {
+            if local.me == to {
                 return Ok(());
             }
             // The group has renewed this member, so its stored state is obsolete.
             let renewed = packet.invitation.is_some()
-                && part.me.node == to.node
-                && to.incarnation > part.me.incarnation;
+                && local.me.node == to.node
+                && to.incarnation > local.me.incarnation;
             if !renewed {
                 return Err(format!(
                     "this server is member \"{name}\" ({}), not \"{}\" ({to})",
-                    part.me, packet.to_name
+                    local.me, packet.to_name
                 )
                 .into());
             }
         }
-        self.accept(packet, to)
+        self.accept_invitation(packet, to)
     }
 
     /// Rejects a second server that claims to be the same member.
-    pub(super) fn is_one(&mut self, packet: &Packet) -> Result<(), Refusal> {
+    pub(super) fn check_not_duplicate(&mut self, packet: &Packet) -> Result<(), PacketRejection> {
         let Some(sender) = packet.sender().filter(|_| packet.life != 0) else {
             return Ok(());
         };
@@ -116,15 +116,15 @@ impl Controller {
                 .saturating_mul(2),
         );
         match self
-            .lives
+            .clone_detectors
             .entry(sender)
             .or_default()
-            .asks(packet.life, now(), recent)
+            .check_claim(packet.life, now(), recent)
         {
             Claim::Member => Ok(()),
             // The sender will retry.
             Claim::Unclear => Err("".into()),
-            Claim::Stranger => Err(format!(
+            Claim::Duplicate => Err(format!(
                 "two servers claim to be member \"{}\"; stop the one that is a copy, remove its state directory \
                  (ha.state_directory), and register it as a new member",
                 packet.from_name
@@ -134,7 +134,7 @@ impl Controller {
     }
 
     /// Checks that this server could be the member that the packet is addressed to.
-    fn could_be(&self, packet: &Packet) -> Result<(), Refusal> {
+    fn check_addressee(&self, packet: &Packet) -> Result<(), PacketRejection> {
         let own = server::system_identifier().to_string();
         let is_groups = packet.system_identifier == own;
         if packet.to_witness && is_groups {
@@ -173,18 +173,18 @@ impl Controller {
             );
         }
         // It may have a membership that is not loaded yet.
-        if self.part.is_none() && !matches!(membership::load(), Ok(None)) {
+        if self.local.is_none() && !matches!(membership::load(), Ok(None)) {
             return Err("this server is starting".into());
         }
         Ok(())
     }
 
-    fn accept(&mut self, packet: &Packet, to: MemberId) -> Result<(), Refusal> {
-        self.could_be(packet)?;
+    fn accept_invitation(&mut self, packet: &Packet, to: MemberId) -> Result<(), PacketRejection> {
+        self.check_addressee(packet)?;
         let Some(invitation) = &packet.invitation else {
-            return Err(Refusal {
+            return Err(PacketRejection {
                 why: "this server has no membership state".to_owned(),
-                verdict: Some(Verdict::Stateless),
+                verdict: Some(RejectReason::Stateless),
             });
         };
         let mut membership = Membership::new(
@@ -198,7 +198,7 @@ impl Controller {
         membership.group_name.clone_from(&invitation.group_name);
         let written = if packet.to_witness {
             membership.witness = Some(server::system_identifier().to_string());
-            membership::forget()
+            membership::remove_files()
         } else {
             let identity = Identity {
                 format: FORMAT,
@@ -213,13 +213,13 @@ impl Controller {
                 created_at: pg::time_text(pg::now()),
                 regained: false,
             };
-            membership::forget().and_then(|()| identity::replace(&identity))
+            membership::remove_files().and_then(|()| identity::replace(&identity))
         };
         written
             .and_then(|()| membership::save(&membership))
             .map_err(|error| error.to_string())?;
-        let core = raft::Core::start(to, packet.group).map_err(|error| error.to_string())?;
-        let part = self.part(membership, to, core);
+        let core = raft::RaftDriver::start(to, packet.group).map_err(|error| error.to_string())?;
+        let local = self.new_local_member(membership, to, core);
         pgrx::log!(
             "pg_ha controller: this server has joined the group as member \"{}\" ({to})",
             packet.to_name
@@ -234,41 +234,41 @@ impl Controller {
             ),
             serde_json::json!({"incarnation": to.incarnation}),
         );
-        self.begin(part);
+        self.activate(local);
         Ok(())
     }
 
     /// Acts on the reason with which a peer rejected this server's request.
-    pub(super) fn heed(&mut self, from: MemberId, verdict: Verdict, why: &str) {
+    pub(super) fn handle_rejection(&mut self, from: MemberId, verdict: RejectReason, why: &str) {
         match verdict {
-            Verdict::Stateless => {
-                if let Some(part) = &mut self.part {
-                    let actions = part.rules.step(now(), Input::Stateless(from));
+            RejectReason::Stateless => {
+                if let Some(local) = &mut self.local {
+                    let actions = local.rules.step(now(), Input::Stateless(from));
                     self.perform(actions);
                 }
             }
-            Verdict::Removed => self.leave_group(),
-            Verdict::LeftBehind => self.be_left_behind(why),
+            RejectReason::Removed => self.leave_group(),
+            RejectReason::LeftBehind => self.mark_stale_generation(why),
         }
     }
 
     /// Leaves the group that has dropped this member; the server can be invited again. A server that runs as a primary
     /// becomes a standby first, because it must not continue on its own.
     fn leave_group(&mut self) {
-        let Some(part) = &mut self.part else { return };
-        if !part.is_witness() && !server::in_recovery() {
-            let actions = part.rules.step(now(), Input::Superseded);
+        let Some(local) = &mut self.local else { return };
+        if !local.is_witness() && !server::in_recovery() {
+            let actions = local.rules.step(now(), Input::Superseded);
             self.perform(actions);
             return;
         }
-        let name = part.membership.node_name.clone();
-        let forgotten = if part.is_witness() {
-            membership::forget()
+        let name = local.membership.node_name.clone();
+        let removed = if local.is_witness() {
+            membership::remove_files()
         } else {
-            identity::forget().and_then(|()| membership::forget())
+            identity::remove_now().and_then(|()| membership::remove_files())
         };
-        if let Err(error) = forgotten {
-            self.complain(error.to_string());
+        if let Err(error) = removed {
+            self.log_once(error.to_string());
             return;
         }
         pgrx::log!("pg_ha controller: this server, member \"{name}\", was dropped from the group");
@@ -279,30 +279,30 @@ impl Controller {
             "the group has dropped this member",
             serde_json::json!({}),
         );
-        self.be_nobody();
+        self.end_membership();
     }
 
     /// Discards this member's damaged or incomplete state. The member never votes again in this incarnation: its group
     /// renews it, and a group of one is bootstrapped again.
-    pub(super) fn lose_state(&mut self, why: &str) -> Result<Option<Part>, String> {
+    pub(super) fn lose_state(&mut self, why: &str) -> Result<Option<LocalMember>, String> {
         pgrx::log!("pg_ha controller: this server has lost its membership state: {why}");
         events::record("state_lost", Severity::Warning, why, serde_json::json!({}));
         self.lost_state = true;
-        self.part = None;
+        self.local = None;
         self.peers.clear();
-        membership::forget().map_err(|error| error.to_string())?;
+        membership::remove_files().map_err(|error| error.to_string())?;
         self.without_membership()
     }
 
     /// Handles a former member without a membership. The primary of a larger group must not continue on its own, unless
     /// the administrator has promoted it manually.
-    pub(super) fn without_membership(&mut self) -> Result<Option<Part>, String> {
+    pub(super) fn without_membership(&mut self) -> Result<Option<LocalMember>, String> {
         let was_member = wal::slot_reader(REWIND_SLOT).is_some();
         if !was_member || server::in_recovery() || self.observer.stopping {
             return Ok(None);
         }
         if shmem::area().is_some_and(|area| fence::is_open(&area.fence)) {
-            self.be_nobody();
+            self.end_membership();
             return Ok(None);
         }
         // Startup finds the rewind slot and makes the server a standby.
@@ -313,21 +313,21 @@ impl Controller {
     }
 
     /// Ends the membership, and releases the settings and slots that were kept for the group.
-    pub(super) fn be_nobody(&mut self) {
-        self.part = None;
+    pub(super) fn end_membership(&mut self) {
+        self.local = None;
         self.peers.clear();
         self.observer.witness = false;
         if let Err(error) = settings::release() {
-            self.complain(error.to_string());
+            self.log_once(error.to_string());
         }
-        self.forget_copies();
+        self.drop_copies();
         for slot in wal::standby_slots()
             .iter()
             .map(String::as_str)
             .chain([REWIND_SLOT])
         {
             if let Err(error) = wal::drop_slot(slot) {
-                self.complain(format!("could not drop replication slot \"{slot}\": {error}"));
+                self.log_once(format!("could not drop replication slot \"{slot}\": {error}"));
             }
         }
         if let Some(area) = shmem::area() {
@@ -337,9 +337,9 @@ impl Controller {
     }
 
     /// The invitation for a learner, which may have no state yet.
-    pub(super) fn invitation(part: &Part, to: MemberId) -> Option<Invitation> {
-        let member = part.state()?.members.get(&to.node)?;
-        if member.standing != Standing::Learner {
+    pub(super) fn invitation(local: &LocalMember, to: MemberId) -> Option<Invitation> {
+        let member = local.state()?.members.get(&to.node)?;
+        if member.raft_role != RaftRole::Learner {
             return None;
         }
         let identity = identity::on_disk().ok().flatten()?;

@@ -7,35 +7,35 @@ use pgrx::prelude::*;
 use super::Controller;
 
 /// A problem is logged again if it has not occurred for this long.
-const FORGET: Duration = Duration::from_secs(60);
+const EXPIRY: Duration = Duration::from_secs(60);
 /// The most problems that are tracked; the least recently seen is evicted.
-const MOST: usize = 16;
+const MAX_ENTRIES: usize = 16;
 
 impl Controller {
-    pub(super) fn complain(&mut self, what: String) {
-        if self.complaints.is_news(&what) {
-            log!("pg_ha controller: {what}");
+    pub(super) fn log_once(&mut self, message: String) {
+        if self.log_throttle.should_log(&message) {
+            log!("pg_ha controller: {message}");
         }
     }
 }
 
 #[derive(Default)]
-pub(super) struct Complaints(Vec<(String, Instant)>);
+pub(super) struct LogThrottle(Vec<(String, Instant)>);
 
-impl Complaints {
+impl LogThrottle {
     /// Records an occurrence, and returns whether it should be logged.
-    pub(super) fn is_news(&mut self, what: &str) -> bool {
-        self.0.retain(|(_, at)| at.elapsed() < FORGET);
-        if let Some((_, at)) = self.0.iter_mut().find(|(known, _)| known == what) {
+    pub(super) fn should_log(&mut self, message: &str) -> bool {
+        self.0.retain(|(_, at)| at.elapsed() < EXPIRY);
+        if let Some((_, at)) = self.0.iter_mut().find(|(known, _)| known == message) {
             *at = Instant::now();
             return false;
         }
-        if self.0.len() >= MOST
+        if self.0.len() >= MAX_ENTRIES
             && let Some(oldest) = (0..self.0.len()).min_by_key(|index| self.0[*index].1)
         {
             self.0.swap_remove(oldest);
         }
-        self.0.push((what.to_owned(), Instant::now()));
+        self.0.push((message.to_owned(), Instant::now()));
         true
     }
 

@@ -11,11 +11,11 @@ use pg_ha_model::group::{Member, MemberKind, WalEnd};
 use pg_ha_model::{NodeId, Timeline};
 use pgrx::prelude::*;
 
-use super::status::{self, Sight};
-use super::transport::Health;
+use super::status::{self, StatusInput};
+use super::transport::PeerHealth;
 use super::transport::packet::Packet;
-use super::{Controller, Part, application_name, observe};
-use crate::group::rejoin::journal::{self, Reached, Written};
+use super::{Controller, LocalMember, application_name, observe};
+use crate::group::rejoin::journal::{self, DataPosition, WalTail};
 use crate::group::rejoin::{self, REWIND_SLOT};
 use crate::group::restart;
 use crate::group::slot_sync::archive::state::ArchiveReport;
@@ -26,28 +26,28 @@ use crate::pg::wal::{self, files};
 use crate::pg::{server, thread};
 
 /// Between two checks of the members' slots.
-const SLOTS: Duration = Duration::from_secs(1);
+const SLOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two advances of those slots.
-const ADVANCING: Duration = Duration::from_secs(10);
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two writes of the data's position to the state directory.
-const NOTES: Duration = Duration::from_millis(200);
+const POSITION_INTERVAL: Duration = Duration::from_millis(200);
 /// Between two requests for a checkpoint.
-const CHECKPOINTS: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// Between two reloads that make a standby retry its stream.
-const NUDGES: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream counts as established after this time.
 const STEADY: Duration = Duration::from_millis(500);
 /// A standby with an archive counts as stuck after this long without new WAL.
-const ARCHIVE: Duration = Duration::from_secs(60);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A standby counts as stuck after this long without a stream; and the least time between its restarts.
-const STUCK: Duration = Duration::from_secs(5);
-const RESTARTS: Duration = Duration::from_secs(60);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
+const RESTART_INTERVAL: Duration = Duration::from_secs(60);
 /// Between two updates of the status view.
-const VIEWS: Duration = Duration::from_millis(100);
+const VIEW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of the periodic tasks, mostly the time at which each last ran.
 #[derive(Debug, Default)]
-pub(super) struct Upkeep {
+pub(super) struct Maintenance {
     slots: Option<Instant>,
     advancing: Option<Instant>,
     checkpoint: Option<Instant>,
@@ -56,14 +56,14 @@ pub(super) struct Upkeep {
     streaming: Option<Instant>,
     /// Since when this standby should stream and does not, and where its WAL ended then.
     stuck: Option<(Instant, WalEnd)>,
-    nudged: Option<Instant>,
+    reloaded: Option<Instant>,
     restarted: Option<Instant>,
-    resting: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// The data's position as last recorded.
-    reached: Option<Reached>,
-    noted: Option<Instant>,
+    reached: Option<DataPosition>,
+    recorded_at: Option<Instant>,
     /// The thread that is writing the position.
-    note: Option<JoinHandle<Result<Reached, state_dir::Error>>>,
+    writer: Option<JoinHandle<Result<DataPosition, state_dir::Error>>>,
     archive: archive::ArchiveTask,
     physical_slots: physical_slots::PhysicalSlotTask,
 }
@@ -76,19 +76,19 @@ fn due(last: &mut Option<Instant>, pause: Duration) -> bool {
     due
 }
 
-impl Upkeep {
+impl Maintenance {
     /// Delays the next attempt after an error.
-    pub(super) fn rest(&mut self, time: Duration) {
-        self.resting = Some(Instant::now() + time);
+    pub(super) fn back_off(&mut self, time: Duration) {
+        self.backoff_until = Some(Instant::now() + time);
     }
 
     /// Makes every task due at once.
     pub(super) fn try_now(&mut self) {
-        let note = self.note.take();
-        *self = Upkeep {
-            note,
+        let writer = self.writer.take();
+        *self = Maintenance {
+            writer,
             archive: core::mem::take(&mut self.archive),
-            ..Upkeep::default()
+            ..Maintenance::default()
         };
     }
 
@@ -115,8 +115,8 @@ impl Upkeep {
         self.archive.clear().and(self.physical_slots.clear())
     }
 
-    pub(super) fn rests(&self) -> bool {
-        self.resting.is_some_and(|until| Instant::now() < until)
+    pub(super) fn is_backing_off(&self) -> bool {
+        self.backoff_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Makes a checkpoint due: other members cannot rewind to a new timeline before its first checkpoint.
@@ -126,54 +126,58 @@ impl Upkeep {
 }
 
 impl Controller {
-    pub(super) fn look_after(&mut self) {
+    pub(super) fn maintain(&mut self) {
         self.maintain_archive();
-        self.tend_checkpoint();
-        self.note_reached();
-        self.tend_failures();
-        self.tend_completeness();
-        self.tend_stream();
-        if due(&mut self.upkeep.slots, SLOTS) {
-            self.tend_slots();
+        self.maintain_checkpoint();
+        self.record_position();
+        self.reset_rejoin_failures();
+        self.clear_incomplete_mark();
+        self.maintain_stream();
+        if due(&mut self.maintenance.slots, SLOT_INTERVAL) {
+            self.maintain_slots();
         }
-        self.hold_subscribers();
-        self.tend_copies();
+        self.publish_holdback();
+        self.sync_slots();
         self.maintain_physical_slots();
-        if due(&mut self.upkeep.view, VIEWS) {
-            self.show();
+        if due(&mut self.maintenance.view, VIEW_INTERVAL) {
+            self.publish_status();
         }
     }
 
     /// Records the data's position, so that a later start can detect stale data.
-    fn note_reached(&mut self) {
-        if let Some(note) = self.upkeep.note.take_if(|note| note.is_finished()) {
-            match note.join() {
-                Ok(Ok(reached)) => self.upkeep.reached = Some(reached),
-                Ok(Err(error)) => self.complain(error.to_string()),
+    fn record_position(&mut self) {
+        if let Some(writer) = self.maintenance.writer.take_if(|writer| writer.is_finished()) {
+            match writer.join() {
+                Ok(Ok(reached)) => self.maintenance.reached = Some(reached),
+                Ok(Err(error)) => self.log_once(error.to_string()),
                 Err(_) => {
-                    self.complain("could not record the WAL position in the state directory".to_owned())
+                    self.log_once("could not record the WAL position in the state directory".to_owned())
                 }
             }
         }
         let checkpoint = self.observer.checkpoint();
         let counts = self
-            .part
+            .local
             .as_ref()
-            .is_some_and(|part| part.has_others() && !part.is_witness());
-        let busy = self.upkeep.note.is_some();
-        if busy || !counts || checkpoint.timeline.0 == 0 || !due(&mut self.upkeep.noted, NOTES) {
+            .is_some_and(|local| local.has_others() && !local.is_witness());
+        let busy = self.maintenance.writer.is_some();
+        if busy
+            || !counts
+            || checkpoint.timeline.0 == 0
+            || !due(&mut self.maintenance.recorded_at, POSITION_INTERVAL)
+        {
             return;
         }
-        if self.upkeep.reached.is_none() {
-            self.upkeep.reached = journal::reached().ok().flatten();
+        if self.maintenance.reached.is_none() {
+            self.maintenance.reached = journal::reached().ok().flatten();
         }
-        let last = self.upkeep.reached.as_ref();
-        let mut reached = Reached {
+        let last = self.maintenance.reached.as_ref();
+        let mut reached = DataPosition {
             timeline: checkpoint.timeline.0,
             lsn: checkpoint.record.0,
             written: last.and_then(|last| last.written.clone()),
         };
-        let end = self.end_to_note(reached.written.as_ref());
+        let end = self.end_to_record(reached.written.as_ref());
         if end.is_none() && last == Some(&reached) {
             return;
         }
@@ -181,65 +185,65 @@ impl Controller {
         let size = wal::segment_size();
         let begun = thread::spawn(move || {
             if let Some(end) = end {
-                reached.written = files::last_bytes(&wal, end, size).map(|bytes| Written {
+                reached.written = files::last_bytes(&wal, end, size).map(|bytes| WalTail {
                     timeline: end.timeline.0,
                     lsn: end.lsn.0,
                     bytes: bytes.to_vec(),
                 });
             }
-            journal::note_reached(&path, &reached).map(|()| reached)
+            journal::record_position(&path, &reached).map(|()| reached)
         });
         match begun {
-            Ok(note) => self.upkeep.note = Some(note),
-            Err(error) => self.complain(error.to_string()),
+            Ok(writer) => self.maintenance.writer = Some(writer),
+            Err(error) => self.log_once(error.to_string()),
         }
     }
 
     /// The end of the WAL, if it can be recorded and has changed.
-    fn end_to_note(&self, last: Option<&Written>) -> Option<WalEnd> {
+    fn end_to_record(&self, last: Option<&WalTail>) -> Option<WalEnd> {
         let end = self.status.end;
         // During initial recovery the end is only the replay position.
         let knows = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
         // After a segment switch the bytes before the end are padding, which may not be written yet.
         let switched = end.lsn.0.is_multiple_of(wal::segment_size());
-        let news = last.is_none_or(|last| last.end() != end);
-        (knows && end.lsn.is_valid() && !switched && news).then_some(end)
+        let changed = last.is_none_or(|last| last.end() != end);
+        (knows && end.lsn.is_valid() && !switched && changed).then_some(end)
     }
 
-    fn tend_checkpoint(&mut self) {
+    fn maintain_checkpoint(&mut self) {
         let behind = self.status.role == ServerRole::Primary
             && self.observer.checkpoint().timeline.0 != 0
             && self.observer.checkpoint().timeline != self.status.end.timeline;
-        if behind && due(&mut self.upkeep.checkpoint, CHECKPOINTS) {
+        if behind && due(&mut self.maintenance.checkpoint, CHECKPOINT_INTERVAL) {
             wal::request_checkpoint();
         }
     }
 
     /// Resets the count of failed rejoins once the standby streams again.
-    fn tend_failures(&mut self) {
+    fn reset_rejoin_failures(&mut self) {
         let follows = self.status.role == ServerRole::Standby
             && matches!(self.status.upstream, Upstream::Node(_))
             && wal::receiver_streams();
-        if follows && self.observer.mend_failures() > 0 {
-            if let Err(error) = journal::forget_failures() {
-                self.complain(error.to_string());
+        if follows && self.observer.rejoin_failures() > 0 {
+            if let Err(error) = journal::reset_failures() {
+                self.log_once(error.to_string());
             }
             self.observer.files_changed();
         }
     }
 
     /// Clears the incomplete mark once this member has all WAL that it may have acknowledged.
-    fn tend_completeness(&mut self) {
-        let complete = self.part.as_ref().is_some_and(|part| part.rules.is_complete());
+    fn clear_incomplete_mark(&mut self) {
+        let complete = self.local.as_ref().is_some_and(|local| local.rules.is_complete());
         if self.observer.incomplete.is_none() || !complete {
             return;
         }
-        match journal::forget_incomplete() {
+        match journal::clear_incomplete() {
             Ok(()) => {
                 log!("pg_ha controller: this member has caught up, and may become primary again");
                 self.observer.incomplete = None;
             }
-            Err(error) => self.complain(error.to_string()),
+            Err(error) => self.log_once(error.to_string()),
         }
     }
 
@@ -247,7 +251,7 @@ impl Controller {
     /// attempts, and a reload makes it retry at once. A standby that has once targeted an abandoned timeline (whose
     /// primary failed before it was confirmed) never targets another. It must restart without that timeline's history
     /// file.
-    fn tend_stream(&mut self) {
+    fn maintain_stream(&mut self) {
         // A rewound server can replay all its WAL before it is consistent.
         let asks = self.status.role == ServerRole::Standby
             || self.status.role == ServerRole::Recovering && wal::end_is_known();
@@ -255,29 +259,29 @@ impl Controller {
             Upstream::Node(node) if asks => Some(node),
             _ => None,
         };
-        let reigns = |node: &NodeId| {
-            self.part
+        let is_confirmed = |node: &NodeId| {
+            self.local
                 .as_ref()
-                .and_then(Part::state)
+                .and_then(LocalMember::state)
                 .is_some_and(|state| state.confirmed() == Some(*node))
         };
-        let recent = NUDGES.max(self.heartbeat() * 3);
-        let is_there = |node: &NodeId| {
-            self.heard
+        let recent = RELOAD_INTERVAL.max(self.heartbeat() * 3);
+        let is_reachable = |node: &NodeId| {
+            self.peer_status
                 .get(node)
-                .is_some_and(|heard| !heard.vitals.in_recovery && heard.at.elapsed() < recent)
+                .is_some_and(|peer| !peer.vitals.in_recovery && peer.at.elapsed() < recent)
         };
-        let should = source.filter(reigns).filter(is_there).is_some();
+        let should = source.filter(is_confirmed).filter(is_reachable).is_some();
         // A stream that the primary terminates at once keeps restarting, and does not count.
         let streams = wal::receiver_streams() && {
-            let since = *self.upkeep.streaming.get_or_insert_with(Instant::now);
+            let since = *self.maintenance.streaming.get_or_insert_with(Instant::now);
             since.elapsed() >= STEADY
         };
         if !wal::receiver_streams() {
-            self.upkeep.streaming = None;
+            self.maintenance.streaming = None;
         }
         if streams || !should {
-            self.upkeep.stuck = None;
+            self.maintenance.stuck = None;
             if streams {
                 self.observer.wal_gone = None;
             }
@@ -285,13 +289,13 @@ impl Controller {
         }
         // WAL may still arrive from the archive.
         let end = self.status.end;
-        let since = match self.upkeep.stuck {
+        let since = match self.maintenance.stuck {
             Some((since, at)) if at == end => since,
             _ => Instant::now(),
         };
-        self.upkeep.stuck = Some((since, end));
-        if since.elapsed() < STUCK {
-            if since.elapsed() >= NUDGES && due(&mut self.upkeep.nudged, NUDGES) {
+        self.maintenance.stuck = Some((since, end));
+        if since.elapsed() < STUCK_TIMEOUT {
+            if since.elapsed() >= RELOAD_INTERVAL && due(&mut self.maintenance.reloaded, RELOAD_INTERVAL) {
                 restart::reload();
             }
         } else if source.is_some_and(|node| self.lacks_wal(node, since.elapsed())) {
@@ -303,13 +307,13 @@ impl Controller {
                 );
             }
             self.observer.wal_gone = source;
-        } else if source.is_some_and(|node| self.aims_elsewhere(node))
-            && due(&mut self.upkeep.restarted, RESTARTS)
+        } else if source.is_some_and(|node| self.targets_foreign_timeline(node))
+            && due(&mut self.maintenance.restarted, RESTART_INTERVAL)
         {
             log!("pg_ha controller: restarting the server because recovery targets an abandoned timeline");
-            let restarted = rejoin::forget_foreign_timelines().and_then(|()| self.restart_server(&[]));
+            let restarted = rejoin::remove_foreign_timelines().and_then(|()| self.restart_server(&[]));
             if let Err(report) = restarted {
-                self.complain(report.message().to_owned());
+                self.log_once(report.message().to_owned());
             }
         }
     }
@@ -317,23 +321,27 @@ impl Controller {
     /// Whether the primary has removed the WAL that this standby needs next.
     fn lacks_wal(&self, primary: NodeId, waited: Duration) -> bool {
         let archive = server::setting("restore_command").is_some_and(|command| !command.is_empty());
-        (!archive || waited > ARCHIVE)
+        (!archive || waited > ARCHIVE_TIMEOUT)
             && self
-                .heard
+                .peer_status
                 .get(&primary)
-                .is_some_and(|heard| heard.vitals.oldest_wal > self.status.end.lsn.0)
+                .is_some_and(|peer| peer.vitals.oldest_wal > self.status.end.lsn.0)
     }
 
     /// Whether this server has the history file of a later timeline that is not in the primary's history. A restart
     /// does not fix the other obstacles to streaming, such as a missing pg_hba.conf entry or removed WAL.
-    fn aims_elsewhere(&self, primary: NodeId) -> bool {
-        let Some((_, told)) = self.part.as_ref().and_then(|part| part.rules.heard(primary)) else {
+    fn targets_foreign_timeline(&self, primary: NodeId) -> bool {
+        let Some((_, reported)) = self
+            .local
+            .as_ref()
+            .and_then(|local| local.rules.peer_status(primary))
+        else {
             return false;
         };
         let own = self.status.end.timeline;
         let theirs = |timeline: Timeline| {
-            told.end.is_some_and(|end| end.timeline == timeline)
-                || told.timelines.iter().any(|past| past.timeline == timeline)
+            reported.end.is_some_and(|end| end.timeline == timeline)
+                || reported.timelines.iter().any(|past| past.timeline == timeline)
         };
         files::known_timelines(&server::data_directory().join("pg_wal"))
             .into_iter()
@@ -342,36 +350,36 @@ impl Controller {
 
     /// Keeps a slot for each other data member, on every member, so that a new primary has the WAL that the others
     /// need.
-    pub(super) fn tend_slots(&mut self) {
+    pub(super) fn maintain_slots(&mut self) {
         let ready = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
-        let Some(part) = self.part.as_ref().filter(|_| ready) else {
+        let Some(local) = self.local.as_ref().filter(|_| ready) else {
             return;
         };
-        let Some(state) = part.state() else { return };
-        let me = part.me.node;
+        let Some(state) = local.state() else { return };
+        let me = local.me.node;
         let others: Vec<NodeId> = state
             .members
             .values()
             .filter(|member| member.id.node != me && member.kind == MemberKind::Data)
             .map(|member| member.id.node)
             .collect();
-        let advancing = due(&mut self.upkeep.advancing, ADVANCING);
-        let mut trouble = None;
+        let advancing = due(&mut self.maintenance.advancing, ADVANCE_INTERVAL);
+        let mut last_error = None;
         for node in &others {
             let slot = application_name::slot_name(*node);
             if logical::is_lost(&slot) {
-                self.slots.give_up(*node);
+                self.slots.release_member(*node);
             }
             if let Err(error) = wal::ensure_slot(&slot) {
-                trouble = Some(format!("could not create replication slot \"{slot}\": {error}"));
+                last_error = Some(format!("could not create replication slot \"{slot}\": {error}"));
             }
             // The slot is inactive here, so it advances to the position that its member reports.
             if advancing
                 && wal::slot_reader(&slot) == Some(0)
-                && let Some(heard) = self.heard.get(node)
-                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&heard.vitals))
+                && let Some(peer) = self.peer_status.get(node)
+                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.vitals))
             {
-                trouble = Some(format!("could not advance replication slot \"{slot}\": {error}"));
+                last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
             }
         }
         for gone in wal::standby_slots() {
@@ -379,22 +387,22 @@ impl Controller {
                 .iter()
                 .any(|node| application_name::slot_name(*node) == gone);
             if !known && let Err(error) = wal::drop_slot(&gone) {
-                trouble = Some(format!("could not drop replication slot \"{gone}\": {error}"));
+                last_error = Some(format!("could not drop replication slot \"{gone}\": {error}"));
             }
         }
         if state.members.len() < 2 {
             if let Err(error) = wal::drop_slot(REWIND_SLOT) {
-                trouble = Some(format!(
+                last_error = Some(format!(
                     "could not drop replication slot \"{REWIND_SLOT}\": {error}"
                 ));
             }
         } else if let Err(error) = self.keep_wal_for_rewinds(advancing) {
-            trouble = Some(format!(
+            last_error = Some(format!(
                 "could not maintain replication slot \"{REWIND_SLOT}\": {error}"
             ));
         }
-        if let Some(trouble) = trouble {
-            self.complain(trouble);
+        if let Some(last_error) = last_error {
+            self.log_once(last_error);
         }
     }
 
@@ -410,10 +418,14 @@ impl Controller {
             // Every standby that may become primary has it.
             ServerRole::Primary => {
                 let standbys = &self.status.standbys;
-                let alone = self.part.as_ref().and_then(Part::state).is_some_and(|state| {
-                    let with_data = |member: &&Member| member.kind == MemberKind::Data;
-                    state.members.values().filter(with_data).count() < 2
-                });
+                let alone = self
+                    .local
+                    .as_ref()
+                    .and_then(LocalMember::state)
+                    .is_some_and(|state| {
+                        let with_data = |member: &&Member| member.kind == MemberKind::Data;
+                        state.members.values().filter(with_data).count() < 2
+                    });
                 (alone || !standbys.is_empty())
                     && standbys
                         .iter()
@@ -428,29 +440,29 @@ impl Controller {
         Ok(())
     }
 
-    pub(super) fn show(&mut self) {
-        let local = observe::vitals(&self.status, &mut self.observer);
-        let Some(part) = &self.part else { return };
-        let Some(state) = part.state() else { return };
-        let troubles = self
+    pub(super) fn publish_status(&mut self) {
+        let local_status = observe::member_status(&self.status, &mut self.observer);
+        let Some(local) = &self.local else { return };
+        let Some(state) = local.state() else { return };
+        let errors = self
             .peers
             .iter()
             .filter_map(|(node, peer)| Some((*node, peer.last_error.clone()?)))
             .collect();
-        status::publish(&Sight {
+        status::publish(&StatusInput {
             state,
-            troubles: &troubles,
-            me: part.me,
-            local: &local,
-            heard: &self.heard,
+            errors: &errors,
+            me: local.me,
+            local: &local_status,
+            peers: &self.peer_status,
             refusing: &self
                 .peers
                 .iter()
-                .filter(|(_, peer)| peer.health == Health::Refused)
+                .filter(|(_, peer)| peer.health == PeerHealth::Refused)
                 .map(|(node, peer)| (*node, peer.health_since))
                 .collect(),
-            group_name: &part.group_name,
-            leader: part.core.consensus().leader(),
+            group_name: &local.group_name,
+            leader: local.core.consensus().leader(),
             rule: self.status.names.as_ref(),
         });
     }

@@ -8,10 +8,10 @@ use pg_ha_model::group::{GroupState, MemberId, WalEnd};
 use pg_ha_model::{Lsn, NodeId, Timeline};
 
 use super::application_name;
-use super::self_check::Pulse;
+use super::self_check::SelfCheck;
 use super::streams::followers;
-use super::sync_standby_names::Names;
-use super::transport::packet::Vitals;
+use super::sync_standby_names::SyncStandbyNames;
+use super::transport::packet::MemberStatus;
 use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::{run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
@@ -19,9 +19,9 @@ use crate::pg::{self, server};
 use crate::shmem::mailbox::request::MemberFault;
 
 /// How often files are read that change rarely.
-const FILES: Duration = Duration::from_millis(500);
+const FILE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the oldest WAL segment is looked up.
-const OLDEST: Duration = Duration::from_secs(5);
+const OLDEST_WAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a standby must have had no stream before it counts as detached: the startup process reloads the
 /// configuration a moment after this process.
 const QUIET: Duration = Duration::from_millis(60);
@@ -52,7 +52,7 @@ pub(super) struct Observer {
     /// Whether there was a walreceiver, and since when.
     receiver: (bool, Instant),
     /// How long to wait for a walreceiver before the startup process is woken.
-    patience: Duration,
+    wake_delay: Duration,
     files_at: Option<Instant>,
     checkpoint: Checkpoint,
     /// The redo position of the last checkpoint at the time another one was requested.
@@ -61,8 +61,8 @@ pub(super) struct Observer {
     shutdown: (WalEnd, bool),
     /// The stored `primary_conninfo`, and the value that puts it in force.
     upstream_text: Option<(String, String)>,
-    mend_failures: u32,
-    pulse: Pulse,
+    rejoin_failures: u32,
+    self_check: SelfCheck,
 }
 
 impl Observer {
@@ -78,15 +78,15 @@ impl Observer {
             done: 0,
             quiet_since: None,
             receiver: (false, Instant::now()),
-            patience: QUIET,
+            wake_delay: QUIET,
             files_at: None,
             checkpoint: Checkpoint::default(),
             awaited_after: None,
             past: (Timeline(0), Vec::new()),
             shutdown: (WalEnd::default(), false),
             upstream_text: None,
-            mend_failures: 0,
-            pulse: Pulse::default(),
+            rejoin_failures: 0,
+            self_check: SelfCheck::default(),
         }
     }
 
@@ -106,12 +106,16 @@ impl Observer {
         self.checkpoint
     }
 
-    pub(super) fn mend_failures(&self) -> u32 {
-        self.mend_failures
+    pub(super) fn rejoin_failures(&self) -> u32 {
+        self.rejoin_failures
     }
 
     /// Returns the server's status. `known` is None on a server that is not a member.
-    pub(super) fn look(&mut self, known: Option<(&GroupState, MemberId)>, names: &mut Names) -> ServerStatus {
+    pub(super) fn observe(
+        &mut self,
+        known: Option<(&GroupState, MemberId)>,
+        names: &mut SyncStandbyNames,
+    ) -> ServerStatus {
         self.read_files();
         let role = self.role();
         let data = matches!(
@@ -123,7 +127,7 @@ impl Observer {
             done: self.done,
             role,
             end,
-            mend_failures: self.mend_failures,
+            rejoin_failures: self.rejoin_failures,
             comparable: self.incomplete != Some(Incomplete::Parted),
             wal_gone: self.wal_gone,
             incomplete: self.incomplete.is_some(),
@@ -131,19 +135,19 @@ impl Observer {
             ..ServerStatus::unknown()
         };
         if data {
-            status.timelines = self.past_of(end.timeline);
+            status.timelines = self.past_timelines(end.timeline);
         }
         match role {
             ServerRole::Standby | ServerRole::Recovering => {
                 status.upstream = self.upstream(known);
                 status.replayed = wal::replayed();
-                status.streams = wal::receiver_hears();
+                status.streams = wal::receiver_is_connected();
                 status.ends_in_shutdown =
                     role == ServerRole::Standby && status.replayed == end.lsn && self.ends_in_shutdown(end);
             }
             ServerRole::Primary => {
                 status.segment = Lsn(wal::end_of_records() / wal::segment_size() * wal::segment_size());
-                status.working = self.pulse.beats(end.lsn);
+                status.working = self.self_check.is_working(end.lsn);
                 if let Some((state, _)) = known {
                     // A diverged standby also streams the end of an earlier timeline, until it detects the divergence.
                     let fork = status.timelines.last().map_or(Lsn(0), |end| end.lsn);
@@ -189,7 +193,7 @@ impl Observer {
 
     fn read_files(&mut self) {
         let awaited = self.awaited_after == Some(self.checkpoint.redo);
-        if !awaited && self.files_at.is_some_and(|at| at.elapsed() < FILES) {
+        if !awaited && self.files_at.is_some_and(|at| at.elapsed() < FILE_INTERVAL) {
             return;
         }
         self.files_at = Some(Instant::now());
@@ -198,12 +202,12 @@ impl Observer {
             let in_force = run_id::add_to(&stored);
             (stored, in_force)
         });
-        self.mend_failures = journal::failures();
+        self.rejoin_failures = journal::failures();
     }
 
     /// The start of the oldest WAL segment.
     pub(super) fn oldest_wal(&mut self) -> Lsn {
-        if self.oldest.0.is_none_or(|at| at.elapsed() >= OLDEST) {
+        if self.oldest.0.is_none_or(|at| at.elapsed() >= OLDEST_WAL_INTERVAL) {
             let directory = server::data_directory().join("pg_wal");
             let oldest = files::oldest(&directory, wal::segment_size()).unwrap_or(Lsn(0));
             self.oldest = (Some(Instant::now()), oldest);
@@ -211,7 +215,7 @@ impl Observer {
         self.oldest.1
     }
 
-    fn past_of(&mut self, timeline: Timeline) -> Vec<WalEnd> {
+    fn past_timelines(&mut self, timeline: Timeline) -> Vec<WalEnd> {
         if self.past.0 != timeline {
             let directory = server::data_directory().join("pg_wal");
             self.past = (timeline, files::past_timelines(&directory, timeline));
@@ -243,7 +247,7 @@ impl Observer {
             }
             let since = *self.quiet_since.get_or_insert_with(Instant::now);
             return if since.elapsed() >= QUIET {
-                Upstream::Nobody
+                Upstream::Detached
             } else {
                 Upstream::Unknown
             };
@@ -271,9 +275,9 @@ impl Observer {
         }
         let time = self.receiver.1.elapsed();
         if runs && time >= STEADY {
-            self.patience = QUIET;
-        } else if !runs && time >= self.patience && self.patience < RETRY {
-            self.patience *= 2;
+            self.wake_delay = QUIET;
+        } else if !runs && time >= self.wake_delay && self.wake_delay < RETRY {
+            self.wake_delay *= 2;
             self.receiver.1 = Instant::now();
             wal::wake_recovery();
         }
@@ -281,7 +285,7 @@ impl Observer {
 }
 
 /// The status that is sent to other members and shown in `ha.status`.
-pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
+pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> MemberStatus {
     let checkpoint = observer.checkpoint();
     let in_recovery = status.role != ServerRole::Primary;
     let replayed = match status.role {
@@ -292,13 +296,13 @@ pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
     let last = wal::last_replayed_commit();
     let state = match status.role {
         ServerRole::Down => "starting",
-        ServerRole::Stopping | ServerRole::Mending => "stopping",
+        ServerRole::Stopping | ServerRole::Rejoining => "stopping",
         ServerRole::Recovering => "catching up",
         ServerRole::Primary | ServerRole::Absent => "running",
         ServerRole::Standby if wal::receiver_streams() => "streaming",
         ServerRole::Standby => "detached",
     };
-    Vitals {
+    MemberStatus {
         in_recovery,
         timeline: status.end.timeline.0,
         lsn: status.end.lsn.0,
@@ -321,6 +325,6 @@ pub(super) fn vitals(status: &ServerStatus, observer: &mut Observer) -> Vitals {
 }
 
 /// A member's flush position, for its slot.
-pub(super) fn flushed(vitals: &Vitals) -> Lsn {
-    vitals.lsn()
+pub(super) fn flushed(status: &MemberStatus) -> Lsn {
+    status.lsn()
 }

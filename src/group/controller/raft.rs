@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES, Reassembler};
-use pg_ha_consensus::{Applied, Consensus, Fault, Options, Output, Record};
+use pg_ha_consensus::{Applied, Consensus, ConsensusError, Options, Output, Record};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, GroupState, MemberId};
 
@@ -12,21 +12,21 @@ use crate::group::membership;
 use crate::node::state_dir;
 
 /// The most messages queued for one peer; the oldest are dropped. Raft resends lost messages.
-const MAX_WAITING: usize = 128;
+const MAX_QUEUED: usize = 128;
 
 /// An error of Raft or its storage.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(super) enum RaftError {
     #[error("could not access the Raft log: {0}")]
     Disk(#[from] state_dir::Error),
     #[error(transparent)]
-    Fault(#[from] Fault),
+    Fault(#[from] ConsensusError),
     #[error("could not decode the Raft log: {0}")]
     Record(#[from] pg_ha_model::wire::WireError),
 }
 
 /// The Raft node and its queues.
-pub(super) struct Core {
+pub(super) struct RaftDriver {
     consensus: Consensus,
     /// Messages for each peer, oldest first.
     outbox: BTreeMap<MemberId, VecDeque<Vec<u8>>>,
@@ -38,21 +38,21 @@ pub(super) struct Core {
     begun: bool,
 }
 
-impl Error {
+impl RaftError {
     /// Whether this member's stored state is corrupt or missing.
-    pub(super) fn is_loss(&self) -> bool {
+    pub(super) fn is_state_loss(&self) -> bool {
         matches!(
             self,
-            Error::Disk(state_dir::Error::Damaged { .. })
-                | Error::Record(_)
-                | Error::Fault(Fault::Damaged(_))
+            RaftError::Disk(state_dir::Error::Damaged { .. })
+                | RaftError::Record(_)
+                | RaftError::Fault(ConsensusError::Damaged(_))
         )
     }
 }
 
-impl Core {
+impl RaftDriver {
     /// Starts from this member's log file.
-    pub(super) fn start(me: MemberId, group: u64) -> Result<Core, Error> {
+    pub(super) fn start(me: MemberId, group: u64) -> Result<RaftDriver, RaftError> {
         let records = membership::load_log()?
             .iter()
             .map(|payload| Record::decode(payload))
@@ -63,7 +63,7 @@ impl Core {
         };
         let begun = !records.is_empty();
         let (consensus, output) = Consensus::start(me, options, records)?;
-        let mut core = Core {
+        let mut core = RaftDriver {
             consensus,
             outbox: BTreeMap::new(),
             inbox: BTreeMap::new(),
@@ -80,7 +80,7 @@ impl Core {
     }
 
     /// Whether this member's log file has records.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(super) fn has_records(&self) -> bool {
         self.begun
     }
 
@@ -89,15 +89,15 @@ impl Core {
     }
 
     /// Advances the logical clock by one tick.
-    pub(super) fn tick(&mut self) -> Result<(), Error> {
+    pub(super) fn tick(&mut self) -> Result<(), RaftError> {
         let output = self.consensus.tick()?;
         self.drive(output)
     }
 
     /// Receives a message or fragment. An invalid one returns an error and changes nothing.
-    pub(super) fn receive(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), Error> {
+    pub(super) fn receive(&mut self, from: NodeId, bytes: Vec<u8>) -> Result<(), RaftError> {
         let whole = self.inbox.entry(from).or_default().accept(bytes);
-        let Some(message) = whole.map_err(Fault::Unreadable)? else {
+        let Some(message) = whole.map_err(ConsensusError::Unreadable)? else {
             return Ok(());
         };
         let output = self.consensus.receive(&message)?;
@@ -105,14 +105,14 @@ impl Core {
     }
 
     /// Proposes a change.
-    pub(super) fn propose(&mut self, command: &Command) -> Result<(), Error> {
+    pub(super) fn propose(&mut self, command: &Command) -> Result<(), RaftError> {
         let output = self.consensus.propose(command)?;
         self.drive(output)
     }
 
     /// Transfers leadership to another member.
-    pub(super) fn let_lead(&mut self, node: NodeId) -> Result<(), Error> {
-        let output = self.consensus.let_lead(node)?;
+    pub(super) fn transfer_leadership(&mut self, node: NodeId) -> Result<(), RaftError> {
+        let output = self.consensus.transfer_leadership(node)?;
         self.drive(output)
     }
 
@@ -159,12 +159,12 @@ impl Core {
     }
 
     /// Processes Raft's output: writes records to disk before anything that depends on them.
-    fn drive(&mut self, output: Output) -> Result<(), Error> {
+    fn drive(&mut self, output: Output) -> Result<(), RaftError> {
         let mut next = Some(output);
         while let Some(output) = next.take() {
             for envelope in output.send {
                 let waiting = self.outbox.entry(envelope.to).or_default();
-                if waiting.len() >= MAX_WAITING {
+                if waiting.len() >= MAX_QUEUED {
                     waiting.pop_front();
                 }
                 waiting.push_back(envelope.bytes);

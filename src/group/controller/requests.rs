@@ -2,28 +2,28 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{Controller as Rules, Start};
+use pg_ha_failover::{Controller as Rules, SwitchoverStart};
 use pg_ha_model::group::{
-    Command, GroupState, Member, MemberChange, MemberId, MemberKind, SETTINGS, Schedule, Standing,
+    Command, GroupState, Member, MemberChange, MemberId, MemberKind, RaftRole, SETTINGS, Schedule,
 };
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp};
 use serde_json::{Value, json};
 
 use super::dsn;
-use super::raft::{self, Core};
+use super::raft::{self, RaftDriver};
 use crate::group::membership;
 use crate::pg;
-use crate::shmem::mailbox::request::{NewMember, Outcome, Refused, Request};
+use crate::shmem::mailbox::request::{NewMember, Request, RequestError, RequestResult};
 use crate::shmem::mailbox::{self, Taken};
 
 /// How long a proposal is retried; the session waits no longer than that.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time a session gets to send its response to its client before a shutdown.
-const FAREWELL: Duration = Duration::from_millis(50);
+const RESPONSE_GRACE: Duration = Duration::from_millis(50);
 /// Between two attempts to propose: a proposal may be lost, or the group may have no leader.
-const AGAIN: Duration = Duration::from_millis(500);
+const PROPOSAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most proposals of a switchover that is not seen to begin: it may have been canceled at once.
-const MOST_PROPOSALS: u32 = 4;
+const MAX_PROPOSALS: u32 = 4;
 
 /// The state that a request waits for.
 #[derive(Debug, Clone)]
@@ -41,19 +41,19 @@ pub(super) enum Goal {
     Paused(bool),
     Scheduled(Option<Schedule>),
     /// A later epoch than `after`, with a confirmed primary.
-    NewReign {
+    NewEpoch {
         after: Epoch,
         /// Appended to the response.
         note: String,
     },
     /// The group knows this member as a later incarnation.
-    TakenBack {
+    Readmitted {
         from: MemberId,
     },
 }
 
 /// A request that waits for the group.
-struct Pending {
+struct PendingRequest {
     taken: Taken,
     /// None: it is under way already.
     command: Option<Command>,
@@ -68,17 +68,23 @@ struct Pending {
 /// The pending requests.
 #[derive(Default)]
 pub(super) struct Requests {
-    pending: Vec<Pending>,
+    pending: Vec<PendingRequest>,
 }
 
 impl Requests {
     /// Accepts a request, and responds at once if it needs no proposal. Returns the requests that the controller must
     /// handle itself.
-    pub(super) fn take(&mut self, taken: Taken, content: &[u8], core: Option<&Core>) -> Option<Request> {
+    pub(super) fn take(
+        &mut self,
+        taken: Taken,
+        content: &[u8],
+        core: Option<&RaftDriver>,
+    ) -> Option<Request> {
         let request: Request = match serde_json::from_slice(content) {
             Ok(request) => request,
             Err(error) => {
-                let refused = Refused::new("XX000", "could not decode the request").detail(error.to_string());
+                let refused =
+                    RequestError::new("XX000", "could not decode the request").detail(error.to_string());
                 reply(taken, &Err(refused));
                 return None;
             }
@@ -94,22 +100,23 @@ impl Requests {
             return Some(request);
         }
         if let Request::AddMember(new) = &request
-            && let Err(error) = membership::remember_uid(new.node_id, &new.node_uid)
+            && let Err(error) = membership::store_uid(new.node_id, &new.node_uid)
         {
-            let refused = Refused::new("58030", "could not record the new member").detail(error.to_string());
+            let refused =
+                RequestError::new("58030", "could not record the new member").detail(error.to_string());
             reply(taken, &Err(refused));
             return None;
         }
         match begin(request, core) {
-            Begun::Done(outcome) => reply(taken, &outcome),
-            Begun::Propose(command, goal) => self.wait_for(taken, Some(command), goal),
+            RequestPlan::Done(outcome) => reply(taken, &outcome),
+            RequestPlan::Propose(command, goal) => self.wait_for(taken, Some(command), goal),
         }
         None
     }
 
     /// Queues a request until the group reaches `goal`.
     pub(super) fn wait_for(&mut self, taken: Taken, command: Option<Command>, goal: Goal) {
-        self.pending.push(Pending {
+        self.pending.push(PendingRequest {
             taken,
             command,
             goal,
@@ -122,11 +129,16 @@ impl Requests {
 
     /// Advances the pending requests and returns the finished ones, so that the caller can update `ha.status` before it
     /// responds. `leaving`: the server is about to stop, and a switchover is answered before that.
-    pub(super) fn pursue(&mut self, core: &mut Core, rules: &Rules, leaving: bool) -> Vec<(Taken, Outcome)> {
+    pub(super) fn advance_all(
+        &mut self,
+        core: &mut RaftDriver,
+        rules: &Rules,
+        leaving: bool,
+    ) -> Vec<(Taken, RequestResult)> {
         let mut kept = Vec::new();
         let mut answered = Vec::new();
         for mut pending in std::mem::take(&mut self.pending) {
-            match look(&mut pending, core, rules, leaving) {
+            match advance(&mut pending, core, rules, leaving) {
                 Some(outcome) => answered.push((pending.taken, outcome)),
                 None => kept.push(pending),
             }
@@ -136,11 +148,11 @@ impl Requests {
     }
 
     /// The time that sessions need to send their responses before the server stops.
-    pub(super) fn farewell(&self) -> Duration {
+    pub(super) fn response_grace(&self) -> Duration {
         if self.pending.is_empty() {
             Duration::ZERO
         } else {
-            FAREWELL
+            RESPONSE_GRACE
         }
     }
 
@@ -151,12 +163,17 @@ impl Requests {
 }
 
 /// Returns the outcome if there is one. Otherwise proposes the command when that is due.
-fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) -> Option<Outcome> {
+fn advance(
+    pending: &mut PendingRequest,
+    core: &mut RaftDriver,
+    rules: &Rules,
+    leaving: bool,
+) -> Option<RequestResult> {
     let state = core.state()?;
     if let Some(value) = reached(&pending.goal, state) {
         return Some(Ok(value));
     }
-    if let Goal::NewReign { note, .. } = &pending.goal {
+    if let Goal::NewEpoch { note, .. } = &pending.goal {
         if leaving && note.is_empty() {
             return Some(Ok(json!(
                 "the switchover has begun; this server will become a standby"
@@ -165,46 +182,50 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
         if leaving {
             return Some(Ok(json!(format!("this server will restart as primary{note}"))));
         }
-        pending.begun |= state.handover.is_some();
+        pending.begun |= state.switchover.is_some();
         // The primary declined the switchover, or could not complete it.
         if pending
             .proposed
             .is_some_and(|at| at.elapsed() > Duration::from_secs(2))
-            && (pending.begun || pending.proposals >= MOST_PROPOSALS)
-            && matches!(&pending.command, Some(Command::BeginHandover { epoch, .. }) if *epoch == state.epoch)
-            && state.handover.is_none()
+            && (pending.begun || pending.proposals >= MAX_PROPOSALS)
+            && matches!(&pending.command, Some(Command::BeginSwitchover { epoch, .. }) if *epoch == state.epoch)
+            && state.switchover.is_none()
         {
-            return Some(Err(Refused::new("55000", "the switchover was canceled")
+            return Some(Err(RequestError::new("55000", "the switchover was canceled")
                 .detail(state.reason.clone())
                 .hint("Check ha.events and ha.explain_failover(), and try again.")));
         }
     }
     // A switchover that has begun gets more time.
-    let patience = if pending.begun { PATIENCE * 3 } else { PATIENCE };
-    if pending.since.elapsed() > patience {
-        return Some(Err(Refused::new(
+    let timeout = if pending.begun {
+        REQUEST_TIMEOUT * 3
+    } else {
+        REQUEST_TIMEOUT
+    };
+    if pending.since.elapsed() > timeout {
+        return Some(Err(RequestError::new(
             "57014",
             "timed out waiting for the group's decision",
         )
         .detail("A majority of the members must be able to reach each other.")
         .hint("Check ha.status.")));
     }
-    if let Some(Command::BeginHandover { target, .. }) = &pending.command
+    if let Some(Command::BeginSwitchover { target, .. }) = &pending.command
         && pending.proposed.is_none()
     {
         let waited = Millis(u64::try_from(pending.since.elapsed().as_millis()).unwrap_or(u64::MAX));
-        match rules.start_of_handover(*target, waited) {
-            Start::Now => {}
-            Start::Later => return None,
-            Start::Nobody(why) => {
-                return Some(Err(Refused::new("55000", "no standby can take over")
+        match rules.switchover_start(*target, waited) {
+            SwitchoverStart::Now => {}
+            SwitchoverStart::Later => return None,
+            SwitchoverStart::NoTarget(why) => {
+                return Some(Err(RequestError::new("55000", "no standby can take over")
                     .detail(format!("{why}."))
                     .hint(
                         "See ha.status for the reachable members and ha.explain_failover() for the eligible ones.",
                     )));
             }
-            Start::Never(why) => {
-                return Some(Err(Refused::new("55000", "switchover would lose logical replication slots")
+            SwitchoverStart::NoSlotCopies(why) => {
+                return Some(Err(RequestError::new("55000", "switchover would lose logical replication slots")
                     .detail(format!("{why}."))
                     .hint(
                         "See copied_to in ha.status_slots for the missing copies, and the standby's log for the \
@@ -216,19 +237,19 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
     }
     if pending.command.is_some() && !mailbox::is_awaited(pending.taken) {
         // A client that has received an error does not expect the change to happen later.
-        return Some(Err(Refused::new(
+        return Some(Err(RequestError::new(
             "57014",
             "the session stopped waiting for the group's decision",
         )));
     }
     // A proposal forwarded to a leader that has just failed is lost. A switchover must not begin twice.
     let again = match &pending.command {
-        Some(Command::BeginHandover { .. }) => !pending.begun && pending.proposals < MOST_PROPOSALS,
-        _ => !matches!(pending.goal, Goal::NewReign { .. }),
+        Some(Command::BeginSwitchover { .. }) => !pending.begun && pending.proposals < MAX_PROPOSALS,
+        _ => !matches!(pending.goal, Goal::NewEpoch { .. }),
     };
     let due = match pending.proposed {
         None => true,
-        Some(at) => again && at.elapsed() > AGAIN,
+        Some(at) => again && at.elapsed() > PROPOSAL_INTERVAL,
     };
     if let Some(command) = pending.command.as_ref().filter(|_| due) {
         match core.propose(command) {
@@ -236,25 +257,25 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
                 pending.proposed = Some(Instant::now());
                 pending.proposals += 1;
             }
-            Err(raft::Error::Fault(pg_ha_consensus::Fault::Refused(refusal))) => {
+            Err(raft::RaftError::Fault(pg_ha_consensus::ConsensusError::Rejected(error))) => {
                 // The state may have reached the goal at this very moment.
                 return core
                     .state()
                     .and_then(|state| reached(&pending.goal, state))
                     .map(Ok)
-                    .or_else(|| Some(Err(refused(&refusal))));
+                    .or_else(|| Some(Err(command_error(&error))));
             }
             Err(
-                error @ (raft::Error::Disk(_)
-                | raft::Error::Record(_)
-                | raft::Error::Fault(pg_ha_consensus::Fault::Damaged(_))),
+                error @ (raft::RaftError::Disk(_)
+                | raft::RaftError::Record(_)
+                | raft::RaftError::Fault(pg_ha_consensus::ConsensusError::Damaged(_))),
             ) => {
                 // Unwritten records must not count as durable later, so a new process starts from the log file.
                 pgrx::log!("pg_ha controller: exiting after an error: {error}");
                 crate::pg::bgworker::exit(1)
             }
             // No leader now: try again.
-            Err(raft::Error::Fault(_)) => {}
+            Err(raft::RaftError::Fault(_)) => {}
         }
     }
     core.state()
@@ -262,17 +283,17 @@ fn look(pending: &mut Pending, core: &mut Core, rules: &Rules, leaving: bool) ->
         .map(Ok)
 }
 
-fn refused(refusal: &pg_ha_consensus::Refusal) -> Refused {
-    use pg_ha_consensus::Refusal;
-    let sqlstate = match refusal {
-        Refusal::NoMember(_) => "42704",
-        Refusal::Duplicate(_) => "42710",
-        Refusal::Name(_) => "42602",
-        Refusal::Setting(_) | Refusal::TooMuch { .. } => "22023",
+fn command_error(error: &pg_ha_consensus::CommandError) -> RequestError {
+    use pg_ha_consensus::CommandError;
+    let sqlstate = match error {
+        CommandError::NoMember(_) => "42704",
+        CommandError::Duplicate(_) => "42710",
+        CommandError::Name(_) => "42602",
+        CommandError::Setting(_) | CommandError::LimitExceeded { .. } => "22023",
         _ => "55000",
     };
-    Refused::new(sqlstate, "the group rejected the change")
-        .detail(format!("{refusal}."))
+    RequestError::new(sqlstate, "the group rejected the change")
+        .detail(format!("{error}."))
         .hint("Check ha.status and ha.config.")
 }
 
@@ -294,9 +315,9 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
             .is_ok_and(|settings| settings == state.settings),
         Goal::Paused(paused) => state.paused == *paused,
         Goal::Scheduled(schedule) => {
-            return (state.schedule == *schedule).then(|| json!(planned(schedule.as_ref(), state)));
+            return (state.schedule == *schedule).then(|| json!(describe_schedule(schedule.as_ref(), state)));
         }
-        Goal::TakenBack { from } => {
+        Goal::Readmitted { from } => {
             let member = state.members.get(&from.node)?;
             return (member.id.incarnation > from.incarnation).then(|| {
                 json!(format!(
@@ -305,7 +326,7 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
                 ))
             });
         }
-        Goal::NewReign { after, note } => {
+        Goal::NewEpoch { after, note } => {
             if state.epoch <= *after {
                 return None;
             }
@@ -321,8 +342,8 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
 }
 
 /// The error for a server that is in no group.
-pub(super) fn no_member() -> Refused {
-    Refused::new("55000", "this server is not a member of a group yet")
+pub(super) fn no_member() -> RequestError {
+    RequestError::new("55000", "this server is not a member of a group yet")
         .detail("The controller has no group state.")
         .hint(
             "On a primary, create the node first. Register a standby on its primary with ha.standby_create().",
@@ -330,7 +351,7 @@ pub(super) fn no_member() -> Refused {
 }
 
 /// Describes the scheduled switchover.
-fn planned(schedule: Option<&Schedule>, state: &GroupState) -> String {
+fn describe_schedule(schedule: Option<&Schedule>, state: &GroupState) -> String {
     let Some(schedule) = schedule else {
         return "no switchover is scheduled".to_owned();
     };
@@ -347,40 +368,42 @@ fn planned(schedule: Option<&Schedule>, state: &GroupState) -> String {
     )
 }
 
-enum Begun {
-    Done(Outcome),
+enum RequestPlan {
+    Done(RequestResult),
     Propose(Command, Goal),
 }
 
-fn begin(request: Request, core: Option<&Core>) -> Begun {
-    let Some(state) = core.and_then(Core::state) else {
-        return Begun::Done(Err(no_member()));
+fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
+    let Some(state) = core.and_then(RaftDriver::state) else {
+        return RequestPlan::Done(Err(no_member()));
     };
-    let settled = |goal: &Goal| reached(goal, state).is_some();
+    let is_reached = |goal: &Goal| reached(goal, state).is_some();
     match request {
         Request::AddMember(new) => match new_member(&new, state) {
             Ok(member) => {
                 let goal = Goal::Member(member.id);
-                Begun::Propose(Command::AddLearner(member), goal)
+                RequestPlan::Propose(Command::AddLearner(member), goal)
             }
-            Err(refused) => Begun::Done(Err(refused)),
+            Err(refused) => RequestPlan::Done(Err(refused)),
         },
         Request::RemoveMember { node_id } => match NodeId::new(node_id)
             .ok()
             .and_then(|node| state.members.get(&node))
         {
-            Some(member) => Begun::Propose(Command::RemoveMember(member.id), Goal::NoMember(member.id.node)),
-            None => Begun::Done(Ok(Value::Bool(false))),
+            Some(member) => {
+                RequestPlan::Propose(Command::RemoveMember(member.id), Goal::NoMember(member.id.node))
+            }
+            None => RequestPlan::Done(Ok(Value::Bool(false))),
         },
         Request::SetMember {
             node_id,
             option,
             value,
         } => set_member(node_id, &option, &value, state),
-        Request::SetPaused(paused) if state.paused == paused => Begun::Done(Ok(Value::Bool(false))),
-        Request::SetPaused(paused) => Begun::Propose(Command::SetPaused(paused), Goal::Paused(paused)),
+        Request::SetPaused(paused) if state.paused == paused => RequestPlan::Done(Ok(Value::Bool(false))),
+        Request::SetPaused(paused) => RequestPlan::Propose(Command::SetPaused(paused), Goal::Paused(paused)),
         Request::SetSetting { name, value } => match state.settings.with(&name, &value) {
-            Err(error) => Begun::Done(Err(Refused::new("22023", error.to_string())
+            Err(error) => RequestPlan::Done(Err(RequestError::new("22023", error.to_string())
                 .detail(format!("The value given is \"{value}\"."))
                 .hint("SELECT * FROM ha.config shows the settings and their valid values."))),
             Ok(_) => {
@@ -388,18 +411,18 @@ fn begin(request: Request, core: Option<&Core>) -> Begun {
                     name: name.clone(),
                     value: value.clone(),
                 };
-                if settled(&goal) {
-                    return Begun::Done(Ok(Value::Bool(true)));
+                if is_reached(&goal) {
+                    return RequestPlan::Done(Ok(Value::Bool(true)));
                 }
-                Begun::Propose(Command::SetSetting { name, value }, goal)
+                RequestPlan::Propose(Command::SetSetting { name, value }, goal)
             }
         },
-        Request::Promote { node_name, .. } => hand_over(node_name, state),
-        Request::Switchover { target, at: None } => hand_over(target, state),
+        Request::Promote { node_name, .. } => plan_switchover(node_name, state),
+        Request::Switchover { target, at: None } => plan_switchover(target, state),
         // A time of infinity cancels the schedule.
         Request::Switchover {
             at: Some(i64::MAX), ..
-        } => Begun::Propose(Command::SetSchedule(None), Goal::Scheduled(None)),
+        } => RequestPlan::Propose(Command::SetSchedule(None), Goal::Scheduled(None)),
         Request::Switchover { target, at: Some(at) } => {
             match target.map(|name| find(&name, state)).transpose() {
                 Ok(target) => {
@@ -407,19 +430,19 @@ fn begin(request: Request, core: Option<&Core>) -> Begun {
                         target,
                         at: PgTimestamp(at),
                     };
-                    Begun::Propose(
+                    RequestPlan::Propose(
                         Command::SetSchedule(Some((target, schedule.at))),
                         Goal::Scheduled(Some(schedule)),
                     )
                 }
-                Err(refused) => Begun::Done(Err(refused)),
+                Err(refused) => RequestPlan::Done(Err(refused)),
             }
         }
         // The controller handles these itself.
         Request::Rejoin { .. } | Request::RepairDsn { .. } | Request::Members | Request::Explain(_) => {
-            Begun::Done(Err(no_member()))
+            RequestPlan::Done(Err(no_member()))
         }
-        Request::Settings => Begun::Done(Ok(json!(
+        Request::Settings => RequestPlan::Done(Ok(json!(
             SETTINGS
                 .iter()
                 .map(|info| (
@@ -430,7 +453,7 @@ fn begin(request: Request, core: Option<&Core>) -> Begun {
                 ))
                 .collect::<Vec<_>>()
         ))),
-        Request::History => Begun::Done(Ok(history(state))),
+        Request::History => RequestPlan::Done(Ok(history(state))),
     }
 }
 
@@ -452,8 +475,8 @@ fn history(state: &GroupState) -> Value {
         .collect()
 }
 
-fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, Refused> {
-    let node = NodeId::new(new.node_id).map_err(|error| Refused::new("22023", error.to_string()))?;
+fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, RequestError> {
+    let node = NodeId::new(new.node_id).map_err(|error| RequestError::new("22023", error.to_string()))?;
     let incarnation = state
         .incarnations
         .get(&node)
@@ -468,7 +491,7 @@ fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, Refused> {
         } else {
             MemberKind::Data
         },
-        standing: Standing::Learner,
+        raft_role: RaftRole::Learner,
         dsn: new.dsn.clone(),
         region: new.region.clone(),
         priority: new.priority,
@@ -480,30 +503,30 @@ fn new_member(new: &NewMember, state: &GroupState) -> Result<Member, Refused> {
     Ok(member)
 }
 
-fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> Begun {
+fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> RequestPlan {
     let Some(member) = NodeId::new(node_id)
         .ok()
         .and_then(|node| state.members.get(&node))
     else {
         // A node of another group.
-        return Begun::Done(Ok(Value::Bool(false)));
+        return RequestPlan::Done(Ok(Value::Bool(false)));
     };
     let node = member.id.node;
     let change = match (option, value) {
         ("dsn", dsn) => match dsn::check_length(state, member, dsn) {
             Ok(()) => MemberChange::Dsn(dsn.to_owned()),
-            Err(refused) => return Begun::Done(Err(refused)),
+            Err(refused) => return RequestPlan::Done(Err(refused)),
         },
         ("region", region) => MemberChange::Region(region.to_owned()),
         ("priority", text) => match text.parse() {
             Ok(priority) if priority <= 1000 => MemberChange::Priority(priority),
-            _ => return unreadable(option, value, "an integer from 0 to 1000"),
+            _ => return invalid_option(option, value, "an integer from 0 to 1000"),
         },
         (_, text) => {
             let on = match text {
                 "on" | "true" | "yes" | "1" | "t" => true,
                 "off" | "false" | "no" | "0" | "f" => false,
-                _ => return unreadable(option, value, "on or off"),
+                _ => return invalid_option(option, value, "on or off"),
             };
             match option {
                 "nofailover" => MemberChange::NoFailover(on),
@@ -517,13 +540,13 @@ fn set_member(node_id: u32, option: &str, value: &str, state: &GroupState) -> Be
         change: change.clone(),
     };
     if reached(&goal, state).is_some() {
-        return Begun::Done(Ok(Value::Bool(true)));
+        return RequestPlan::Done(Ok(Value::Bool(true)));
     }
-    Begun::Propose(Command::SetMember { node, change }, goal)
+    RequestPlan::Propose(Command::SetMember { node, change }, goal)
 }
 
-fn unreadable(option: &str, value: &str, wanted: &str) -> Begun {
-    Begun::Done(Err(Refused::new(
+fn invalid_option(option: &str, value: &str, wanted: &str) -> RequestPlan {
+    RequestPlan::Done(Err(RequestError::new(
         "22023",
         format!("invalid value for option \"{option}\": \"{value}\""),
     )
@@ -531,14 +554,14 @@ fn unreadable(option: &str, value: &str, wanted: &str) -> Begun {
     .hint(format!("Specify {wanted}."))))
 }
 
-fn find(name: &str, state: &GroupState) -> Result<NodeId, Refused> {
+fn find(name: &str, state: &GroupState) -> Result<NodeId, RequestError> {
     state
         .members
         .values()
         .find(|member| member.name == name)
         .map(|member| member.id.node)
         .ok_or_else(|| {
-            Refused::new("42704", format!("node \"{name}\" is not a member of the group"))
+            RequestError::new("42704", format!("node \"{name}\" is not a member of the group"))
                 .detail(format!(
                     "Members: {}.",
                     state
@@ -552,17 +575,17 @@ fn find(name: &str, state: &GroupState) -> Result<NodeId, Refused> {
         })
 }
 
-fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
+fn plan_switchover(target: Option<String>, state: &GroupState) -> RequestPlan {
     let target = match target.map(|name| find(&name, state)).transpose() {
         Ok(target) => target,
-        Err(refused) => return Begun::Done(Err(refused)),
+        Err(refused) => return RequestPlan::Done(Err(refused)),
     };
     let others = state
         .members
         .values()
         .any(|member| member.data_voter() && Some(member.id.node) != state.primary());
     if !others {
-        return Begun::Done(Err(Refused::new(
+        return RequestPlan::Done(Err(RequestError::new(
             "55000",
             "there is no standby that could become primary",
         )
@@ -570,23 +593,23 @@ fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
         .hint("Register one with ha.standby_create().")));
     }
     match (target, state.confirmed()) {
-        (Some(target), Some(primary)) if target == primary => Begun::Done(Err(Refused::new(
+        (Some(target), Some(primary)) if target == primary => RequestPlan::Done(Err(RequestError::new(
             "55000",
             "the target node is already the primary",
         )
         .detail(format!("The group is in epoch {}.", state.epoch.number))
         .hint("Name a standby."))),
-        (_, Some(_)) => Begun::Propose(
-            Command::BeginHandover {
+        (_, Some(_)) => RequestPlan::Propose(
+            Command::BeginSwitchover {
                 epoch: state.epoch,
                 target,
             },
-            Goal::NewReign {
+            Goal::NewEpoch {
                 after: state.epoch,
                 note: String::new(),
             },
         ),
-        (_, None) => Begun::Done(Err(Refused::new(
+        (_, None) => RequestPlan::Done(Err(RequestError::new(
             "55000",
             "cannot switch over while the group is choosing a primary",
         )
@@ -596,6 +619,6 @@ fn hand_over(target: Option<String>, state: &GroupState) -> Begun {
 }
 
 /// Sends a session its response.
-pub(super) fn reply(taken: Taken, outcome: &Outcome) {
-    mailbox::answer(taken, &serde_json::to_vec(outcome).unwrap_or_default());
+pub(super) fn reply(taken: Taken, outcome: &RequestResult) {
+    mailbox::respond(taken, &serde_json::to_vec(outcome).unwrap_or_default());
 }

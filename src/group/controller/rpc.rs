@@ -3,40 +3,40 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use pg_ha_consensus::Fault;
+use pg_ha_consensus::ConsensusError;
 use pg_ha_failover::{Action, Input, Message};
 use pg_ha_model::group::{MemberId, MemberKind};
 use pg_ha_model::{NodeId, PgTimestamp};
 
-use super::join::Refusal;
+use super::join::PacketRejection;
 use super::requests;
-use super::status::Heard;
-use super::transport::packet::{Packet, VERSION, Verdict, from_hex, to_hex};
-use super::{Controller, Part, now, observe, raft};
+use super::status::ReceivedStatus;
+use super::transport::packet::{Packet, RejectReason, VERSION, from_hex, to_hex};
+use super::{Controller, LocalMember, now, observe, raft};
 use crate::group::membership;
 use crate::pg;
 use crate::shmem::mailbox;
-use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION, MemberFault, Outcome, Request};
+use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION, MemberFault, Request, RequestResult};
 
 /// The most failover messages queued for one peer; the oldest are dropped.
-const MAX_WAITING: usize = 64;
+const MAX_QUEUED: usize = 64;
 /// Most bytes of those messages in a packet. The newest are sent, since they supersede the older ones.
 const MAX_FAILOVER_BYTES: usize = 4 * 1024;
 /// The most bytes of messages in a packet that also carries slot reports.
-const MAX_BESIDE_SLOTS: usize = 4 * 1024;
+const MAX_BYTES_WITH_SLOTS: usize = 4 * 1024;
 
 impl Controller {
     /// Queues a failover message for a peer.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
         let waiting: &mut VecDeque<Vec<u8>> = self.outbox.entry(to).or_default();
-        if waiting.len() >= MAX_WAITING {
+        if waiting.len() >= MAX_QUEUED {
             waiting.pop_front();
         }
         waiting.push_back(message.encode());
     }
 
     /// Sends a request to each idle peer that has queued messages or is due for a heartbeat.
-    pub(super) fn speak(&mut self) {
+    pub(super) fn send_pending(&mut self) {
         let pause = self.heartbeat();
         let due: Vec<MemberId> = self
             .peers
@@ -44,29 +44,39 @@ impl Controller {
             .filter(|peer| peer.is_idle())
             .map(|peer| peer.id)
             .filter(|id| {
-                self.has_something(*id) || self.asked.get(&id.node).is_none_or(|at| at.elapsed() >= pause)
+                self.has_pending(*id)
+                    || self
+                        .last_request
+                        .get(&id.node)
+                        .is_none_or(|at| at.elapsed() >= pause)
             })
             .collect();
         for id in due {
-            let Some(packet) = self.packet(id) else { continue };
+            let Some(packet) = self.build_packet(id) else {
+                continue;
+            };
             let bytes = packet.encode();
-            self.asked.insert(id.node, Instant::now());
+            self.last_request.insert(id.node, Instant::now());
             if let Some(peer) = self.peers.get_mut(&id.node) {
-                peer.ask(&bytes);
+                peer.send_request(&bytes);
             }
         }
     }
 
-    fn has_something(&self, id: MemberId) -> bool {
+    fn has_pending(&self, id: MemberId) -> bool {
         let rules = self
             .outbox
             .get(&id.node)
             .is_some_and(|waiting| !waiting.is_empty());
-        rules || self.part.as_ref().is_some_and(|part| part.core.has_messages(id))
+        rules
+            || self
+                .local
+                .as_ref()
+                .is_some_and(|local| local.core.has_messages(id))
     }
 
     /// Builds a packet with the pending messages and reports for a member.
-    fn packet(&mut self, to: MemberId) -> Option<Packet> {
+    fn build_packet(&mut self, to: MemberId) -> Option<Packet> {
         let mut failover: Vec<Vec<u8>> = self
             .outbox
             .get_mut(&to.node)
@@ -75,36 +85,36 @@ impl Controller {
         while failover.len() > 1 && failover.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
             failover.remove(0);
         }
-        let vitals = observe::vitals(&self.status, &mut self.observer);
+        let vitals = observe::member_status(&self.status, &mut self.observer);
         let reassembles = self
-            .heard
+            .peer_status
             .get(&to.node)
-            .is_some_and(|heard| heard.vitals.reassembles);
-        let consensus = self.part.as_mut()?.core.take_messages(to, reassembles);
+            .is_some_and(|peer| peer.vitals.reassembles);
+        let consensus = self.local.as_mut()?.core.take_messages(to, reassembles);
         if consensus.is_none() {
-            self.complain(format!(
+            self.log_once(format!(
                 "node {} cannot catch up: the group's state is too large for pg_ha 0.1.0; upgrade that member",
                 to.node
             ));
         }
         let consensus = consensus.unwrap_or_default();
         let taken: usize = consensus.iter().chain(&failover).map(Vec::len).sum();
-        let (offer, copies, piece) = if taken <= MAX_BESIDE_SLOTS {
-            self.slot_news(to.node)
+        let (offer, copies, piece) = if taken <= MAX_BYTES_WITH_SLOTS {
+            self.slot_reports(to.node)
         } else {
             Default::default()
         };
-        let part = self.part.as_ref()?;
-        let state = part.core.state();
+        let local = self.local.as_ref()?;
+        let state = local.core.state();
         let receiver = state.and_then(|state| state.members.get(&to.node));
-        let invitation = Controller::invitation(part, to);
+        let invitation = Controller::invitation(local, to);
         Some(Packet {
             version: VERSION,
-            group: part.membership.group,
-            system_identifier: part.membership.system_identifier.clone(),
-            from: part.me.to_u64(),
-            from_name: part.membership.node_name.clone(),
-            from_uid: part.node_uid.clone(),
+            group: local.membership.group,
+            system_identifier: local.membership.system_identifier.clone(),
+            from: local.me.to_u64(),
+            from_name: local.membership.node_name.clone(),
+            from_uid: local.node_uid.clone(),
             to: to.to_u64(),
             to_name: receiver.map(|member| member.name.clone()).unwrap_or_default(),
             to_witness: receiver.is_some_and(|member| member.kind == MemberKind::Witness),
@@ -114,57 +124,58 @@ impl Controller {
             vitals,
             offer,
             copies,
-            archive: Some(self.upkeep.archive_report()),
-            physical_slots: (taken <= MAX_BESIDE_SLOTS && piece.is_none())
-                .then(|| self.upkeep.slot_report())
+            archive: Some(self.maintenance.archive_report()),
+            physical_slots: (taken <= MAX_BYTES_WITH_SLOTS && piece.is_none())
+                .then(|| self.maintenance.slot_report())
                 .flatten(),
             piece,
             refused: None,
             verdict: None,
-            wants_back: part.wants_back,
+            wants_back: local.wants_rejoin,
             sent_at: pg::now(),
-            life: self.life,
+            life: self.boot_id,
         })
     }
 
     /// Handles the mailbox: requests from other controllers and from users' sessions.
-    pub(super) fn take_mail(&mut self, actions: &mut Vec<Action>) {
+    pub(super) fn handle_mailbox(&mut self, actions: &mut Vec<Action>) {
         for (taken, content) in mailbox::take() {
             match content.split_first() {
                 Some((&FROM_PEER, bytes)) => {
-                    let answer = self.take_question(bytes, actions);
-                    mailbox::answer(taken, &answer.encode());
+                    let answer = self.handle_request(bytes, actions);
+                    mailbox::respond(taken, &answer.encode());
                 }
                 Some((&FROM_SESSION, bytes)) => {
-                    let core = self.part.as_ref().map(|part| &part.core);
+                    let core = self.local.as_ref().map(|local| &local.core);
                     match self.requests.take(taken, bytes, core) {
                         Some(Request::Members) => requests::reply(taken, &self.member_infos()),
                         Some(Request::Explain(faults)) => requests::reply(taken, &self.candidates(faults)),
                         Some(Request::RepairDsn { node_id, dsn }) => {
                             requests::reply(taken, &self.repair_dsn(node_id, dsn));
                         }
-                        Some(request) => self.take_own_request(taken, request),
+                        Some(request) => self.handle_local_request(taken, request),
                         None => {}
                     }
                 }
-                _ => mailbox::answer(taken, &[]),
+                _ => mailbox::respond(taken, &[]),
             }
         }
     }
 
     /// Rows of `ha.explain_failover`.
-    fn candidates(&self, faults: Vec<(u32, MemberFault)>) -> Outcome {
-        let part = self.part.as_ref().filter(|part| part.state().is_some());
-        let part = part.ok_or_else(requests::no_member)?;
+    fn candidates(&self, faults: Vec<(u32, MemberFault)>) -> RequestResult {
+        let local = self.local.as_ref().filter(|local| local.state().is_some());
+        let local = local.ok_or_else(requests::no_member)?;
         let impairments = faults
             .into_iter()
             .filter_map(|(node, fault)| Some((NodeId::new(node).ok()?, fault.into())));
         let name = |node: NodeId| {
-            part.state()
+            local
+                .state()
                 .and_then(|state| state.members.get(&node))
                 .map_or_else(|| node.to_string(), |member| member.name.clone())
         };
-        Ok(part
+        Ok(local
             .rules
             .explain_with(impairments.collect())
             .into_iter()
@@ -183,23 +194,25 @@ impl Controller {
     }
 
     /// Handles a request from another controller and returns the response.
-    fn take_question(&mut self, bytes: &[u8], actions: &mut Vec<Action>) -> Packet {
+    fn handle_request(&mut self, bytes: &[u8], actions: &mut Vec<Action>) -> Packet {
         let packet = match Packet::decode(bytes) {
             Ok(packet) => packet,
-            Err(error) => return refusal(format!("could not decode the packet: {error}"), None),
+            Err(error) => return rejection_packet(format!("could not decode the packet: {error}"), None),
         };
-        let welcome = self.welcome(&packet).and_then(|()| self.is_one(&packet));
-        if let Err(Refusal { why, verdict }) = welcome {
+        let admitted = self
+            .admit(&packet)
+            .and_then(|()| self.check_not_duplicate(&packet));
+        if let Err(PacketRejection { why, verdict }) = admitted {
             // Transient rejections are not logged.
             if !why.is_empty() {
-                self.complain(format!("rejected a packet from \"{}\": {why}", packet.from_name));
+                self.log_once(format!("rejected a packet from \"{}\": {why}", packet.from_name));
             }
-            return refusal(why, verdict);
+            return rejection_packet(why, verdict);
         }
-        self.take_in(&packet, actions);
-        self.take_decisions(actions);
+        self.receive_packet(&packet, actions);
+        self.process_applied(actions);
         let Some(from) = packet.sender() else {
-            return refusal("the packet has no valid sender".to_owned(), None);
+            return rejection_packet("the packet has no valid sender".to_owned(), None);
         };
         // The rules' replies to the sender, such as a lease grant, go into this response.
         let mut kept = Vec::new();
@@ -210,12 +223,12 @@ impl Controller {
             }
         }
         *actions = kept;
-        self.packet(from)
-            .unwrap_or_else(|| refusal("this server is not a member".to_owned(), None))
+        self.build_packet(from)
+            .unwrap_or_else(|| rejection_packet("this server is not a member".to_owned(), None))
     }
 
     /// Handles a response from a peer's controller.
-    pub(super) fn take_answer(&mut self, id: MemberId, bytes: &[u8], actions: &mut Vec<Action>) {
+    pub(super) fn handle_response(&mut self, id: MemberId, bytes: &[u8], actions: &mut Vec<Action>) {
         if bytes.is_empty() {
             // Its controller was restarted meanwhile.
             return;
@@ -229,44 +242,47 @@ impl Controller {
                 verdict,
                 ..
             }) => {
-                self.complain(format!("node {} rejected a request: {why}", id.node));
+                self.log_once(format!("node {} rejected a request: {why}", id.node));
                 if let Some(peer) = self.peers.get_mut(&id.node) {
                     peer.last_error = Some(why.clone());
                 }
                 if let Some(verdict) = verdict {
-                    self.heed(id, verdict, &why);
+                    self.handle_rejection(id, verdict, &why);
                 }
             }
             Ok(packet) if packet.sender() == Some(id) => {
-                self.lives.entry(id).or_default().answered(packet.life, now());
-                self.take_in(&packet, actions);
-                self.take_decisions(actions);
+                self.clone_detectors
+                    .entry(id)
+                    .or_default()
+                    .record_response(packet.life, now());
+                self.receive_packet(&packet, actions);
+                self.process_applied(actions);
             }
-            Ok(packet) => self.complain(format!(
+            Ok(packet) => self.log_once(format!(
                 "the DSN of node {} leads to \"{}\"",
                 id.node, packet.from_name
             )),
-            Err(error) => self.complain(format!(
+            Err(error) => self.log_once(format!(
                 "could not decode the response of node {}: {error}",
                 id.node
             )),
         }
     }
 
-    fn take_in(&mut self, packet: &Packet, actions: &mut Vec<Action>) {
+    fn receive_packet(&mut self, packet: &Packet, actions: &mut Vec<Action>) {
         let Some(from) = packet.sender() else { return };
-        self.know_uid(from.node, &packet.from_uid);
+        self.store_uid(from.node, &packet.from_uid);
         let seen = pg::now();
         let mut clock = self
-            .heard
+            .peer_status
             .get(&from.node)
-            .map(|heard| heard.clock)
+            .map(|peer| peer.clock)
             .unwrap_or_default();
         let clock_ahead =
             (packet.sent_at != 0).then(|| clock.read(PgTimestamp(seen), PgTimestamp(packet.sent_at)));
-        self.heard.insert(
+        self.peer_status.insert(
             from.node,
-            Heard {
+            ReceivedStatus {
                 vitals: packet.vitals.clone(),
                 at: Instant::now(),
                 seen,
@@ -275,8 +291,8 @@ impl Controller {
                 node_uid: packet.from_uid.clone(),
             },
         );
-        self.upkeep.receive_reports(from.node, packet);
-        self.take_slot_news(
+        self.maintenance.receive_reports(from.node, packet);
+        self.receive_slot_reports(
             from.node,
             packet.offer.as_ref(),
             packet.copies.as_ref(),
@@ -284,66 +300,72 @@ impl Controller {
         );
         for text in &packet.consensus {
             let Some(bytes) = from_hex(text) else { continue };
-            let received = self.part.as_mut().map(|part| part.core.receive(from.node, bytes));
+            let received = self
+                .local
+                .as_mut()
+                .map(|local| local.core.receive(from.node, bytes));
             if let Some(Err(error)) = received {
                 if matches!(
                     &error,
-                    raft::Error::Fault(Fault::OtherGeneration { found, ours, .. }) if found > ours
-                ) && let Some(part) = &mut self.part
+                    raft::RaftError::Fault(ConsensusError::OtherGeneration { found, ours, .. }) if found > ours
+                ) && let Some(local) = &mut self.local
                 {
-                    actions.extend(part.rules.step(now(), Input::Superseded));
+                    actions.extend(local.rules.step(now(), Input::Superseded));
                 }
-                self.broken(&error);
+                self.handle_raft_error(&error);
             }
         }
         // Apply Raft entries first: the failover messages may refer to them.
-        self.take_decisions(actions);
+        self.process_applied(actions);
         for text in &packet.failover {
             let message = from_hex(text).map(|bytes| Message::decode(&bytes));
-            if let (Some(Ok(message)), Some(part)) = (message, &mut self.part) {
+            if let (Some(Ok(message)), Some(local)) = (message, &mut self.local) {
                 let input = Input::Message {
                     from: from.node,
                     message,
                 };
-                actions.extend(part.rules.step(now(), input));
+                actions.extend(local.rules.step(now(), input));
             }
         }
     }
 
     /// Stores a member's catalog uid, in case it has to be invited again.
-    fn know_uid(&mut self, node: NodeId, uid: &str) {
-        let is_news = self.heard.get(&node).is_none_or(|heard| heard.node_uid != uid);
-        if is_news
+    fn store_uid(&mut self, node: NodeId, uid: &str) {
+        let changed = self
+            .peer_status
+            .get(&node)
+            .is_none_or(|peer| peer.node_uid != uid);
+        if changed
             && !uid.is_empty()
-            && let Err(error) = membership::remember_uid(u32::from(node.get()), uid)
+            && let Err(error) = membership::store_uid(u32::from(node.get()), uid)
         {
-            self.complain(error.to_string());
+            self.log_once(error.to_string());
         }
     }
 
     /// Answers sessions that wait for the group.
-    pub(super) fn pursue_requests(&mut self) {
-        self.pursue_repairs();
+    pub(super) fn advance_requests(&mut self) {
+        self.propose_repairs();
         let leaving = self.is_stopping();
-        let Some(Part { core, rules, .. }) = &mut self.part else {
+        let Some(LocalMember { core, rules, .. }) = &mut self.local else {
             return;
         };
-        let answered = self.requests.pursue(core, rules, leaving);
+        let answered = self.requests.advance_all(core, rules, leaving);
         if answered.is_empty() {
             return;
         }
         // Update `ha.status` first, so that it agrees with the response.
         let mut actions = Vec::new();
-        self.take_decisions(&mut actions);
+        self.process_applied(&mut actions);
         self.perform(actions);
-        self.show();
+        self.publish_status();
         for (taken, outcome) in answered {
             requests::reply(taken, &outcome);
         }
     }
 }
 
-fn refusal(why: String, verdict: Option<Verdict>) -> Packet {
+fn rejection_packet(why: String, verdict: Option<RejectReason>) -> Packet {
     Packet {
         version: VERSION,
         group: 0,
@@ -357,7 +379,7 @@ fn refusal(why: String, verdict: Option<Verdict>) -> Packet {
         invitation: None,
         consensus: Vec::new(),
         failover: Vec::new(),
-        vitals: super::transport::packet::Vitals::default(),
+        vitals: super::transport::packet::MemberStatus::default(),
         offer: None,
         copies: None,
         piece: None,

@@ -11,13 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
-use pg_ha_failover::slots::{Hold, Missing, Sight, Step, follow, guard, holds, is_guarded, older};
+use pg_ha_failover::slots::{
+    Holdback, SlotSyncInput, SlotSyncStep, WaitReason, follow, guard, holds, is_guarded, older,
+};
 use pg_ha_model::group::{GroupState, MemberKind};
 use pg_ha_model::{Epoch, Lsn, NodeId};
 use pgrx::prelude::*;
 
-use super::transport::packet::{Copies, Offer, Piece, Slot, from_hex, to_hex};
-use super::{Controller, Part};
+use super::transport::packet::{OfferedSlot, SlotCopies, SlotOffer, SnapshotChunk, from_hex, to_hex};
+use super::{Controller, LocalMember};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::slot_sync::state;
 use crate::guc;
@@ -34,15 +36,15 @@ const RETRY: Duration = Duration::from_secs(2);
 /// A standby that is silent for this long is lost: subscribers wait for it only if it may decide a failover.
 const LOST: Duration = Duration::from_secs(10);
 /// Between two running-transactions records written for a standby that lacks old WAL.
-const NOTES: Duration = Duration::from_secs(5);
+const RUNNING_XACTS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most bytes of a snapshot in one packet, and in total.
-const PIECE: u64 = 8 * 1024;
+const CHUNK_BYTES: u64 = 8 * 1024;
 const MAX_SNAPSHOT: u64 = 64 * 1024 * 1024;
 
 /// A slot of the primary that the copy here does not follow yet.
-struct Waiting {
-    slot: Slot,
+struct PendingSlot {
+    slot: OfferedSlot,
     /// The catalog xmin that the primary retained for this standby when it offered the slot.
     guarded: Option<u32>,
     /// After a failure, until the next attempt.
@@ -50,59 +52,59 @@ struct Waiting {
 }
 
 /// A snapshot that is being fetched.
-struct Fetching {
+struct SnapshotFetch {
     lsn: Lsn,
     bytes: Vec<u8>,
 }
 
 #[derive(Default)]
-pub(super) struct Slots {
-    looked: Option<Instant>,
+pub(super) struct SlotSync {
+    checked_at: Option<Instant>,
     /// This server's logical slots.
     local: Vec<LogicalSlot>,
     /// On a primary: the slots it offers; None before the first check. Standbys drop copies that are not offered.
-    offered: Option<Vec<Slot>>,
+    offered: Option<Vec<OfferedSlot>>,
     /// When each member was last sent a report.
-    spoken: BTreeMap<NodeId, Instant>,
+    reported_at: BTreeMap<NodeId, Instant>,
     /// Each member's last report on its copies.
-    members: BTreeMap<NodeId, Copies>,
+    members: BTreeMap<NodeId, SlotCopies>,
     /// The catalog xmin retained here for each member.
     guarded: BTreeMap<NodeId, u32>,
     /// On a standby: the names of the primary's slots, once they are known.
     names: Option<BTreeSet<String>>,
-    waiting: BTreeMap<String, Waiting>,
+    waiting: BTreeMap<String, PendingSlot>,
     /// The epoch in which the pending slots were offered.
     epoch: Option<Epoch>,
-    fetching: Option<Fetching>,
+    fetching: Option<SnapshotFetch>,
     fetched: BTreeMap<Lsn, Vec<u8>>,
     /// WAL that some copies need was removed here. They can be created once the primary's slots have advanced.
     lacks_wal: bool,
-    noted: Option<Instant>,
+    running_xacts_at: Option<Instant>,
     /// The holdback of logical senders, as last published.
-    holds: Option<Vec<Hold>>,
+    holdbacks: Option<Vec<Holdback>>,
     /// The local slots that the group manages.
-    ours: Option<Vec<String>>,
+    managed: Option<Vec<String>>,
     /// The error last logged for each slot that cannot be copied.
-    complaints: BTreeMap<String, String>,
+    logged_errors: BTreeMap<String, String>,
 }
 
-impl Slots {
+impl SlotSync {
     /// The managed slots; None if the state directory has no list of them.
-    fn ours(&mut self) -> Option<&Vec<String>> {
-        if self.ours.is_none() {
-            self.ours = state::list();
+    fn managed(&mut self) -> Option<&Vec<String>> {
+        if self.managed.is_none() {
+            self.managed = state::list();
         }
-        self.ours.as_ref()
+        self.managed.as_ref()
     }
 
     /// Releases the catalog rows of a member that has lost its WAL and will be re-cloned.
-    pub(super) fn give_up(&mut self, member: NodeId) {
-        self.members.insert(member, Copies::default());
+    pub(super) fn release_member(&mut self, member: NodeId) {
+        self.members.insert(member, SlotCopies::default());
     }
 
     /// Discards offers from another epoch: their positions may lie after the fork, where the next primary writes
     /// different WAL.
-    fn enter(&mut self, epoch: Option<Epoch>) {
+    fn enter_epoch(&mut self, epoch: Option<Epoch>) {
         if core::mem::replace(&mut self.epoch, epoch) != epoch {
             self.waiting.clear();
             self.fetching = None;
@@ -111,19 +113,19 @@ impl Slots {
     }
 
     /// Stores the list of managed slots. A name is added before its slot is created, and removed after it is dropped.
-    fn set_ours(&mut self, names: BTreeSet<String>) -> Result<(), String> {
-        if self.ours().is_some_and(|ours| ours.iter().eq(names.iter())) {
+    fn set_managed(&mut self, names: BTreeSet<String>) -> Result<(), String> {
+        if self.managed().is_some_and(|ours| ours.iter().eq(names.iter())) {
             return Ok(());
         }
         let listed: Vec<&str> = names.iter().map(String::as_str).collect();
         state::replace(&listed).map_err(|error| error.to_string())?;
-        self.ours = Some(names.into_iter().collect());
+        self.managed = Some(names.into_iter().collect());
         Ok(())
     }
 
     /// Logs once why a slot is not copied.
-    fn complain(&mut self, name: &str, why: String) {
-        if self.complaints.get(name) != Some(&why) {
+    fn log_once(&mut self, name: &str, why: String) {
+        if self.logged_errors.get(name) != Some(&why) {
             let text = format!("could not synchronize replication slot \"{name}\" to this standby: {why}");
             log!("pg_ha controller: {text}");
             events::record(
@@ -132,16 +134,16 @@ impl Slots {
                 &text,
                 serde_json::json!({ "slot": name }),
             );
-            self.complaints.insert(name.to_owned(), why);
+            self.logged_errors.insert(name.to_owned(), why);
         }
     }
 
     /// The oldest catalog xmin of this server's slots and of the copies that it is about to create.
-    fn needs(&self) -> u32 {
+    fn oldest_catalog_xmin(&self) -> u32 {
         let local = self.local.iter().filter(|slot| slot.valid);
         let coming = self.waiting.values().map(|waiting| waiting.slot.catalog_xmin);
         local
-            .map(|slot| slot.place.catalog_xmin)
+            .map(|slot| slot.position.catalog_xmin)
             .chain(coming)
             .fold(0, older)
     }
@@ -172,7 +174,7 @@ impl Slots {
 }
 
 /// Whether PostgreSQL's own synchronization (17 and later) handles this slot.
-fn native_has(slot: &Slot) -> bool {
+fn native_has(slot: &OfferedSlot) -> bool {
     slot.failover && native_runs()
 }
 
@@ -182,34 +184,37 @@ fn native_runs() -> bool {
 
 impl Controller {
     /// The slot reports for a member, if they are due.
-    pub(super) fn slot_news(&mut self, to: NodeId) -> (Option<Offer>, Option<Copies>, Option<Piece>) {
+    pub(super) fn slot_reports(
+        &mut self,
+        to: NodeId,
+    ) -> (Option<SlotOffer>, Option<SlotCopies>, Option<SnapshotChunk>) {
         let slots = &mut self.slots;
-        let asked = slots.members.get_mut(&to).and_then(|told| told.wants.take());
+        let asked = slots.members.get_mut(&to).and_then(|report| report.wants.take());
         let piece = asked.map(|(lsn, offset)| {
-            let read = snapshots::read(Lsn(lsn), offset, PIECE);
+            let read = snapshots::read(Lsn(lsn), offset, CHUNK_BYTES);
             // A removed snapshot is sent with length 0: the slot has advanced.
             let (length, bytes) = read.unwrap_or_default();
-            Piece {
+            SnapshotChunk {
                 lsn,
                 offset,
                 length,
                 bytes: to_hex(&bytes),
             }
         });
-        let due = slots.spoken.get(&to).is_none_or(|at| at.elapsed() >= PAUSE);
+        let due = slots.reported_at.get(&to).is_none_or(|at| at.elapsed() >= PAUSE);
         if !due && piece.is_none() {
             return (None, None, None);
         }
-        slots.spoken.insert(to, Instant::now());
-        let reigns = self
-            .part
+        slots.reported_at.insert(to, Instant::now());
+        let is_confirmed = self
+            .local
             .as_ref()
-            .is_some_and(|part| part.state().and_then(GroupState::confirmed) == Some(part.me.node));
+            .is_some_and(|local| local.state().and_then(GroupState::confirmed) == Some(local.me.node));
         let slots = &mut self.slots;
         let offered = slots.offered.clone();
         let offer = offered
-            .filter(|_| reigns && self.status.role == ServerRole::Primary)
-            .map(|offered| Offer {
+            .filter(|_| is_confirmed && self.status.role == ServerRole::Primary)
+            .map(|offered| SlotOffer {
                 guarded: slots.guarded.get(&to).copied().unwrap_or(0),
                 slots: offered,
             });
@@ -217,8 +222,8 @@ impl Controller {
             Some(fetching) => Some((fetching.lsn.0, fetching.bytes.len() as u64)),
             None => slots.wanted_snapshot().map(|lsn| (lsn.0, 0)),
         };
-        let told = Copies {
-            needs: slots.needs(),
+        let report = SlotCopies {
+            needs: slots.oldest_catalog_xmin(),
             names: slots
                 .local
                 .iter()
@@ -229,44 +234,47 @@ impl Controller {
             lacks_wal: slots.lacks_wal,
             wants,
         };
-        (offer, Some(told), piece)
+        (offer, Some(report), piece)
     }
 
     /// Handles a member's slot reports.
-    pub(super) fn take_slot_news(
+    pub(super) fn receive_slot_reports(
         &mut self,
         from: NodeId,
-        offer: Option<&Offer>,
-        told: Option<&Copies>,
-        piece: Option<&Piece>,
+        offer: Option<&SlotOffer>,
+        report: Option<&SlotCopies>,
+        piece: Option<&SnapshotChunk>,
     ) {
-        if let Some(told) = told {
-            self.slots.members.insert(from, told.clone());
+        if let Some(report) = report {
+            self.slots.members.insert(from, report.clone());
         }
         if let Some(piece) = piece {
-            self.take_piece(piece);
+            self.receive_chunk(piece);
         }
-        let reigns = self
-            .part
+        let is_confirmed = self
+            .local
             .as_ref()
-            .and_then(Part::state)
+            .and_then(LocalMember::state)
             .and_then(GroupState::confirmed)
             == Some(from);
-        if let Some(offer) = offer.filter(|_| reigns && self.status.role == ServerRole::Standby) {
-            self.take_offer(offer);
+        if let Some(offer) = offer.filter(|_| is_confirmed && self.status.role == ServerRole::Standby) {
+            self.receive_offer(offer);
         }
     }
 
     fn epoch(&self) -> Option<Epoch> {
-        self.part.as_ref().and_then(Part::state).map(|state| state.epoch)
+        self.local
+            .as_ref()
+            .and_then(LocalMember::state)
+            .map(|state| state.epoch)
     }
 
-    fn take_offer(&mut self, offer: &Offer) {
-        self.slots.enter(self.epoch());
+    fn receive_offer(&mut self, offer: &SlotOffer) {
+        self.slots.enter_epoch(self.epoch());
         let slots = &mut self.slots;
         let names: BTreeSet<String> = offer.slots.iter().map(|slot| slot.name.clone()).collect();
         slots.waiting.retain(|name, _| names.contains(name));
-        slots.complaints.retain(|name, _| names.contains(name));
+        slots.logged_errors.retain(|name, _| names.contains(name));
         slots.names = Some(names);
         for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
             let here = slots.is_here(&slot.name);
@@ -280,7 +288,7 @@ impl Controller {
                     .waiting
                     .get(&slot.name)
                     .and_then(|waiting| waiting.not_before);
-                let waiting = Waiting {
+                let waiting = PendingSlot {
                     slot: slot.clone(),
                     guarded: Some(offer.guarded).filter(|guarded| *guarded != 0),
                     not_before,
@@ -290,7 +298,7 @@ impl Controller {
         }
     }
 
-    fn take_piece(&mut self, piece: &Piece) {
+    fn receive_chunk(&mut self, piece: &SnapshotChunk) {
         let slots = &mut self.slots;
         let lsn = Lsn(piece.lsn);
         let bytes = from_hex(&piece.bytes).unwrap_or_default();
@@ -298,7 +306,7 @@ impl Controller {
             Some(fetching) if fetching.lsn == lsn => fetching,
             other => {
                 slots.fetching = other;
-                Fetching {
+                SnapshotFetch {
                     lsn,
                     bytes: Vec::new(),
                 }
@@ -312,13 +320,13 @@ impl Controller {
             return;
         }
         fetching.bytes.extend(bytes);
-        let came = fetching.bytes.len() as u64;
+        let received = fetching.bytes.len() as u64;
         if piece.length == 0 || piece.length > MAX_SNAPSHOT {
             // The slots that waited for it will be offered again.
             slots
                 .waiting
                 .retain(|_, waiting| waiting.slot.snapshot != Some(piece.lsn));
-        } else if came >= piece.length {
+        } else if received >= piece.length {
             slots.fetched.insert(lsn, fetching.bytes);
         } else {
             slots.fetching = Some(fetching);
@@ -326,31 +334,31 @@ impl Controller {
     }
 
     /// Reads this server's slots, retains catalog rows for other members' copies, and advances the local copies.
-    pub(super) fn tend_copies(&mut self) {
-        if self.slots.looked.is_some_and(|at| at.elapsed() < PAUSE) {
+    pub(super) fn sync_slots(&mut self) {
+        if self.slots.checked_at.is_some_and(|at| at.elapsed() < PAUSE) {
             return;
         }
-        self.slots.looked = Some(Instant::now());
-        let several = self.part.as_ref().is_some_and(Part::has_others);
+        self.slots.checked_at = Some(Instant::now());
+        let several = self.local.as_ref().is_some_and(LocalMember::has_others);
         if !several || !matches!(self.status.role, ServerRole::Primary | ServerRole::Standby) {
             return;
         }
         // Retain the rows before reading the slots, so that the offered positions are protected.
         if let Err(error) = self.guard_copies() {
-            self.complain(format!(
+            self.log_once(format!(
                 "could not retain catalog rows for the standbys' slots: {error}"
             ));
         }
         self.slots.local = logical::logical_slots();
         let done = if self.status.role == ServerRole::Primary {
-            self.look_at_own()
+            self.build_offer()
         } else {
             self.follow_primary()
         };
         if let Err(error) = done {
-            self.complain(format!("could not synchronize logical slots: {error}"));
+            self.log_once(format!("could not synchronize logical slots: {error}"));
         }
-        self.show_copies();
+        self.publish_copies();
     }
 
     /// Retains catalog rows for the copies of all other members. Every member does, so that a new primary has them.
@@ -358,23 +366,23 @@ impl Controller {
         let Some(before) = logical::kept_catalog_rows(REWIND_SLOT) else {
             return Ok(());
         };
-        let Some(part) = &self.part else { return Ok(()) };
-        let Some(state) = part.state() else { return Ok(()) };
+        let Some(local) = &self.local else { return Ok(()) };
+        let Some(state) = local.state() else { return Ok(()) };
         let others: Vec<NodeId> = state
             .members
             .values()
-            .filter(|member| member.kind == MemberKind::Data && member.id != part.me)
+            .filter(|member| member.kind == MemberKind::Data && member.id != local.me)
             .map(|member| member.id.node)
             .collect();
-        let told: BTreeMap<NodeId, Option<u32>> = others
+        let report: BTreeMap<NodeId, Option<u32>> = others
             .iter()
-            .map(|node| (*node, self.slots.members.get(node).map(|told| told.needs)))
+            .map(|node| (*node, self.slots.members.get(node).map(|report| report.needs)))
             .collect();
-        let wanted = guard(before, told.values().copied());
+        let wanted = guard(before, report.values().copied());
         if wanted != before {
             logical::keep_catalog_rows(REWIND_SLOT, wanted)?;
         }
-        self.slots.guarded = told
+        self.slots.guarded = report
             .into_iter()
             .filter_map(|(node, needs)| Some((node, needs.filter(|needs| *needs != 0)?)))
             .collect();
@@ -382,7 +390,7 @@ impl Controller {
     }
 
     /// On a primary: builds the offer for the standbys.
-    fn look_at_own(&mut self) -> Result<(), String> {
+    fn build_offer(&mut self) -> Result<(), String> {
         let slots = &mut self.slots;
         slots.names = None;
         slots.waiting.clear();
@@ -397,18 +405,22 @@ impl Controller {
             .filter(|slot| slot.valid)
             .take(MAX_SLOTS)
             .map(|slot| {
-                let snapshot = snapshots::needed(&known, slot.place.restart, slot.place.confirmed);
-                Slot::of(slot, snapshot)
+                let snapshot = snapshots::needed(&known, slot.position.restart, slot.position.confirmed);
+                OfferedSlot::of(slot, snapshot)
             })
             .collect();
         slots.offered = Some(offered);
         let beyond = slots.local.iter().filter(|slot| slot.valid).count() > MAX_SLOTS;
         // If this server becomes a standby, these slots follow the next primary's.
         let names = slots.local.iter().map(|slot| slot.name.clone()).collect();
-        slots.set_ours(names)?;
-        let wanted = slots.members.values().any(|told| told.lacks_wal);
-        if wanted && slots.noted.is_none_or(|at| at.elapsed() >= NOTES) {
-            slots.noted = Some(Instant::now());
+        slots.set_managed(names)?;
+        let wanted = slots.members.values().any(|report| report.lacks_wal);
+        if wanted
+            && slots
+                .running_xacts_at
+                .is_none_or(|at| at.elapsed() >= RUNNING_XACTS_INTERVAL)
+        {
+            slots.running_xacts_at = Some(Instant::now());
             logical::log_running_transactions();
         }
         if beyond {
@@ -421,7 +433,7 @@ impl Controller {
 
     /// On a standby: drops the copies of slots that the primary no longer has, and creates and advances the others.
     fn follow_primary(&mut self) -> Result<(), String> {
-        self.slots.enter(self.epoch());
+        self.slots.enter_epoch(self.epoch());
         let slots = &mut self.slots;
         slots.offered = None;
         let Some(names) = slots.names.clone() else {
@@ -430,25 +442,25 @@ impl Controller {
         // Before PostgreSQL 16 only this extension creates logical slots on a standby.
         let all_ours = server::version_number() < 160_000;
         // If the list is lost, the slots named like the primary's count as managed.
-        let noted = slots
-            .ours()
+        let managed = slots
+            .managed()
             .cloned()
             .unwrap_or_else(|| names.iter().cloned().collect());
         let ours: BTreeSet<String> = slots
             .local
             .iter()
-            .filter(|slot| all_ours || noted.contains(&slot.name))
+            .filter(|slot| all_ours || managed.contains(&slot.name))
             .map(|slot| slot.name.clone())
             .collect();
         let marked = !native_runs();
         for slot in slots.local.clone() {
             let lost = !slot.valid && slots.waiting.contains_key(&slot.name);
             // PostgreSQL's own synchronization rejects a name that is in use.
-            let in_the_way = !marked && slot.failover && !slot.marked;
-            if ours.contains(&slot.name) && (lost || in_the_way || !names.contains(&slot.name)) {
+            let conflicts = !marked && slot.failover && !slot.synced;
+            if ours.contains(&slot.name) && (lost || conflicts || !names.contains(&slot.name)) {
                 match logical::discard(&slot) {
                     Ok(()) => slots.local.retain(|other| other.name != slot.name),
-                    Err(error) => slots.complain(&slot.name, error),
+                    Err(error) => slots.log_once(&slot.name, error),
                 }
             }
         }
@@ -461,19 +473,19 @@ impl Controller {
             .filter(|name| !ours.contains(name))
             .collect();
         let kept = kept.into_iter().filter(|name| !foreign.contains(name)).collect();
-        slots.set_ours(kept)?;
+        slots.set_managed(kept)?;
         let replayed = wal::replayed();
         let mut lacks_wal = false;
         for name in slots.waiting.keys().cloned().collect::<Vec<_>>() {
             if foreign.contains(&name) {
-                slots.complain(&name, "another slot with that name already exists".to_owned());
+                slots.log_once(&name, "another slot with that name already exists".to_owned());
                 slots.waiting.remove(&name);
                 continue;
             }
             match slots.follow_one(&name, replayed, marked) {
                 Ok(()) => {}
-                Err(Trouble::NoWal) => lacks_wal = true,
-                Err(Trouble::Other(why)) => slots.complain(&name, why),
+                Err(SlotSyncError::NoWal) => lacks_wal = true,
+                Err(SlotSyncError::Other(why)) => slots.log_once(&name, why),
             }
         }
         slots.lacks_wal = lacks_wal;
@@ -487,47 +499,47 @@ impl Controller {
     }
 
     /// Publishes the holdback: the standbys that this server's logical senders wait for when it is primary.
-    pub(super) fn hold_subscribers(&mut self) {
+    pub(super) fn publish_holdback(&mut self) {
         let Some(area) = shmem::area() else { return };
-        let Some(part) = &self.part else { return };
-        let Some(state) = part.state() else { return };
-        let wanted = if guc::holds_back_subscribers() && part.has_others() {
-            let there = self
-                .heard
+        let Some(local) = &self.local else { return };
+        let Some(state) = local.state() else { return };
+        let wanted = if guc::holds_back_subscribers() && local.has_others() {
+            let present = self
+                .peer_status
                 .iter()
-                .filter(|(_, heard)| heard.at.elapsed() < LOST)
+                .filter(|(_, peer)| peer.at.elapsed() < LOST)
                 .map(|(node, _)| *node)
                 .collect();
-            holds(state, part.me.node, &there)
+            holds(state, local.me.node, &present)
         } else {
             Vec::new()
         };
-        if self.slots.holds.as_ref() != Some(&wanted) {
+        if self.slots.holdbacks.as_ref() != Some(&wanted) {
             holdback::publish(area, &wanted);
-            self.slots.holds = Some(wanted);
+            self.slots.holdbacks = Some(wanted);
         }
     }
 
     /// Ends the holdback and drops the copies when the membership ends. They would otherwise retain WAL forever.
-    pub(super) fn forget_copies(&mut self) {
+    pub(super) fn drop_copies(&mut self) {
         let mut slots = core::mem::take(&mut self.slots);
         if let Some(area) = shmem::area() {
             holdback::publish(area, &[]);
         }
-        self.show_copies();
-        if let Err(error) = self.upkeep.release_wal() {
-            self.complain(format!("could not drop a physical slot: {error}"));
+        self.publish_copies();
+        if let Err(error) = self.maintenance.release_wal() {
+            self.log_once(format!("could not drop a physical slot: {error}"));
         }
         if !server::in_recovery() {
             return;
         }
-        let ours = slots.ours().cloned().unwrap_or_default();
+        let ours = slots.managed().cloned().unwrap_or_default();
         for slot in logical::logical_slots()
             .iter()
             .filter(|slot| ours.contains(&slot.name))
         {
             if let Err(error) = logical::discard(slot) {
-                self.complain(format!(
+                self.log_once(format!(
                     "could not drop replication slot \"{}\": {error}",
                     slot.name
                 ));
@@ -536,7 +548,7 @@ impl Controller {
     }
 
     /// Publishes which members have a copy of each slot, for `ha.status_slots`.
-    fn show_copies(&self) {
+    fn publish_copies(&self) {
         let Some(area) = shmem::area() else { return };
         let slots = &self.slots;
         let shown: Vec<(&str, Vec<NodeId>)> = slots
@@ -544,8 +556,8 @@ impl Controller {
             .iter()
             .flatten()
             .map(|slot| {
-                let has = |told: &&Copies| told.names.contains(&slot.name);
-                let members = slots.members.iter().filter(|(_, told)| has(told));
+                let has = |report: &&SlotCopies| report.names.contains(&slot.name);
+                let members = slots.members.iter().filter(|(_, report)| has(report));
                 (slot.name.as_str(), members.map(|(node, _)| *node).collect())
             })
             .collect();
@@ -554,14 +566,14 @@ impl Controller {
 }
 
 /// Why a slot was not copied.
-enum Trouble {
+enum SlotSyncError {
     /// The primary's slot has to advance first.
     NoWal,
     Other(String),
 }
 
-impl Slots {
-    fn follow_one(&mut self, name: &str, replayed: Lsn, marked: bool) -> Result<(), Trouble> {
+impl SlotSync {
+    fn follow_one(&mut self, name: &str, replayed: Lsn, marked: bool) -> Result<(), SlotSyncError> {
         // A retry starts from scratch, since it may need another snapshot.
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.not_before.take_if(|at| *at <= Instant::now());
@@ -571,7 +583,7 @@ impl Slots {
         };
         if waiting.not_before.is_some() {
             return if self.lacks_wal {
-                Err(Trouble::NoWal)
+                Err(SlotSyncError::NoWal)
             } else {
                 Ok(())
             };
@@ -582,13 +594,13 @@ impl Slots {
         if let Some(ours) = &ours
             && (ours.plugin != theirs.plugin || ours.database != theirs.database)
         {
-            return logical::discard(ours).map_err(Trouble::Other);
+            return logical::discard(ours).map_err(SlotSyncError::Other);
         }
         let snapshot = waiting.slot.snapshot.map(Lsn);
         let same_start = ours
             .as_ref()
-            .is_some_and(|ours| ours.place.restart == theirs.place.restart);
-        let sight = Sight {
+            .is_some_and(|ours| ours.position.restart == theirs.position.restart);
+        let input = SlotSyncInput {
             replayed,
             guarded: waiting.guarded,
             has_snapshot: same_start || snapshot.is_none_or(|lsn| self.has_snapshot(lsn)),
@@ -601,13 +613,15 @@ impl Slots {
             _ => Ok(()),
         };
         let mut lacks_wal = false;
-        let done = match follow(&theirs.place, ours.as_ref().map(|ours| &ours.place), &sight) {
-            Step::Keep => Ok(()),
-            Step::Wait(Missing::Guard | Missing::Replay | Missing::Snapshot) => return Ok(()),
-            Step::Move if same_start => logical::follow(&theirs, marked),
-            Step::Move => complete().and_then(|()| logical::follow(&theirs, marked)),
-            Step::Make => logical::make(&theirs, marked, || {
-                if !snapshots::has_wal(theirs.place.restart) {
+        let done = match follow(&theirs.position, ours.as_ref().map(|ours| &ours.position), &input) {
+            SlotSyncStep::Keep => Ok(()),
+            SlotSyncStep::Wait(WaitReason::Guard | WaitReason::Replay | WaitReason::Snapshot) => {
+                return Ok(());
+            }
+            SlotSyncStep::Advance if same_start => logical::follow(&theirs, marked),
+            SlotSyncStep::Advance => complete().and_then(|()| logical::follow(&theirs, marked)),
+            SlotSyncStep::Create => logical::make(&theirs, marked, || {
+                if !snapshots::has_wal(theirs.position.restart) {
                     lacks_wal = true;
                     return Err("the WAL at its restart position was removed".to_owned());
                 }
@@ -617,7 +631,7 @@ impl Slots {
         match done {
             Ok(()) => {
                 self.waiting.remove(name);
-                self.complaints.remove(name);
+                self.logged_errors.remove(name);
                 Ok(())
             }
             Err(error) => {
@@ -625,9 +639,9 @@ impl Slots {
                     waiting.not_before = Some(Instant::now() + RETRY);
                 }
                 Err(if lacks_wal {
-                    Trouble::NoWal
+                    SlotSyncError::NoWal
                 } else {
-                    Trouble::Other(error)
+                    SlotSyncError::Other(error)
                 })
             }
         }

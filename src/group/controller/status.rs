@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, SyncPolicy, SyncRule};
-use pg_ha_replication::conflict::clock_floor::Skew;
+use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 
 use super::application_name;
-use super::transport::packet::Vitals;
+use super::transport::packet::MemberStatus;
 use crate::shmem::layout::{GroupView, MAX_MEMBERS, MemberView};
 use crate::{pg, shmem};
 
@@ -17,76 +17,76 @@ const UNREACHABLE: Duration = Duration::from_secs(3);
 
 /// The status that a member last sent, and when.
 #[derive(Debug, Clone)]
-pub(super) struct Heard {
-    pub(super) vitals: Vitals,
+pub(super) struct ReceivedStatus {
+    pub(super) vitals: MemberStatus,
     pub(super) at: Instant,
     /// TimestampTz
     pub(super) seen: i64,
     /// The skew of its clock against the local one: the samples, and the estimate in microseconds.
-    pub(super) clock: Skew,
+    pub(super) clock: SkewEstimator,
     pub(super) clock_ahead: Option<i64>,
     /// The member's uid in the catalog.
     pub(super) node_uid: String,
 }
 
 /// The input of the status view.
-pub(super) struct Sight<'a> {
+pub(super) struct StatusInput<'a> {
     pub(super) state: &'a GroupState,
     pub(super) me: MemberId,
-    pub(super) local: &'a Vitals,
-    pub(super) heard: &'a BTreeMap<NodeId, Heard>,
+    pub(super) local: &'a MemberStatus,
+    pub(super) peers: &'a BTreeMap<NodeId, ReceivedStatus>,
     /// The members that refuse connections, and since when.
     pub(super) refusing: &'a BTreeMap<NodeId, Instant>,
     pub(super) group_name: &'a str,
     pub(super) leader: Option<MemberId>,
     /// The last error of each peer connection.
-    pub(super) troubles: &'a BTreeMap<NodeId, String>,
+    pub(super) errors: &'a BTreeMap<NodeId, String>,
     /// On a primary: the rule that is in force.
     pub(super) rule: Option<&'a SyncRule>,
 }
 
 /// Writes the view to shared memory.
-pub(super) fn publish(sight: &Sight<'_>) {
+pub(super) fn publish(input: &StatusInput<'_>) {
     let Some(area) = shmem::area() else { return };
-    let state = sight.state;
+    let state = input.state;
     let primary = state.primary().and_then(|node| state.members.get(&node));
     let hint = primary
-        .filter(|member| member.id != sight.me)
+        .filter(|member| member.id != input.me)
         .map(application_name::address)
         .unwrap_or_default();
     let local_name = state
         .members
-        .get(&sight.me.node)
+        .get(&input.me.node)
         .map(|member| member.name.clone())
         .unwrap_or_default();
     let members: Vec<MemberView> = state
         .members
         .values()
         .take(MAX_MEMBERS)
-        .map(|member| one(sight, member))
+        .map(|member| member_view(input, member))
         .collect();
     area.group.write(|view: &mut GroupView| {
         view.local_name.set(&local_name);
-        view.group_name.set(sight.group_name);
+        view.group_name.set(input.group_name);
         view.primary_hint.set(&hint);
         view.epoch = state.epoch.number;
         view.generation = state.epoch.generation;
         view.paused = state.paused;
         view.count = members.len() as u32;
-        for (place, member) in view.members.iter_mut().zip(&members) {
-            *place = *member;
+        for (entry, member) in view.members.iter_mut().zip(&members) {
+            *entry = *member;
         }
     });
 }
 
-fn one(sight: &Sight<'_>, member: &Member) -> MemberView {
+fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     let node = member.id.node;
-    let is_local = member.id == sight.me;
-    let heard = sight.heard.get(&node);
+    let is_local = member.id == input.me;
+    let peer = input.peers.get(&node);
     let vitals = if is_local {
-        Some(sight.local)
+        Some(input.local)
     } else {
-        heard.map(|heard| &heard.vitals)
+        peer.map(|peer| &peer.vitals)
     };
     let mut view = MemberView {
         node_id: u32::from(node.get()),
@@ -98,14 +98,14 @@ fn one(sight: &Sight<'_>, member: &Member) -> MemberView {
     view.region.set(&member.region);
     view.role.set(if member.kind == MemberKind::Witness {
         "witness"
-    } else if sight.state.primary() == Some(node) {
+    } else if input.state.primary() == Some(node) {
         "primary"
     } else {
         "standby"
     });
-    view.state.set(match (vitals, is_reachable(sight, member)) {
+    view.state.set(match (vitals, is_reachable(input, member)) {
         // An isolated primary is fenced by its lease instead.
-        _ if is_local && sight.state.primary() != Some(node) && is_isolated(sight) => "isolated",
+        _ if is_local && input.state.primary() != Some(node) && is_isolated(input) => "isolated",
         (None, _) => "unknown",
         (Some(_), false) => "unreachable",
         (Some(vitals), true) => vitals.state.as_str(),
@@ -121,52 +121,52 @@ fn one(sight: &Sight<'_>, member: &Member) -> MemberView {
     view.last_seen = if is_local {
         pg::now()
     } else {
-        heard.map_or(0, |heard| heard.seen)
+        peer.map_or(0, |peer| peer.seen)
     };
     let ahead = if is_local {
         Some(0)
     } else {
-        heard.and_then(|heard| heard.clock_ahead)
+        peer.and_then(|peer| peer.clock_ahead)
     };
     view.clock_measured = ahead.is_some();
     view.clock_skew = ahead.unwrap_or_default();
-    view.sync_state.set(sync_state(sight, node));
-    view.trouble
-        .set(sight.troubles.get(&node).map_or("", String::as_str));
+    view.sync_state.set(sync_state(input, node));
+    view.last_error
+        .set(input.errors.get(&node).map_or("", String::as_str));
     view
 }
 
-fn is_reachable(sight: &Sight<'_>, member: &Member) -> bool {
+fn is_reachable(input: &StatusInput<'_>, member: &Member) -> bool {
     let node = member.id.node;
-    let patience = UNREACHABLE.max(Duration::from_millis(
-        sight.state.settings.heartbeat_interval.0.saturating_mul(3),
+    let timeout = UNREACHABLE.max(Duration::from_millis(
+        input.state.settings.heartbeat_interval.0.saturating_mul(3),
     ));
-    member.id == sight.me
-        || sight.heard.get(&node).is_some_and(|heard| {
-            let refuses = sight.refusing.get(&node).is_some_and(|since| *since > heard.at);
-            !refuses && heard.at.elapsed() < patience
+    member.id == input.me
+        || input.peers.get(&node).is_some_and(|peer| {
+            let refuses = input.refusing.get(&node).is_some_and(|since| *since > peer.at);
+            !refuses && peer.at.elapsed() < timeout
         })
 }
 
 /// Whether this member reaches neither a majority of voters nor another member that leads.
-fn is_isolated(sight: &Sight<'_>) -> bool {
-    let reachable = |member: &&Member| is_reachable(sight, member);
-    let leads = |member: &Member| member.id != sight.me && Some(member.id) == sight.leader;
-    let heard: Vec<&Member> = sight.state.voters().filter(reachable).collect();
-    heard.len() < sight.state.majority() && !heard.into_iter().any(leads)
+fn is_isolated(input: &StatusInput<'_>) -> bool {
+    let reachable = |member: &&Member| is_reachable(input, member);
+    let leads = |member: &Member| member.id != input.me && Some(member.id) == input.leader;
+    let reached: Vec<&Member> = input.state.voters().filter(reachable).collect();
+    reached.len() < input.state.majority() && !reached.into_iter().any(leads)
 }
 
 /// A member's `sync_state`, in the terms of `pg_stat_replication`, by the group's sync rule.
-fn sync_state(sight: &Sight<'_>, node: NodeId) -> &'static str {
-    let is_witness = sight
+fn sync_state(input: &StatusInput<'_>, node: NodeId) -> &'static str {
+    let is_witness = input
         .state
         .members
         .get(&node)
         .is_some_and(|member| member.kind == MemberKind::Witness);
-    if is_witness || sight.state.primary() == Some(node) {
+    if is_witness || input.state.primary() == Some(node) {
         return "";
     }
-    let rule = sight.rule.or(sight.state.coverage.last());
+    let rule = input.rule.or(input.state.coverage.last());
     match rule {
         Some(rule) if rule.standbys.contains(&node) && rule.policy == SyncPolicy::Sync => "sync",
         Some(rule) if rule.standbys.contains(&node) => "quorum",

@@ -7,7 +7,7 @@ use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
 use pg_ha_model::group::{GroupState, Member};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
-use super::{Controller, Part, application_name, now};
+use super::{Controller, LocalMember, application_name, now};
 use crate::group::run_id;
 use crate::node::events::{self, Severity};
 use crate::pg::server;
@@ -54,7 +54,7 @@ pub(super) fn followers(state: &GroupState) -> Vec<Follower> {
 impl Controller {
     /// Publishes the walsenders that serve members, and terminates those that occupy a member's slot for another server.
     pub(super) fn verify_streams(&mut self) {
-        let state = self.part.as_ref().and_then(Part::state);
+        let state = self.local.as_ref().and_then(LocalMember::state);
         let (Some(area), Some(state), false) = (shmem::area(), state, server::in_recovery()) else {
             return;
         };
@@ -82,21 +82,21 @@ impl Controller {
         streams::set_verified(area, &verified);
         self.streams.first_seen = first_seen;
         for (node, name, sender) in foreign {
-            wal::end_sender(&sender);
+            wal::terminate_sender(&sender);
             self.report_foreign_stream(node, &name, sender.pid);
         }
     }
 
     fn last_reply(&self, member: &Member) -> Option<MemberReply> {
-        let heard = self.heard.get(&member.id.node)?;
-        if !heard.vitals.extension_version.starts_with("0.1.") {
-            let (boot_id, at) = self.lives.get(&member.id)?.last_answer()?;
+        let peer = self.peer_status.get(&member.id.node)?;
+        if !peer.vitals.extension_version.starts_with("0.1.") {
+            let (boot_id, at) = self.clone_detectors.get(&member.id)?.last_answer()?;
             let run = MemberRun::Id(run_id::of_boot_id(boot_id));
             return Some(MemberReply { run, at });
         }
-        let age = u64::try_from(heard.at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let age = u64::try_from(peer.at.elapsed().as_millis()).unwrap_or(u64::MAX);
         Some(MemberReply {
-            run: match heard.vitals.state.as_str() {
+            run: match peer.vitals.state.as_str() {
                 "streaming" => MemberRun::LegacyStreaming,
                 "detached" => MemberRun::LegacyDetached,
                 _ => MemberRun::LegacyOther,

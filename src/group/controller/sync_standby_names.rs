@@ -10,21 +10,21 @@ use pg_ha_model::group::{GroupState, SyncRule};
 use super::application_name;
 use super::streams::followers;
 use crate::group::{restart, settings};
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 use crate::pg::wal;
 use crate::shmem::{self, streams};
 
 /// The sync rules that were published and observed.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct SyncStandbyNames {
     published: Option<SyncRule>,
     /// The rule that was last seen in force.
     last: Option<SyncRule>,
 }
 
-impl Names {
+impl SyncStandbyNames {
     /// Stores the names of a rule. They are in force when [`Self::in_force`] says so.
-    pub(super) fn publish(&mut self, state: &GroupState, rule: &SyncRule) -> Answer<()> {
+    pub(super) fn publish(&mut self, state: &GroupState, rule: &SyncRule) -> SqlResult<()> {
         let text = application_name::synchronous_names(state, rule);
         self.published = Some(rule.clone());
         settings::set_synchronous_standby_names(&text)?;

@@ -10,28 +10,28 @@ use std::time::{Duration, Instant};
 use pg_ha_model::Conninfo;
 use pg_ha_model::group::MemberId;
 
-use crate::node::peer::dns::{Resolved, Resolver};
+use crate::node::peer::dns::{DnsResolver, Resolved};
 use crate::pg::bgworker;
 use crate::pg::libpq::Error;
-use crate::pg::libpq::nonblocking::{Link, Step, Wants};
+use crate::pg::libpq::nonblocking::{NonblockingConnection, SocketInterest, Step};
 use packet::{from_hex, to_hex};
 
 /// How long a connection may take to be made.
-const CONNECTING: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a response may take before the connection is closed.
-const ANSWERING: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two attempts if the peer refuses connections. An attempt is cheap, and detects its return.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 /// Between two attempts otherwise.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long only the last working address is tried after the connection is lost.
-const FAITHFUL: Duration = Duration::from_secs(10);
+const STICKY_ADDRESS_TIME: Duration = Duration::from_secs(10);
 /// After that, one in this many attempts goes to another address.
-const ELSEWHERE: usize = 4;
+const OTHER_ADDRESS_EVERY: usize = 4;
 
 /// How a peer's port was last seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Health {
+pub(super) enum PeerHealth {
     /// Not tried yet.
     Unknown,
     /// The server accepts connections.
@@ -50,7 +50,7 @@ pub(super) enum Health {
 pub(super) struct Peer {
     pub(super) id: MemberId,
     pub(super) dsn: String,
-    link: Option<Link>,
+    link: Option<NonblockingConnection>,
     /// When the connection attempt or the request began.
     since: Instant,
     connected: bool,
@@ -63,7 +63,7 @@ pub(super) struct Peer {
     attempts: usize,
     accepted: Instant,
     next_attempt: Instant,
-    pub(super) health: Health,
+    pub(super) health: PeerHealth,
     /// When `health` last changed.
     pub(super) health_since: Instant,
     /// When the peer last responded to a request.
@@ -76,13 +76,13 @@ type Address = (usize, String);
 
 /// An event on a peer connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum PeerEvent {
     /// The connection is open.
     Connected(MemberId),
     /// A response arrived.
-    Answer(MemberId, Vec<u8>),
+    Response(MemberId, Vec<u8>),
     /// The request failed, or the connection was lost.
-    Down(MemberId, Health),
+    Down(MemberId, PeerHealth),
 }
 
 impl Peer {
@@ -100,7 +100,7 @@ impl Peer {
             attempts: 0,
             accepted: now,
             next_attempt: now,
-            health: Health::Unknown,
+            health: PeerHealth::Unknown,
             health_since: now,
             last_answer: None,
             last_error: None,
@@ -108,7 +108,7 @@ impl Peer {
     }
 
     /// The socket and the events to wait for.
-    pub(super) fn socket(&self) -> Option<(i32, Wants)> {
+    pub(super) fn socket(&self) -> Option<(i32, SocketInterest)> {
         let link = self.link.as_ref()?;
         let socket = link.socket();
         (socket >= 0).then(|| (socket, link.wants()))
@@ -116,49 +116,49 @@ impl Peer {
 
     /// Whether a request can be sent.
     pub(super) fn is_idle(&self) -> bool {
-        self.connected && self.link.as_ref().is_some_and(Link::is_idle)
+        self.connected && self.link.as_ref().is_some_and(NonblockingConnection::is_idle)
     }
 
     /// When the next attempt or timeout is due.
     pub(super) fn deadline(&self) -> Instant {
         match &self.link {
             None => self.next_attempt,
-            Some(_) if !self.connected => self.since + CONNECTING,
+            Some(_) if !self.connected => self.since + CONNECT_TIMEOUT,
             Some(link) if link.is_idle() => Instant::now() + Duration::from_secs(60),
-            Some(_) => self.since + ANSWERING,
+            Some(_) => self.since + RESPONSE_TIMEOUT,
         }
     }
 
     /// Sends a request to the peer's controller.
-    pub(super) fn ask(&mut self, message: &[u8]) {
+    pub(super) fn send_request(&mut self, message: &[u8]) {
         let Some(link) = self.link.as_mut().filter(|link| link.is_idle()) else {
             return;
         };
         let text = format!("\\x{}", to_hex(message));
         self.since = Instant::now();
-        if let Err(error) = link.ask("SELECT ha.control($1::bytea)", &[&text]) {
-            self.lose(&error);
+        if let Err(error) = link.send_query("SELECT ha.control($1::bytea)", &[&text]) {
+            self.disconnect(&error);
         }
     }
 
     /// Advances the connection if its socket is ready or its deadline has passed.
-    pub(super) fn step(&mut self, resolver: &mut Resolver, ready: bool, events: &mut Vec<Event>) {
+    pub(super) fn step(&mut self, resolver: &mut DnsResolver, ready: bool, events: &mut Vec<PeerEvent>) {
         let now = Instant::now();
         if self.link.is_none() {
-            if now >= self.next_attempt && self.dial(resolver) && self.health != Health::Unknown {
-                events.push(Event::Down(self.id, self.health));
+            if now >= self.next_attempt && self.dial(resolver) && self.health != PeerHealth::Unknown {
+                events.push(PeerEvent::Down(self.id, self.health));
             }
             return;
         }
         if ready {
-            match self.link.as_mut().map(Link::step) {
+            match self.link.as_mut().map(NonblockingConnection::step) {
                 Some(Step::Connected) => {
                     self.connected = true;
                     self.proven.clone_from(&self.tried);
-                    self.see(Health::Accepting);
-                    events.push(Event::Connected(self.id));
+                    self.set_health(PeerHealth::Accepting);
+                    events.push(PeerEvent::Connected(self.id));
                 }
-                Some(Step::Answered(Ok(rows))) => {
+                Some(Step::Completed(Ok(rows))) => {
                     let answer = rows
                         .first()
                         .and_then(|row| row.first())
@@ -167,12 +167,12 @@ impl Peer {
                     self.last_answer = Some(now);
                     self.answered = true;
                     self.last_error = None;
-                    self.see(Health::Accepting);
-                    events.push(Event::Answer(self.id, answer.unwrap_or_default()));
+                    self.set_health(PeerHealth::Accepting);
+                    events.push(PeerEvent::Response(self.id, answer.unwrap_or_default()));
                 }
-                Some(Step::Answered(Err(error)) | Step::Failed(error)) => {
-                    if self.lose(&error) {
-                        events.push(Event::Down(self.id, self.health));
+                Some(Step::Completed(Err(error)) | Step::Failed(error)) => {
+                    if self.disconnect(&error) {
+                        events.push(PeerEvent::Down(self.id, self.health));
                     }
                 }
                 Some(Step::Waiting) | None => {}
@@ -180,18 +180,18 @@ impl Peer {
         }
         if self.link.is_some()
             && now >= self.deadline()
-            && self.lose(&Error::Timeout(if self.connected {
-                ANSWERING
+            && self.disconnect(&Error::Timeout(if self.connected {
+                RESPONSE_TIMEOUT
             } else {
-                CONNECTING
+                CONNECT_TIMEOUT
             }))
         {
-            events.push(Event::Down(self.id, self.health));
+            events.push(PeerEvent::Down(self.id, self.health));
         }
     }
 
     /// Starts a connection attempt. Returns true if it failed at once and that reflects the peer's health.
-    fn dial(&mut self, resolver: &mut Resolver) -> bool {
+    fn dial(&mut self, resolver: &mut DnsResolver) -> bool {
         let now = Instant::now();
         self.since = now;
         self.connected = false;
@@ -201,25 +201,25 @@ impl Peer {
                 self.next_attempt = now + Duration::from_millis(50);
                 return false;
             }
-            Err(error) => return self.lose(&Error::no_connection(error)),
+            Err(error) => return self.disconnect(&Error::no_connection(error)),
         };
         self.attempts = self.attempts.wrapping_add(1);
         let borrowed: Vec<(&str, &str)> = parameters
             .iter()
             .map(|(keyword, value)| (keyword.as_str(), value.as_str()))
             .collect();
-        match Link::start(&borrowed) {
+        match NonblockingConnection::start(&borrowed) {
             Ok(link) => {
                 self.link = Some(link);
                 false
             }
-            Err(error) => self.lose(&error),
+            Err(error) => self.disconnect(&error),
         }
     }
 
     /// Closes the connection. Returns whether the error reflects the peer's health: at its other addresses nothing has
     /// to listen.
-    fn lose(&mut self, error: &Error) -> bool {
+    fn disconnect(&mut self, error: &Error) -> bool {
         self.link = None;
         let was_connected = std::mem::take(&mut self.connected);
         let was_useful = std::mem::take(&mut self.answered);
@@ -228,14 +228,14 @@ impl Peer {
             self.accepted = Instant::now();
         }
         let (health, pause) = classify(error);
-        let is_there = self.proven.is_none()
+        let is_conclusive = self.proven.is_none()
             || self.proven == self.tried
-            || !matches!(health, Health::Refused | Health::Silent);
-        if !is_there {
+            || !matches!(health, PeerHealth::Refused | PeerHealth::Silent);
+        if !is_conclusive {
             self.next_attempt = Instant::now() + REFUSED_PAUSE;
             return false;
         }
-        self.see(health);
+        self.set_health(health);
         // Reconnect at once if the connection has delivered a response; otherwise pause.
         self.next_attempt = Instant::now() + if was_useful { Duration::ZERO } else { pause };
         let text = match error {
@@ -246,7 +246,7 @@ impl Peer {
         true
     }
 
-    fn see(&mut self, health: Health) {
+    fn set_health(&mut self, health: PeerHealth) {
         if self.health != health {
             self.health = health;
             self.health_since = Instant::now();
@@ -256,7 +256,7 @@ impl Peer {
 
 /// The peer's health after a failed attempt, and the retry delay. Server messages may be translated, so only their
 /// SQLSTATEs count. libpq's own messages are in English, see [`use_english_messages`].
-fn classify(error: &Error) -> (Health, Duration) {
+fn classify(error: &Error) -> (PeerHealth, Duration) {
     let unreachable = |message: &str| {
         ["timeout", "timed out", "No route", "unreachable"]
             .iter()
@@ -268,12 +268,12 @@ fn classify(error: &Error) -> (Health, Duration) {
             ..
         } => of_sqlstate(sqlstate),
         Error::Server(error) => of_sqlstate(&error.sqlstate),
-        Error::Timeout(_) => (Health::Silent, PAUSE),
+        Error::Timeout(_) => (PeerHealth::Silent, PAUSE),
         Error::Connect { message, .. } | Error::Lost(message) if unreachable(message) => {
-            (Health::Silent, PAUSE)
+            (PeerHealth::Silent, PAUSE)
         }
         // A connection that closes unexpectedly means that its process has exited.
-        Error::Lost(_) => (Health::Refused, REFUSED_PAUSE),
+        Error::Lost(_) => (PeerHealth::Refused, REFUSED_PAUSE),
         Error::Connect { message, .. }
             if [
                 "refused",
@@ -284,50 +284,50 @@ fn classify(error: &Error) -> (Health, Duration) {
             .iter()
             .any(|words| message.contains(words)) =>
         {
-            (Health::Refused, REFUSED_PAUSE)
+            (PeerHealth::Refused, REFUSED_PAUSE)
         }
-        _ => (Health::Rejected, PAUSE),
+        _ => (PeerHealth::Rejected, PAUSE),
     }
 }
 
 /// Class 57P means that the server is starting, stopping or recovering.
-fn of_sqlstate(sqlstate: &str) -> (Health, Duration) {
+fn of_sqlstate(sqlstate: &str) -> (PeerHealth, Duration) {
     if sqlstate.starts_with("57P") {
-        (Health::Starting, REFUSED_PAUSE)
+        (PeerHealth::Starting, REFUSED_PAUSE)
     } else {
-        (Health::Rejected, PAUSE)
+        (PeerHealth::Rejected, PAUSE)
     }
 }
 
 /// Makes libpq and the C library report in English in this process, whatever the server's `lc_messages` is.
-pub(super) fn speak_plainly() {
+pub(super) fn use_english_messages() {
     bgworker::set(c"lc_messages", c"C");
 }
 
 impl Peer {
     /// The parameters for libpq; None while a name is being resolved. libpq gets a single address, because one that
     /// does not respond would use up the timeout for all.
-    fn parameters(&mut self, resolver: &mut Resolver) -> Result<Option<Vec<(String, String)>>, String> {
+    fn parameters(&mut self, resolver: &mut DnsResolver) -> Result<Option<Vec<(String, String)>>, String> {
         let mut conninfo = Conninfo::parse(&self.dsn).map_err(|error| error.to_string())?;
         self.tried = None;
         if conninfo.get("hostaddr").is_none() {
             let (mut known, mut failure) = (Vec::new(), None);
             let hosts = conninfo.hosts().len();
-            for (place, host) in conninfo.hosts().into_iter().enumerate() {
+            for (index, host) in conninfo.hosts().into_iter().enumerate() {
                 match resolver.resolve(host) {
-                    Resolved::AsIs => known.push((place, String::new())),
+                    Resolved::AsIs => known.push((index, String::new())),
                     Resolved::Pending => return Ok(None),
                     Resolved::Addresses(addresses) => {
-                        known.extend(addresses.into_iter().map(|address| (place, address)));
+                        known.extend(addresses.into_iter().map(|address| (index, address)));
                     }
                     Resolved::Failed(error) => failure = Some(error),
                 }
             }
             self.tried = self.choose(known);
             match (&self.tried, failure) {
-                (Some((place, address)), _) => {
+                (Some((index, address)), _) => {
                     let mut addresses = vec![Vec::new(); hosts];
-                    if let Some(chosen) = addresses.get_mut(*place) {
+                    if let Some(chosen) = addresses.get_mut(*index) {
                         chosen.push(address.clone());
                     }
                     conninfo.set_addresses(&addresses);
@@ -358,7 +358,8 @@ impl Peer {
 
     /// Chooses the last working address. Rotates through the addresses if there is none, or it has been down for long.
     fn choose(&self, known: Vec<Address>) -> Option<Address> {
-        let elsewhere = self.accepted.elapsed() >= FAITHFUL && self.attempts % ELSEWHERE == ELSEWHERE - 1;
+        let elsewhere = self.accepted.elapsed() >= STICKY_ADDRESS_TIME
+            && self.attempts % OTHER_ADDRESS_EVERY == OTHER_ADDRESS_EVERY - 1;
         let proven = self
             .proven
             .as_ref()
@@ -366,12 +367,12 @@ impl Peer {
         if let Some(proven) = proven {
             return Some(proven.clone());
         }
-        let turn = if self.proven.is_some() {
-            self.attempts / ELSEWHERE
+        let round = if self.proven.is_some() {
+            self.attempts / OTHER_ADDRESS_EVERY
         } else {
             self.attempts
         };
-        let place = turn % known.len().max(1);
-        known.into_iter().nth(place)
+        let index = round % known.len().max(1);
+        known.into_iter().nth(index)
     }
 }

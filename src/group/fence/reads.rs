@@ -25,7 +25,7 @@ pub(crate) fn register() {
 
 /// Raises if reads are fenced now. A standby may always lag, and is not affected.
 #[pg_guard]
-pub(super) extern "C-unwind" fn refuse_reads() {
+pub(super) extern "C-unwind" fn reject_reads() {
     if guc::fence_reads() && !server::in_recovery() {
         fence::require_open_to_read();
     }
@@ -39,7 +39,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
     }
     if guc::fence_reads() {
         // SAFETY: the server passes a query with its plan.
-        unsafe { refuse_query(query) };
+        unsafe { reject_query(query) };
     }
     let next = match PREVIOUS_START.get() {
         Some(Some(previous)) => *previous,
@@ -54,10 +54,10 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
 /// # Safety
 /// `query` is a query with its plan.
 #[pg_guard]
-unsafe extern "C-unwind" fn refuse_query(query: *const pg_sys::QueryDesc) {
+unsafe extern "C-unwind" fn reject_query(query: *const pg_sys::QueryDesc) {
     // SAFETY: the caller's promise.
     if unsafe { reads_users_tables(query) } {
-        refuse_reads();
+        reject_reads();
     }
 }
 
@@ -78,12 +78,12 @@ unsafe fn reads_users_tables(query: *const pg_sys::QueryDesc) -> bool {
             let entry = (*tables.elements.add(index))
                 .ptr_value
                 .cast::<pg_sys::RangeTblEntry>();
-            (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION && is_users((*entry).relid)
+            (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION && is_user_table((*entry).relid)
         })
     }
 }
 
-fn is_users(relation: pg_sys::Oid) -> bool {
+fn is_user_table(relation: pg_sys::Oid) -> bool {
     // Lower OIDs belong to the system catalogs and information_schema.
     const FIRST_NORMAL: u32 = 16_384;
     relation.to_u32() >= FIRST_NORMAL

@@ -16,13 +16,13 @@ pub(super) fn take_backup(dsn: &str) -> Result<String, String> {
     let own = pgdata::tablespaces(&server::data_directory()).map_err(|error| error.to_string())?;
     let mut command = Command::new(server::program("pg_basebackup"));
     if !own.is_empty() {
-        for (oid, place) in sources_tablespaces(dsn)? {
+        for (oid, location) in sources_tablespaces(dsn)? {
             // A tablespace that is new to this server gets the source's location.
             if let Some(tablespace) = own.iter().find(|tablespace| tablespace.oid == *oid) {
                 let escaped = |path: &str| path.replace('=', "\\=");
                 command.arg(format!(
                     "--tablespace-mapping={}={}",
-                    escaped(&place),
+                    escaped(&location),
                     escaped(&CLONE.path_for(tablespace).to_string_lossy())
                 ));
             }
@@ -35,7 +35,9 @@ pub(super) fn take_backup(dsn: &str) -> Result<String, String> {
         .arg(format!("--label={CLONE_LABEL}"))
         .args(["--wal-method=stream", "--checkpoint=fast", "--dbname"])
         .arg(source);
-    subprocess::run("pg_basebackup", dsn, &mut command, || !server::asked_to_end())
+    subprocess::run("pg_basebackup", dsn, &mut command, || {
+        !server::shutdown_signal_pending()
+    })
 }
 
 /// The OIDs and locations of the source's tablespaces.
@@ -48,12 +50,12 @@ fn sources_tablespaces(dsn: &str) -> Result<Vec<(String, String)>, String> {
         .args(["--no-psqlrc", "--no-password", "--tuples-only", "--no-align"])
         .args(["--field-separator=|", "--command", QUERY, "--dbname"])
         .arg(source);
-    subprocess::run("psql", dsn, &mut command, || !server::asked_to_end())?;
+    subprocess::run("psql", dsn, &mut command, || !server::shutdown_signal_pending())?;
     Ok(journal::output()
         .unwrap_or_default()
         .lines()
         .filter_map(|row| row.split_once('|'))
-        .map(|(oid, place)| (oid.to_owned(), place.to_owned()))
+        .map(|(oid, location)| (oid.to_owned(), location.to_owned()))
         .collect())
 }
 
@@ -70,7 +72,7 @@ pub(super) fn remove_old() -> io::Result<()> {
 }
 
 /// Removes unusable data before there is a backup, to free its space.
-pub(super) fn make_room() -> io::Result<()> {
+pub(super) fn free_space() -> io::Result<()> {
     REWIND.discard()?;
     CLONE.discard()?;
     pgdata::remove_data()

@@ -19,7 +19,7 @@ use crate::pg::error::Report;
 use crate::pg::{server, wal};
 
 /// The segments that were saved.
-struct Kept {
+struct SavedWal {
     directory: PathBuf,
     files: usize,
     bytes: u64,
@@ -54,7 +54,7 @@ pub(super) fn fork_from(other: &Path) -> Option<WalEnd> {
 }
 
 /// Saves the WAL after the fork or, if that is unknown, after the last checkpoint. A failure does not stop the rejoin.
-pub(super) fn keep(fork: Option<WalEnd>) {
+pub(super) fn save(fork: Option<WalEnd>) {
     let limit = guc::discarded_wal_max_bytes();
     let last_checkpoint = || {
         let checkpoint = wal::checkpoint()?;
@@ -67,32 +67,32 @@ pub(super) fn keep(fork: Option<WalEnd>) {
         return;
     };
     let (severity, message, details) = match copy(from, limit) {
-        Ok(kept) if kept.files == 0 && kept.left_out == 0 => return,
-        Ok(kept) => {
+        Ok(saved) if saved.files == 0 && saved.left_out == 0 => return,
+        Ok(saved) => {
             let mut message = format!(
                 "saved diverged WAL from {} on timeline {}: {} MB in \"{}\"",
                 from.lsn,
                 from.timeline,
-                kept.bytes >> 20,
-                kept.directory.display()
+                saved.bytes >> 20,
+                saved.directory.display()
             );
             let mut severity = Severity::Info;
-            if kept.left_out > 0 {
+            if saved.left_out > 0 {
                 severity = Severity::Warning;
                 message.push_str(&format!(
                     "; the remaining {} MB exceeded \"ha.discarded_wal_max_size\"",
-                    kept.left_out >> 20
+                    saved.left_out >> 20
                 ));
             }
             let details = json!({
-                "directory": kept.directory,
+                "directory": saved.directory,
                 "timeline": from.timeline.0,
                 "position": from.lsn.to_string(),
-                "bytes": kept.bytes,
-                "left_out": kept.left_out,
+                "bytes": saved.bytes,
+                "left_out": saved.left_out,
                 "to_read": format!(
                     "pg_waldump -p '{}' -t {} -s {}",
-                    kept.directory.display(), from.timeline, from.lsn
+                    saved.directory.display(), from.timeline, from.lsn
                 ),
             });
             (severity, message, details)
@@ -114,7 +114,7 @@ pub(super) fn keep(fork: Option<WalEnd>) {
     events::record("rejoin", severity, &message, details);
 }
 
-fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
+fn copy(from: WalEnd, limit: u64) -> io::Result<SavedWal> {
     let wal = server::data_directory().join("pg_wal");
     let mut found = segments(&wal, from)?;
     found.sort_unstable();
@@ -136,7 +136,7 @@ fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
         fs::remove_dir_all(&directory)?;
     }
     if !found.is_empty() {
-        make_room(&home, bytes, limit)?;
+        evict_oldest(&home, bytes, limit)?;
         fs::create_dir_all(&directory)?;
         if let Err(error) = copy_durably(&found, &directory) {
             // On a full disk the rejoin needs the space more.
@@ -147,7 +147,7 @@ fn copy(from: WalEnd, limit: u64) -> io::Result<Kept> {
             File::open(above)?.sync_all()?;
         }
     }
-    Ok(Kept {
+    Ok(SavedWal {
         directory,
         files: found.len(),
         bytes,
@@ -185,7 +185,7 @@ fn copy_durably(segments: &[(Segment, PathBuf)], directory: &Path) -> io::Result
 }
 
 /// Removes previously saved WAL, oldest first, until `needed` bytes fit under the limit.
-fn make_room(home: &Path, needed: u64, limit: u64) -> io::Result<()> {
+fn evict_oldest(home: &Path, needed: u64, limit: u64) -> io::Result<()> {
     if !home.exists() {
         return Ok(());
     }

@@ -17,7 +17,7 @@ use crate::node::state_dir::{
 
 /// A restart request, valid only for one run of the postmaster.
 #[derive(Debug, Serialize, Deserialize)]
-struct Restart {
+struct RestartRequest {
     postmaster: i32,
     started_at: i64,
 }
@@ -28,37 +28,38 @@ pub(crate) fn restart_path() -> PathBuf {
 }
 
 /// Requests that this run of the postmaster restart in place when it exits.
-pub(crate) fn want_restart(postmaster: i32, started_at: i64) -> Result<(), Error> {
+pub(crate) fn request_restart(postmaster: i32, started_at: i64) -> Result<(), Error> {
     ensure_directory()?;
-    let wish = Restart {
+    let request = RestartRequest {
         postmaster,
         started_at,
     };
-    write_json(&restart_path(), &wish)
+    write_json(&restart_path(), &request)
 }
 
 /// Consumes the restart request, and returns whether there was one for this run of the postmaster.
 pub(crate) fn take_restart(postmaster: i32, started_at: i64) -> bool {
     let path = restart_path();
-    let wish: Option<Restart> = read_json(&path).ok().flatten();
-    let wanted = wish.is_some_and(|wish| wish.postmaster == postmaster && wish.started_at == started_at);
+    let request: Option<RestartRequest> = read_json(&path).ok().flatten();
+    let wanted =
+        request.is_some_and(|request| request.postmaster == postmaster && request.started_at == started_at);
     // A request that cannot be removed would cause endless restarts.
     wanted && remove(&path).is_ok()
 }
 
 /// The last recorded position of the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reached {
+pub(crate) struct DataPosition {
     /// Of the last checkpoint.
     pub(crate) timeline: u32,
     pub(crate) lsn: u64,
     #[serde(default)]
-    pub(crate) written: Option<Written>,
+    pub(crate) written: Option<WalTail>,
 }
 
 /// WAL that was on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Written {
+pub(crate) struct WalTail {
     pub(crate) timeline: u32,
     /// The end position.
     pub(crate) lsn: u64,
@@ -66,7 +67,7 @@ pub(crate) struct Written {
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Written {
+impl WalTail {
     pub(crate) fn end(&self) -> WalEnd {
         WalEnd {
             timeline: Timeline(self.timeline),
@@ -83,7 +84,7 @@ pub(crate) fn reached_path() -> PathBuf {
 /// Writes the position to [`reached_path`] without fsync: a lost write only means that stale data may go undetected.
 /// The write can still block for longer than a lease after a checkpoint, so call this in a separate thread. It calls
 /// nothing of PostgreSQL.
-pub(crate) fn note_reached(path: &Path, reached: &Reached) -> Result<(), Error> {
+pub(crate) fn record_position(path: &Path, reached: &DataPosition) -> Result<(), Error> {
     let damaged = |reason| Error::Damaged {
         path: path.to_owned(),
         reason,
@@ -102,7 +103,7 @@ pub(crate) fn note_reached(path: &Path, reached: &Reached) -> Result<(), Error> 
 }
 
 /// The last recorded position that reached the disk.
-pub(crate) fn reached() -> Result<Option<Reached>, Error> {
+pub(crate) fn reached() -> Result<Option<DataPosition>, Error> {
     match read_json(&reached_path()) {
         Err(Error::Damaged { .. }) => Ok(None),
         read => read,
@@ -110,7 +111,7 @@ pub(crate) fn reached() -> Result<Option<Reached>, Error> {
 }
 
 /// Removes the position after the data were replaced.
-pub(crate) fn forget_reached() -> Result<(), Error> {
+pub(crate) fn remove_position() -> Result<(), Error> {
     remove(&reached_path())
 }
 
@@ -128,7 +129,7 @@ fn incomplete_path() -> PathBuf {
 }
 
 /// Stores the incomplete mark durably.
-pub(crate) fn note_incomplete(why: Incomplete) -> Result<(), Error> {
+pub(crate) fn mark_incomplete(why: Incomplete) -> Result<(), Error> {
     ensure_directory()?;
     write_json(&incomplete_path(), &why)
 }
@@ -139,13 +140,13 @@ pub(crate) fn incomplete() -> Option<Incomplete> {
 }
 
 /// Removes the mark once the member has caught up.
-pub(crate) fn forget_incomplete() -> Result<(), Error> {
+pub(crate) fn clear_incomplete() -> Result<(), Error> {
     remove(&incomplete_path())
 }
 
 /// The progress of a rejoin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Step {
+pub(crate) enum RejoinStep {
     /// Nothing has been changed yet.
     Planned,
     /// The data directory is inconsistent, and must not be started before the rejoin is complete.
@@ -161,7 +162,7 @@ pub(crate) enum Step {
 /// A rewind, or a new base backup, that is to be done before the server starts next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rejoin {
-    pub(crate) step: Step,
+    pub(crate) step: RejoinStep,
     /// Take a new base backup instead of rewinding.
     pub(crate) clone: bool,
     /// Name of the member whose history is taken.
@@ -186,13 +187,13 @@ pub(crate) fn rejoin() -> Result<Option<Rejoin>, Error> {
 }
 
 /// Stores the rejoin's progress durably.
-pub(crate) fn note_rejoin(rejoin: &Rejoin) -> Result<(), Error> {
+pub(crate) fn save_rejoin(rejoin: &Rejoin) -> Result<(), Error> {
     ensure_directory()?;
     write_json(&rejoin_path(), rejoin)
 }
 
 /// Removes a rejoin that is complete, or was abandoned before anything was changed.
-pub(crate) fn forget_rejoin() -> Result<(), Error> {
+pub(crate) fn remove_rejoin() -> Result<(), Error> {
     remove(&rejoin_path())
 }
 
@@ -206,7 +207,7 @@ pub(crate) fn failures() -> u32 {
 }
 
 /// Whether it is too early for the next attempt. Each one restarts the server, and the obstacle may need an operator.
-pub(crate) fn failed_just_now() -> bool {
+pub(crate) fn is_backing_off() -> bool {
     const LONGEST_SECONDS: u64 = 300;
     let pause = Duration::from_secs(LONGEST_SECONDS.min(1 << failures().min(10)));
     let last = fs::metadata(failures_path()).and_then(|file| file.modified());
@@ -219,7 +220,7 @@ pub(crate) fn count_failure() -> Result<(), Error> {
 }
 
 /// Resets the count once the server streams again.
-pub(crate) fn forget_failures() -> Result<(), Error> {
+pub(crate) fn reset_failures() -> Result<(), Error> {
     remove(&failures_path())
 }
 

@@ -18,17 +18,19 @@ const POINT_OF_NO_RETURN: &str = "need to copy";
 const GRACE: Duration = Duration::from_secs(60);
 
 /// Checks whether a rewind can work, without changing anything.
-pub(super) fn try_out(rejoin: &Rejoin) -> Result<String, String> {
+pub(super) fn dry_run(rejoin: &Rejoin) -> Result<String, String> {
     // The output of an earlier run must not be taken for this one's.
     journal::new_output().map_err(|error| error.to_string())?;
     // By then pg_rewind has read all that it needs locally. The rest of a dry run fetches data only to discard them,
     // which takes as long as the rewind.
     let is_enough = || journal::output().is_some_and(|output| output.contains(POINT_OF_NO_RETURN));
     let outcome = run(rejoin, &["--dry-run", "--progress"], || {
-        !server::asked_to_end() && !is_enough()
+        !server::shutdown_signal_pending() && !is_enough()
     });
     let outcome = match outcome {
-        Err(_) if is_enough() && !server::asked_to_end() => Ok(subprocess::said(&rejoin.source_dsn)),
+        Err(_) if is_enough() && !server::shutdown_signal_pending() => {
+            Ok(subprocess::last_output(&rejoin.source_dsn))
+        }
         outcome => outcome,
     };
     // The dry run's output must not be taken for that of a rewind.
@@ -37,10 +39,10 @@ pub(super) fn try_out(rejoin: &Rejoin) -> Result<String, String> {
 }
 
 /// Rewinds.
-pub(super) fn carry_out(rejoin: &Rejoin) -> Result<String, String> {
+pub(super) fn perform(rejoin: &Rejoin) -> Result<String, String> {
     let mut asked_to_end: Option<Instant> = None;
     run(rejoin, &["--progress"], || {
-        !server::asked_to_end() || asked_to_end.get_or_insert_with(Instant::now).elapsed() < GRACE
+        !server::shutdown_signal_pending() || asked_to_end.get_or_insert_with(Instant::now).elapsed() < GRACE
     })
 }
 
@@ -49,7 +51,7 @@ pub(super) fn has_begun() -> bool {
     journal::output().is_none_or(|output| output.contains(POINT_OF_NO_RETURN))
 }
 
-fn run(rejoin: &Rejoin, how: &[&str], attend: impl FnMut() -> bool) -> Result<String, String> {
+fn run(rejoin: &Rejoin, how: &[&str], keep_running: impl FnMut() -> bool) -> Result<String, String> {
     REWIND.move_data_in().map_err(|error| error.to_string())?;
     let mut command = Command::new(server::program("pg_rewind"));
     let source = subprocess::without_secrets(&rejoin.source_dsn, &mut command)?;
@@ -61,5 +63,5 @@ fn run(rejoin: &Rejoin, how: &[&str], attend: impl FnMut() -> bool) -> Result<St
         .arg(REWIND.path())
         .arg("--source-server")
         .arg(source);
-    subprocess::run("pg_rewind", &rejoin.source_dsn, &mut command, attend)
+    subprocess::run("pg_rewind", &rejoin.source_dsn, &mut command, keep_running)
 }

@@ -12,12 +12,12 @@ use crate::pg::subprocess;
 /// Longest part of a program's output that goes into messages.
 const MAX_OUTPUT_BYTES: usize = 1500;
 /// Between two polls of a running program.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const STOPPED: &str = "terminated because the server was asked to stop";
 
 /// Whether a program failed for a transient reason: its source was unreachable or not ready, it could not be started,
 /// or the server was asked to stop.
-pub(super) fn is_out_of_reach(output: &str) -> bool {
+pub(super) fn is_transient(output: &str) -> bool {
     [
         "could not connect",
         "connection to server",
@@ -33,7 +33,7 @@ pub(super) fn is_out_of_reach(output: &str) -> bool {
 pub(super) fn without_secrets(dsn: &str, command: &mut Command) -> Result<String, String> {
     let mut parameters = Conninfo::parse(dsn).map_err(|error| error.to_string())?;
     // If a value cannot be set, the string has it already.
-    let _set = peer::notice_silence(&mut parameters);
+    let _set = peer::set_keepalives(&mut parameters);
     subprocess::prepare_client(&mut parameters, command).map_err(|error| error.to_string())?;
     Ok(parameters.to_conninfo())
 }
@@ -46,12 +46,12 @@ pub(super) fn run(
     name: &str,
     dsn: &str,
     command: &mut Command,
-    mut attend: impl FnMut() -> bool,
+    mut keep_running: impl FnMut() -> bool,
 ) -> Result<String, String> {
     let not_started = |error: &dyn std::fmt::Display| format!("{name} could not be started: {error}");
     let output = journal::new_output().map_err(|error| not_started(&error))?;
     let for_errors = output.try_clone().map_err(|error| not_started(&error))?;
-    subprocess::end_with_us(command);
+    subprocess::kill_on_parent_exit(command);
     let mut child = command
         .env("LC_ALL", "C")
         .stdin(Stdio::null())
@@ -61,17 +61,17 @@ pub(super) fn run(
         .map_err(|error| not_started(&error))?;
     let mut ended = None;
     while ended.is_none() {
-        startup_status::pause(LOOK);
+        startup_status::pause(POLL_INTERVAL);
         ended = child
             .try_wait()
             .map_err(|error| format!("could not wait for {name}: {error}"))?;
-        if ended.is_none() && !attend() {
+        if ended.is_none() && !keep_running() {
             let _ended_already = child.kill();
             let _status = child.wait();
             return Err(format!("{name}: {STOPPED}"));
         }
     }
-    let text = said(dsn);
+    let text = last_output(dsn);
     match ended {
         Some(status) if !status.success() => Err(format!("{name}: {status}. {text}")),
         _ => Ok(text),
@@ -79,7 +79,7 @@ pub(super) fn run(
 }
 
 /// The end of the last program's output, without the secrets of its connection string.
-pub(super) fn said(dsn: &str) -> String {
+pub(super) fn last_output(dsn: &str) -> String {
     tail(&redacted(journal::output().unwrap_or_default().trim(), dsn))
 }
 

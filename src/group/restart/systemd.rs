@@ -21,20 +21,20 @@ use crate::shmem;
 const VARIABLE: &CStr = c"NOTIFY_SOCKET";
 
 /// The states in shared memory. The postmaster sends notifications.
-const TELLS: u32 = 0;
+const NOTIFYING: u32 = 0;
 /// Suppression was requested.
-const WANTED: u32 = 1;
+const REQUESTED: u32 = 1;
 /// The postmaster sends no more notifications.
 const SILENT: u32 = 2;
 
-fn is_there() -> bool {
+fn has_notify_socket() -> bool {
     // SAFETY: the name ends with a zero byte; only `before_fork`, in the postmaster, changes the environment meanwhile.
     unsafe { !libc::getenv(VARIABLE.as_ptr()).is_null() }
 }
 
 /// Called once, from `_PG_init` of the postmaster.
 pub(crate) fn register() {
-    if is_there() {
+    if has_notify_socket() {
         // SAFETY: the library is never unloaded. If this fails for lack of memory, notifications are sent as usual.
         unsafe { libc::pthread_atfork(Some(before_fork), None, None) };
     }
@@ -48,7 +48,7 @@ unsafe extern "C" fn before_fork() {
             return;
         }
         if let Some(area) = shmem::area()
-            && area.service_manager.load(Acquire) == WANTED
+            && area.service_manager.load(Acquire) == REQUESTED
         {
             libc::unsetenv(VARIABLE.as_ptr());
             area.service_manager.store(SILENT, Release);
@@ -58,13 +58,13 @@ unsafe extern "C" fn before_fork() {
 
 /// Requests that the postmaster stop notifying the service manager; true once it has. Never blocks.
 pub(crate) fn silence() -> bool {
-    let Some(area) = shmem::area().filter(|_| is_there()) else {
+    let Some(area) = shmem::area().filter(|_| has_notify_socket()) else {
         return true;
     };
-    let wish = area
+    let request = area
         .service_manager
-        .compare_exchange(TELLS, WANTED, AcqRel, Acquire);
-    if wish.is_ok() {
+        .compare_exchange(NOTIFYING, REQUESTED, AcqRel, Acquire);
+    if request.is_ok() {
         // A connection makes the postmaster fork.
         let directories = server::setting("unix_socket_directories").unwrap_or_default();
         let (addresses, port) = (server::setting("listen_addresses"), server::setting("port"));
@@ -84,5 +84,5 @@ pub(crate) fn silence() -> bool {
             }
         });
     }
-    wish == Err(SILENT)
+    request == Err(SILENT)
 }

@@ -7,11 +7,11 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::group::rejoin;
 use crate::node::state_dir;
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
 
 /// Cleans the file and rereads the configuration, in a postmaster that starts.
-pub(crate) fn clean_auto_conf() -> Answer<()> {
+pub(crate) fn clean_auto_conf() -> SqlResult<()> {
     let text = encoding::read_file(server::data_directory().join("postgresql.auto.conf")).unwrap_or_default();
     // 0.1.0 saved the administrator's restore_command here while it had emptied the setting.
     let saved_path = state_dir::directory().join("restore_command");

@@ -4,35 +4,35 @@ use std::ffi::{CStr, c_char};
 
 use pgrx::pg_sys;
 
-use crate::api::node::drop_checks::{self, Exclusive};
-use crate::pg::error::answer;
-use crate::pg::utility::{AfterStep,  Statement, members};
+use crate::api::node::drop_checks::{self, ExclusiveCommand};
+use crate::pg::error::or_raise;
+use crate::pg::utility::{AfterStep, Statement, members};
 
 /// Rejects them for the node's database.
 pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let (name, command) = exclusive_use(statement)?;
     // SAFETY: a name from the statement; the lookup returns 0 for an unknown one.
     let database = unsafe { pg_sys::get_database_oid(name, true) };
-    answer(drop_checks::exclusive_use(database.to_u32(), command));
+    or_raise(drop_checks::exclusive_use(database.to_u32(), command));
     None
 }
 
 /// The name of the database, and what the statement does with it.
-fn exclusive_use(statement: &Statement) -> Option<(*const c_char, Exclusive)> {
+fn exclusive_use(statement: &Statement) -> Option<(*const c_char, ExclusiveCommand)> {
     if let Some(rename) = statement.node::<pg_sys::RenameStmt>() {
         let is_database = rename.renameType == pg_sys::ObjectType::OBJECT_DATABASE;
-        return is_database.then_some((rename.subname.cast_const(), Exclusive::Rename));
+        return is_database.then_some((rename.subname.cast_const(), ExclusiveCommand::Rename));
     }
     // SAFETY: the grammar makes `options` a list of DefElem.
     unsafe {
         if let Some(alter) = statement.node::<pg_sys::AlterDatabaseStmt>() {
             option(alter.options, c"tablespace")?;
-            return Some((alter.dbname.cast_const(), Exclusive::SetTablespace));
+            return Some((alter.dbname.cast_const(), ExclusiveCommand::SetTablespace));
         }
         let template = option(statement.node::<pg_sys::CreatedbStmt>()?.options, c"template")?;
         Some((
             pg_sys::defGetString(template).cast_const(),
-            Exclusive::UseAsTemplate,
+            ExclusiveCommand::UseAsTemplate,
         ))
     }
 }

@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use pgrx::pg_sys;
 
 use crate::api::conflict::rules;
-use crate::pg::error::answer;
+use crate::pg::error::or_raise;
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner, members};
 use crate::pg::{datum, server};
 
@@ -43,7 +43,7 @@ pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         }
         as_extension_owner(|| {
             for (column, on) in &options {
-                answer(rules::log_old_values(relation, column, *on));
+                or_raise(rules::log_old_values(relation, column, *on));
             }
         });
     }))
@@ -90,8 +90,8 @@ unsafe fn take_options(alter: *mut pg_sys::AlterTableStmt) -> Vec<(String, bool)
     // SAFETY: the caller's promise; cells are deleted back to front, so earlier ones keep their positions.
     unsafe {
         let commands = (*alter).cmds;
-        for place in (0..(*commands).length).rev() {
-            let command: *mut pg_sys::AlterTableCmd = pg_sys::list_nth((*alter).cmds, place).cast();
+        for position in (0..(*commands).length).rev() {
+            let command: *mut pg_sys::AlterTableCmd = pg_sys::list_nth((*alter).cmds, position).cast();
             let Some(mut options) = options_of(command) else {
                 continue;
             };
@@ -113,7 +113,7 @@ unsafe fn take_options(alter: *mut pg_sys::AlterTableStmt) -> Vec<(String, bool)
             taken.extend(of_command);
             (*command).def = options.cast();
             if options.is_null() {
-                (*alter).cmds = pg_sys::list_delete_nth_cell((*alter).cmds, place);
+                (*alter).cmds = pg_sys::list_delete_nth_cell((*alter).cmds, position);
             }
         }
     }

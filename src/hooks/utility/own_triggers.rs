@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use pgrx::pg_sys;
 
 use crate::logical::catalog::conflict_rules;
-use crate::pg::error::answer;
+use crate::pg::error::or_raise;
 use crate::pg::server;
 use crate::pg::utility::{AfterStep, Statement, members};
 
@@ -42,7 +42,7 @@ fn make_room_for_dumped_trigger(statement: &Statement) -> Option<()> {
     // SAFETY: the statement's table. DROP TRIGGER checks the privileges and locks it.
     let table = unsafe { table_named(create.relation) };
     let dropped = server::with_fixed_search_path(|| conflict_rules::drop_internal_trigger(table, function));
-    answer(dropped.map_err(Into::into));
+    or_raise(dropped.map_err(Into::into));
     Some(())
 }
 
@@ -71,7 +71,7 @@ fn let_owner_switch_all_triggers(statement: &mut Statement) -> Option<()> {
         return None;
     }
     let only_ours = server::with_fixed_search_path(|| conflict_rules::has_only_our_internal_triggers(table));
-    answer(only_ours.map_err(Into::into)).then_some(())?;
+    or_raise(only_ours.map_err(Into::into)).then_some(())?;
     statement.make_writable();
     for (command, subtype) in commands(statement.node()?).filter_map(for_user_triggers) {
         // SAFETY: a command of our own copy of the statement.

@@ -11,21 +11,21 @@ use crate::pg;
 use crate::shmem::layout;
 
 /// The shortest wait that the subscription's status shows.
-const TOLD: Duration = Duration::from_millis(100);
+const MIN_SHOWN_WAIT: Duration = Duration::from_millis(100);
 
 /// The delay of one subscription.
 pub(super) struct Delay {
-    place: &'static layout::Subscription,
+    shared: &'static layout::Subscription,
     delay: Duration,
-    told: bool,
+    shown: bool,
 }
 
 impl Delay {
-    pub(super) fn new(place: &'static layout::Subscription, delay: Duration) -> Delay {
+    pub(super) fn new(shared: &'static layout::Subscription, delay: Duration) -> Delay {
         Delay {
-            place,
+            shared,
             delay,
-            told: false,
+            shown: false,
         }
     }
 
@@ -58,9 +58,9 @@ impl Delay {
             .ok()
             .filter(|left| *left > 0)
             .map(Duration::from_micros)?;
-        if left >= TOLD && !self.told {
-            self.told = true;
-            self.place
+        if left >= MIN_SHOWN_WAIT && !self.shown {
+            self.shown = true;
+            self.shared
                 .set_action(&format!("waiting for apply_delay until {}", pg::time_text(due)));
         }
         Some(left)
@@ -68,8 +68,8 @@ impl Delay {
 
     /// The wait is over.
     pub(super) fn over(&mut self) {
-        if core::mem::take(&mut self.told) {
-            self.place.set_action("streaming");
+        if core::mem::take(&mut self.shown) {
+            self.shared.set_action("streaming");
         }
     }
 }

@@ -11,26 +11,26 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::apply::skip::Verdict;
-use pg_ha_replication::conflict::types::SeenVersions;
+use pg_ha_replication::apply::skip::SkipAction;
+use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::{Begin, Commit, Decoder, Logical, Message};
 use pg_ha_replication::protocol::validate::StreamCheck;
 
-use super::error::Failure;
+use super::error::ApplierError;
 use super::exec;
-use super::exec::table::Look;
-use super::log_conflict::{self, Conflicts};
-use super::paths::{Lane, Lanes, Rivals, Stray};
-use super::preimage::Kept;
-use super::quarantine::{self as ward, Ward};
+use super::exec::table::InsertMode;
+use super::log_conflict::{self, ConflictLog};
+use super::paths::{OverlappingSubscriptions, PathError, PathOrigin, PathOrigins};
+use super::preimage::OwnedPreImage;
+use super::quarantine::{self as ward, QuarantineState};
 use super::relation_map::Tables;
-use super::resolve::Origins;
-use super::skip::{Passed, Skip};
+use super::resolve::OriginNodes;
+use super::skip::{SkipRequest, SkippedTransaction};
 use super::stats::Counts;
-use super::toast_fetch::Completer;
+use super::toast_fetch::ToastFetcher;
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
-use crate::logical::catalog::messages::{self, Settled};
+use crate::logical::catalog::messages::{self, WatermarkMessage};
 use crate::logical::catalog::sequences::{self, SequenceMessage};
 use crate::logical::catalog::subscription_tables::{
     self, CopiedMessage, CopyMessage, ExistingRows, NewTable,
@@ -44,8 +44,8 @@ use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
 use dedup::row_change;
-use state::{AttemptState, Open, StreamState, TransactionState};
-use two_phase::opened;
+use state::{AttemptState, OpenTransaction, StreamState, TransactionState};
+use two_phase::open_transaction;
 
 /// Receives the stream's progress from the dispatcher.
 pub(crate) trait Progress {
@@ -54,74 +54,74 @@ pub(crate) trait Progress {
     /// Everything before this provider LSN is processed, without a local commit.
     fn received(&mut self, position: u64);
     /// The provider is waiting for feedback up to this point.
-    fn asked(&mut self);
+    fn reply_requested(&mut self);
     /// Whether the provider's commits wait for this subscription.
     fn synchronous(&mut self, synchronous: bool);
 }
 
 /// The dispatcher of one stream.
-pub(crate) struct Apply {
+pub(crate) struct Dispatcher {
     stream: StreamState,
     transaction: TransactionState,
     attempt: AttemptState,
     // These keep caches across transactions, and reset their own transaction state.
     tables: Tables,
-    completer: Completer,
-    ward: Ward,
-    conflicts: Conflicts,
+    toast_fetcher: ToastFetcher,
+    quarantine: QuarantineState,
+    conflicts: ConflictLog,
     counts: Counts,
 }
 
-impl Apply {
+impl Dispatcher {
     pub(crate) fn new(
-        place: &'static layout::Subscription,
+        shared: &'static layout::Subscription,
         subscription: &PlannedSubscription,
         here: NodeId,
         provider: NodeId,
         stamp: Origin,
         progress: u64,
-        seen: SeenVersions,
-    ) -> Apply {
-        let own = Lane {
+        seen: VersionVector,
+    ) -> Dispatcher {
+        let own = PathOrigin {
             origin: stamp,
             progress,
         };
         let stream = StreamState {
-            place,
+            shared,
             subscription_id: subscription.id,
             replication_sets: subscription.replication_sets.clone(),
             provider,
-            lanes: Lanes::new(here, provider, &subscription.provider_uid, own),
-            rivals: Rivals::new(subscription.id, &subscription.provider_uid),
-            origins: Origins::new(here),
+            paths: PathOrigins::new(here, provider, &subscription.provider_uid, own),
+            overlapping: OverlappingSubscriptions::new(subscription.id, &subscription.provider_uid),
+            origins: OriginNodes::new(here),
             check: StreamCheck::new(),
-            skip: Skip::new(subscription.id, &subscription.name, subscription.skip_lsn),
+            skip: SkipRequest::new(subscription.id, &subscription.name, subscription.skip_lsn),
             retry: None,
             resumes: None,
             prepared_counts: HashMap::new(),
             seen,
             seen_changed: false,
             // A watermark reported to an earlier applier precedes everything that this one will receive.
-            provider_settled: watermarks::told_settled(provider),
+            provider_watermark: watermarks::reported_watermark(provider),
         };
-        Apply {
+        Dispatcher {
             stream,
             transaction: TransactionState::default(),
             attempt: AttemptState {
                 number: 0,
                 checked: 0,
-                look: Look::First,
+                insert_mode: InsertMode::LookupFirst,
                 by_rows: false,
             },
             tables: Tables::new(subscription.id),
-            completer: Completer::new(&subscription.dsn, provider),
-            ward: Ward::new(
-                place,
+            toast_fetcher: ToastFetcher::new(&subscription.dsn, provider),
+            quarantine: QuarantineState::new(
+                shared,
                 subscription.id,
                 &subscription.name,
                 subscription.forward_origins.is_empty().then_some(provider),
             ),
-            conflicts: Conflicts::new(place, &subscription.name),
+            conflicts: ConflictLog::new(shared, &subscription.name),
             counts: Counts::default(),
         }
     }
@@ -135,9 +135,9 @@ impl Apply {
     }
 
     /// The provider's version vector and applied watermark, if they changed since the last call.
-    pub(super) fn take_changed_seen(&mut self) -> Option<(&SeenVersions, PgTimestamp)> {
+    pub(super) fn take_changed_seen(&mut self) -> Option<(&VersionVector, PgTimestamp)> {
         core::mem::take(&mut self.stream.seen_changed)
-            .then_some((&self.stream.seen, self.stream.provider_settled))
+            .then_some((&self.stream.seen, self.stream.provider_watermark))
     }
 
     /// Adds the open remote transaction, and how to skip it, to an error.
@@ -152,17 +152,17 @@ impl Apply {
                 open.version.origin,
                 Lsn(open.end_lsn)
             ))
-            .more_hint(&self.stream.skip.advice(open.end_lsn))
+            .more_hint(&self.stream.skip.hint(open.end_lsn))
     }
 
     /// Resets the transaction state after an abort. The transaction's BEGIN will be dispatched again.
-    pub(super) fn forget_open_transaction(&mut self) {
+    pub(super) fn reset_transaction(&mut self) {
         self.transaction = TransactionState::default();
-        self.ward.forget();
-        self.counts.forget();
-        self.completer.forget();
-        self.conflicts.forget();
-        self.tables.forget_open();
+        self.quarantine.reset();
+        self.counts.reset();
+        self.toast_fetcher.reset();
+        self.conflicts.reset();
+        self.tables.abandon_open();
     }
 
     /// Applies one frame. `again`: an earlier attempt at it failed.
@@ -170,10 +170,10 @@ impl Apply {
         &mut self,
         frame: &[u8],
         again: bool,
-        look: Look,
+        mode: InsertMode,
         progress: &mut dyn Progress,
-    ) -> Result<(), Failure> {
-        self.start_frame(again, look);
+    ) -> Result<(), ApplierError> {
+        self.start_frame(again, mode);
         let mut decoder = Decoder::new(frame);
         while let Some(message) = decoder.next()? {
             self.next(&message, progress)?;
@@ -182,16 +182,20 @@ impl Apply {
     }
 
     /// Starts an attempt at a frame or a spooled transaction. `again`: an earlier attempt at it failed.
-    pub(super) fn start_frame(&mut self, again: bool, look: Look) {
+    pub(super) fn start_frame(&mut self, again: bool, mode: InsertMode) {
         self.attempt.number = 0;
-        self.attempt.look = look;
+        self.attempt.insert_mode = mode;
         if !again {
             self.attempt.checked = 0;
         }
     }
 
     /// Applies one message.
-    pub(crate) fn next(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
+    pub(crate) fn next(
+        &mut self,
+        message: &Message<'_>,
+        progress: &mut dyn Progress,
+    ) -> Result<(), ApplierError> {
         self.attempt.number += 1;
         // An earlier attempt has already checked the messages before its error.
         if self.attempt.number > self.attempt.checked {
@@ -206,30 +210,32 @@ impl Apply {
         self.transaction
             .open
             .as_ref()
-            .is_some_and(|open| open.skip && open.passed.is_none())
+            .is_some_and(|open| open.skip && open.skipped.is_none())
     }
 
     pub(crate) fn message(
         &mut self,
         message: &Message<'_>,
         progress: &mut dyn Progress,
-    ) -> Result<(), Failure> {
-        let mut doubts = false;
+    ) -> Result<(), ApplierError> {
+        let mut may_be_hazardous = false;
         if let Some(open) = &mut self.transaction.open {
-            open.met.clear();
-            doubts = open.lane_number != 0 && open.arrival.is_some();
+            open.dedup_results.clear();
+            may_be_hazardous = open.path_id != 0 && open.dedup.is_some();
         }
-        if (self.attempt.by_rows || doubts || !self.ward.is_empty()) && ward::is_change(message) {
-            return self.carefully(message, progress);
+        if (self.attempt.by_rows || may_be_hazardous || !self.quarantine.is_empty())
+            && ward::is_change(message)
+        {
+            return self.apply_or_quarantine(message, progress);
         }
-        self.act(message, progress)
+        self.dispatch(message, progress)
     }
 
-    fn act(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
+    fn dispatch(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), ApplierError> {
         match message {
             Message::Hello(hello) => {
                 if hello.node_id != self.stream.provider {
-                    return Err(Failure::WrongProvider {
+                    return Err(ApplierError::WrongProvider {
                         found: hello.node_id,
                         wanted: self.stream.provider,
                     });
@@ -244,19 +250,19 @@ impl Apply {
             Message::Commit(commit) => self.commit(commit, progress)?,
             Message::Relation(relation) => self.tables.describe(relation),
             Message::Insert(_) | Message::Update(_) | Message::Delete(_) => {
-                if let Some((relation, change)) = row_change(message, self.attempt.look) {
+                if let Some((relation, change)) = row_change(message, self.attempt.insert_mode) {
                     self.row(relation, change)?;
                 }
             }
             Message::Truncate(truncate) => self.truncate(truncate)?,
             Message::Logical(logical) => {
                 if logical.transactional {
-                    self.told(logical)?;
+                    self.handle_transactional(logical)?;
                 } else {
-                    self.told_at_once(logical, progress);
+                    self.handle_nontransactional(logical, progress);
                 }
             }
-            Message::Prior(prior) => self.transaction.prior = Some(Kept::keep(prior)?),
+            Message::Prior(prior) => self.transaction.pre_image = Some(OwnedPreImage::new(prior)?),
             // The stream check rejects these.
             Message::StreamStart(_)
             | Message::StreamCommit(_)
@@ -270,17 +276,19 @@ impl Apply {
     }
 
     /// Handles a non-transactional logical message.
-    fn told_at_once(&mut self, logical: &Logical<'_>, progress: &mut dyn Progress) {
+    fn handle_nontransactional(&mut self, logical: &Logical<'_>, progress: &mut dyn Progress) {
         if self.transaction.open.is_none() {
             progress.received(logical.lsn.0);
         }
         match logical.prefix {
             SYNCHRONOUS_MESSAGE => progress.synchronous(logical.content == b"on"),
-            messages::MESSAGE if self.transaction.open.is_none() => self.settles(logical.content),
-            messages::MESSAGE => {}
+            messages::WATERMARK_MESSAGE if self.transaction.open.is_none() => {
+                self.handle_watermark(logical.content)
+            }
+            messages::WATERMARK_MESSAGE => {}
             handshake::MEMBERS_MESSAGE if self.transaction.open.is_none() => {
                 // A failure is harmless: the next connection fetches the members anyway.
-                if let Err(error) = bgworker::read(|| handshake::take_members(logical.content)) {
+                if let Err(error) = bgworker::read(|| handshake::merge_members_message(logical.content)) {
                     error.log_as("pg_ha could not record the members of the provider's group");
                 }
             }
@@ -291,24 +299,24 @@ impl Apply {
                 // An unparsable time comes from another version of pg_ha; assume the worst.
                 let time = PgTimestamp(time.unwrap_or(i64::MAX));
                 match prefix {
-                    messages::GAP_MESSAGE => watermarks::tell_gap(self.stream.provider, time),
-                    _ => watermarks::tell_ahead(self.stream.provider, time),
+                    messages::GAP_MESSAGE => watermarks::set_reported_gap(self.stream.provider, time),
+                    _ => watermarks::set_reported_ahead(self.stream.provider, time),
                 }
             }
-            _ => progress.asked(),
+            _ => progress.reply_requested(),
         }
     }
 
     /// Handles the provider's watermark message. An unparsable one comes from another version and is ignored.
-    fn settles(&mut self, content: &[u8]) {
-        let Ok(message) = serde_json::from_slice::<Settled>(content) else {
+    fn handle_watermark(&mut self, content: &[u8]) {
+        let Ok(message) = serde_json::from_slice::<WatermarkMessage>(content) else {
             return;
         };
-        watermarks::tell_floor(self.stream.provider, PgTimestamp(message.floor));
-        watermarks::tell_settled(self.stream.provider, PgTimestamp(message.settled));
+        watermarks::set_reported_floor(self.stream.provider, PgTimestamp(message.floor));
+        watermarks::set_reported_watermark(self.stream.provider, PgTimestamp(message.settled));
         // A provider that has just started reports a lower watermark, but the earlier one still holds.
-        let newer = PgTimestamp(message.settled) > self.stream.provider_settled;
-        self.stream.provider_settled = self.stream.provider_settled.max(PgTimestamp(message.settled));
+        let newer = PgTimestamp(message.settled) > self.stream.provider_watermark;
+        self.stream.provider_watermark = self.stream.provider_watermark.max(PgTimestamp(message.settled));
         for (node, time) in message.applied {
             let Ok(node) = NodeId::new(u32::from(node)) else {
                 continue;
@@ -317,7 +325,7 @@ impl Apply {
                 // The same information in the provider's transactions may have been lost with an earlier stream.
                 self.stream.seen.advance(node, PgTimestamp(time));
                 self.stream.seen_changed = true;
-                seen_history::told(
+                seen_history::record(
                     self.stream.provider,
                     node,
                     PgTimestamp(message.at),
@@ -325,15 +333,15 @@ impl Apply {
                 );
             }
             // This counts only for origins that this provider forwards and no other subscription delivers.
-            if self.stream.rivals.only_forwarded(node) {
+            if self.stream.overlapping.only_forwarded(node) {
                 watermarks::reach(node, PgTimestamp(time.unwrap_or(1)));
             }
         }
         // From now on the provider may omit tombstones up to the watermark, so the next applier needs it too. Without
         // it, that applier would assume that the writers did not know those deletes, or would reject their changes if
         // the tombstones were force-pruned.
-        if newer && (tombstone_hints::any_death() || watermarks::forgotten() > PgTimestamp::BEGIN) {
-            let (id, settled) = (self.stream.subscription_id, self.stream.provider_settled);
+        if newer && (tombstone_hints::any_tombstone() || watermarks::force_pruned() > PgTimestamp::BEGIN) {
+            let (id, settled) = (self.stream.subscription_id, self.stream.provider_watermark);
             // After a failure it is saved again when the applier is idle.
             self.stream.seen_changed |=
                 bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), settled)).is_err();
@@ -341,7 +349,7 @@ impl Apply {
     }
 
     /// Handles a transactional logical message.
-    fn told(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
+    fn handle_transactional(&mut self, logical: &Logical<'_>) -> Result<(), ApplierError> {
         if self.transaction.open.as_ref().is_none_or(|open| open.skip) {
             return Ok(());
         }
@@ -349,30 +357,30 @@ impl Apply {
             && self.stream.retry.is_none()
             && let Some(open) = &mut self.transaction.open
         {
-            open.detained = true;
+            open.quarantined_upstream = true;
             let position = logical.content.try_into();
             open.position =
-                u64::from_le_bytes(position.map_err(|_| Failure::Position(logical.content.len()))?);
+                u64::from_le_bytes(position.map_err(|_| ApplierError::Position(logical.content.len()))?);
             exec::relay::retried(open.position);
             // It is the transaction's first message.
-            self.meet_others()?;
+            self.start_dedup()?;
         }
         let acted_upon = [
             sequences::MESSAGE,
             subscription_tables::COPIED_MESSAGE,
             subscription_tables::COPY_MESSAGE,
         ];
-        if self.transaction.open.as_ref().is_some_and(|open| open.tentative)
+        if self.transaction.open.as_ref().is_some_and(|open| open.is_prepare)
             && acted_upon.contains(&logical.prefix)
         {
-            return Err(Failure::NotBeforeCommit(format!(
+            return Err(ApplierError::NotBeforeCommit(format!(
                 "message \"{}\" cannot be applied before commit",
                 logical.prefix
             )));
         }
         if logical.prefix == sequences::MESSAGE {
             let message: SequenceMessage =
-                serde_json::from_slice(logical.content).map_err(Failure::Message)?;
+                serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
             if message
                 .set_names
                 .iter()
@@ -383,12 +391,12 @@ impl Apply {
             return Ok(());
         }
         if logical.prefix == subscription_tables::COPIED_MESSAGE {
-            return self.told_of_copy(logical);
+            return self.handle_copied(logical);
         }
         if logical.prefix != subscription_tables::COPY_MESSAGE {
             return Ok(());
         }
-        let message: CopyMessage = serde_json::from_slice(logical.content).map_err(Failure::Message)?;
+        let message: CopyMessage = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
         if !self.stream.replication_sets.contains(&message.set_name) {
             return Ok(());
         }
@@ -401,136 +409,143 @@ impl Apply {
         let id = self.stream.subscription_id;
         let end = self.transaction.open.as_ref().map(|open| open.end_lsn);
         // The user may have copied the table while this message was in transit.
-        let asked = bgworker::with_latest_snapshot(|| {
-            subscription_tables::ask(id, &table, ExistingRows::Refuse, end)
+        let requested = bgworker::with_latest_snapshot(|| {
+            subscription_tables::request_copy(id, &table, ExistingRows::Refuse, end)
         })?;
-        if !asked {
+        if !requested {
             return Ok(());
         }
         // The copy also covers the table's later changes in this transaction.
-        self.tables.close_gate(table.schema, table.name);
-        self.transaction.asked_to_copy = true;
+        self.tables.mark_copy_pending(table.schema, table.name);
+        self.transaction.copy_requested = true;
         Ok(())
     }
 
     /// Reports that the provider copied a table. The rows of that copy are not forwarded.
-    fn told_of_copy(&mut self, logical: &Logical<'_>) -> Result<(), Failure> {
-        let message: CopiedMessage = serde_json::from_slice(logical.content).map_err(Failure::Message)?;
+    fn handle_copied(&mut self, logical: &Logical<'_>) -> Result<(), ApplierError> {
+        let message: CopiedMessage =
+            serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
         if message
             .set_names
             .iter()
             .any(|name| self.stream.replication_sets.contains(name))
         {
-            log_conflict::copied_on_provider(self.stream.place, &message.schema, &message.name);
+            log_conflict::copied_on_provider(self.stream.shared, &message.schema, &message.name);
         }
         Ok(())
     }
 
     /// Finds a transaction's replication path and advances the version vector. Call between transactions.
-    fn learn(&mut self, begin: &Begin<'_>) -> Result<Lane, Failure> {
-        self.stream.rivals.attend().map_err(Failure::Bookkeeping)?;
-        if let Some(lane) = self.stream.retry {
+    fn resolve_path(&mut self, begin: &Begin<'_>) -> Result<PathOrigin, ApplierError> {
+        self.stream
+            .overlapping
+            .refresh()
+            .map_err(ApplierError::Bookkeeping)?;
+        if let Some(path) = self.stream.retry {
             for seen in begin.seen.iter() {
                 self.stream.seen.advance(seen.origin, seen.timestamp);
             }
-            return Ok(lane);
+            return Ok(path);
         }
-        self.attend_quarantine().map_err(Failure::Bookkeeping)?;
-        let lane = *self.stream.lanes.of(begin).map_err(|stray| match stray {
-            Stray::Origin(origin) => Failure::ForeignOrigin(origin),
-            Stray::Catalog(error) => Failure::Bookkeeping(error),
+        self.refresh_quarantine().map_err(ApplierError::Bookkeeping)?;
+        let path = *self.stream.paths.of(begin).map_err(|stray| match stray {
+            PathError::Origin(origin) => ApplierError::ForeignOrigin(origin),
+            PathError::Catalog(error) => ApplierError::Bookkeeping(error),
         })?;
         for seen in begin.seen.iter() {
             self.stream.seen.advance(seen.origin, seen.timestamp);
             self.stream.seen_changed = true;
             if begin.lane == 0 {
-                seen_history::told(self.stream.provider, seen.origin, begin.commit_ts, seen.timestamp);
+                seen_history::record(self.stream.provider, seen.origin, begin.commit_ts, seen.timestamp);
             }
         }
-        Ok(lane)
+        Ok(path)
     }
 
-    fn begin(&mut self, begin: &Begin<'_>) -> Result<(), Failure> {
-        let lane = self.learn(begin)?;
-        let applied = begin.origin_lsn.0 <= lane.progress;
-        let verdict = if applied {
-            Verdict::Apply
+    fn begin(&mut self, begin: &Begin<'_>) -> Result<(), ApplierError> {
+        let path = self.resolve_path(begin)?;
+        let applied = begin.origin_lsn.0 <= path.progress;
+        let action = if applied {
+            SkipAction::Apply
         } else {
-            self.stream.skip.judge(begin).map_err(Failure::Bookkeeping)?
+            self.stream
+                .skip
+                .decide(begin)
+                .map_err(ApplierError::Bookkeeping)?
         };
-        let passed = (verdict == Verdict::PassOver).then(|| Passed::new(begin));
-        let skip = applied || passed.is_some();
+        let skipped = (action == SkipAction::Skip).then(|| SkippedTransaction::new(begin));
+        let skip = applied || skipped.is_some();
         if !skip {
             // Later local commits must be newer than this transaction, which they may conflict with.
             clock::raise(begin.commit_ts.0);
-            lane.origin.use_in_session();
+            path.origin.use_in_session();
             exec::begin();
-            lane.origin.mark_changes();
+            path.origin.set_session_origin();
             if self.stream.retry.is_some() {
                 exec::relay::retried(begin.origin_lsn.0);
             }
             self.conflicts.begin();
-            self.completer.begin(begin.xid);
-            self.transaction.under_way = Some(begin.end_lsn.0);
+            self.toast_fetcher.begin(begin.xid);
+            self.transaction.current_end_lsn = Some(begin.end_lsn.0);
         }
-        self.transaction.open = Some(Open {
+        self.transaction.open = Some(OpenTransaction {
             skip,
-            passed,
-            forget_skip: verdict == Verdict::ApplyAndForget,
-            ..opened(begin, lane)
+            skipped,
+            clears_skip: action == SkipAction::ApplyAndClear,
+            ..open_transaction(begin, path)
         });
-        self.meet_others()
+        self.start_dedup()
     }
 
-    fn commit(&mut self, commit: &Commit, progress: &mut dyn Progress) -> Result<(), Failure> {
-        layout::Subscription::raise(&self.stream.place.provider_lsn, commit.wal_end.0);
+    fn commit(&mut self, commit: &Commit, progress: &mut dyn Progress) -> Result<(), ApplierError> {
+        layout::Subscription::raise(&self.stream.shared.provider_lsn, commit.wal_end.0);
         self.tables.close();
         // The transaction stays open while this can fail, so that the error can name it.
         match &self.transaction.open {
-            Some(open) if open.passed.is_some() => {
-                open.lane.origin.use_in_session();
-                self.stream.skip.begin_in_its_place()?;
+            Some(open) if open.skipped.is_some() => {
+                open.path.origin.use_in_session();
+                self.stream.skip.begin_replacement()?;
             }
-            Some(open) if open.forget_skip => self.stream.skip.forget()?,
+            Some(open) if open.clears_skip => self.stream.skip.clear()?,
             _ => {}
         }
-        self.note_applied()?;
-        self.completer.tell_learned()?;
-        self.ward.write()?;
+        self.record_digests()?;
+        self.toast_fetcher.publish_fetched()?;
+        self.quarantine.write()?;
         let Some(open) = self.transaction.open.take() else {
             return Ok(());
         };
-        if open.skip && open.passed.is_none() {
+        if open.skip && open.skipped.is_none() {
             progress.received(commit.end_lsn.0);
             return Ok(());
         }
-        self.completer.rest();
-        let own = open.lane_number == 0;
-        let stamp = open.lane.origin;
+        self.toast_fetcher.disconnect();
+        let own = open.path_id == 0;
+        let stamp = open.path.origin;
         let position = match self.stream.retry {
             // The LSNs of a path must increase, also for the nodes to which it is forwarded.
             Some(_) => open.origin_lsn.max(stamp.progress() + 1),
             None => open.origin_lsn,
         };
         let mut local_end = exec::commit(stamp, position, open.version.timestamp.0);
-        self.transaction.under_way = None;
+        self.transaction.current_end_lsn = None;
         if local_end.is_none()
-            && (!own || open.arrival.is_some() || open.changes > 0 && self.stream.retry.is_none())
+            && (!own || open.dedup.is_some() || open.changes > 0 && self.stream.retry.is_none())
         {
             // Changes that other paths applied precede this record in the WAL, so they are durable once it is. And
             // changes that lost their conflicts must not be sent again: by then the provider has reported more than
             // their writer knew.
             local_end = Some(stamp.record(open.origin_lsn));
         }
-        self.ward.publish();
+        self.quarantine.publish();
         if self.stream.retry.is_some() {
-            self.counts.publish(self.stream.place);
+            self.counts.publish(self.stream.shared);
             self.conflicts.publish();
             return Ok(());
         }
         self.stream
-            .lanes
-            .passed(&open.version.origin, open.lane_number, open.origin_lsn);
+            .paths
+            .set_progress(&open.version.origin, open.path_id, open.origin_lsn);
         if own {
             watermarks::reach(open.version.origin, open.version.timestamp);
         } else {
@@ -540,19 +555,19 @@ impl Apply {
                 .advance(open.version.origin, open.version.timestamp);
             self.stream.seen_changed = true;
         }
-        if core::mem::take(&mut self.transaction.asked_to_copy) {
+        if core::mem::take(&mut self.transaction.copy_requested) {
             shmem::catalog_changed();
         }
-        match &open.passed {
-            Some(passed) => self.stream.skip.done(passed),
-            None if open.forget_skip => self.stream.skip.outrun(),
+        match &open.skipped {
+            Some(skipped) => self.stream.skip.report_skipped(skipped),
+            None if open.clears_skip => self.stream.skip.report_missed(),
             None => {}
         }
-        self.counts.publish(self.stream.place);
+        self.counts.publish(self.stream.shared);
         self.conflicts.publish();
-        self.stream.place.transactions.fetch_add(1, Relaxed);
+        self.stream.shared.transactions.fetch_add(1, Relaxed);
         self.stream
-            .place
+            .shared
             .applied_commit
             .store(open.version.timestamp.0, Relaxed);
         match local_end {
@@ -565,48 +580,48 @@ impl Apply {
     }
 
     /// Records the applied changes of the open transaction if another path may deliver it again.
-    fn note_applied(&self) -> Result<(), Failure> {
+    fn record_digests(&self) -> Result<(), ApplierError> {
         if let Some(open) = &self.transaction.open
-            && let Some(arrival) = &open.arrival
+            && let Some(arrival) = &open.dedup
             && !arrival.applied().is_empty()
-            && self.stream.rivals.bring_too(open.version.origin)
+            && self.stream.overlapping.others_deliver(open.version.origin)
         {
-            bgworker::with_latest_snapshot(|| applied_changes::note(open.id(), arrival.applied()))?;
+            bgworker::with_latest_snapshot(|| applied_changes::record(open.id(), arrival.applied()))?;
         }
         Ok(())
     }
 
     /// See [`OverlappingSubscriptions::refresh`].
-    pub(super) fn attend_ways(&mut self) -> Result<(), Report> {
-        self.stream.rivals.attend()
+    pub(super) fn refresh_paths(&mut self) -> Result<(), Report> {
+        self.stream.overlapping.refresh()
     }
 
     /// See [`OverlappingSubscriptions::lock_origin`].
-    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, Report> {
-        self.stream.rivals.claim(frame)
+    pub(super) fn lock_origin(&mut self, frame: &[u8]) -> Result<bool, Report> {
+        self.stream.overlapping.lock_origin(frame)
     }
 
     /// Releases the origin lock unless a transaction is open. That includes a frame such as PREPARE: otherwise other
     /// appliers of that origin would wait for this stream's next transaction.
-    pub(super) fn release_claim(&mut self) {
+    pub(super) fn unlock_origin(&mut self) {
         if self.transaction.open.is_none() {
-            self.stream.rivals.release();
+            self.stream.overlapping.unlock_origin();
         }
     }
 
     /// See [`OverlappingSubscriptions::prune_digests`].
-    pub(super) fn forget_noted(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
-        self.stream.rivals.forget(oldest)
+    pub(super) fn prune_digests(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
+        self.stream.overlapping.prune_digests(oldest)
     }
 
-    fn count_passed(&mut self) {
-        if let Some(passed) = self
+    fn count_skipped(&mut self) {
+        if let Some(skipped) = self
             .transaction
             .open
             .as_mut()
-            .and_then(|open| open.passed.as_mut())
+            .and_then(|open| open.skipped.as_mut())
         {
-            passed.changes += 1;
+            skipped.changes += 1;
         }
     }
 }

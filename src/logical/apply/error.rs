@@ -1,8 +1,8 @@
 //! Errors of the applier: their retry class, and their SQLSTATE, DETAIL and HINT.
 
 use pg_ha_model::{NodeId, NodeIdError};
-use pg_ha_replication::apply::quarantine::{self, Cause, Full};
-use pg_ha_replication::conflict::Refusal;
+use pg_ha_replication::apply::quarantine::{self, ErrorClass, QuarantineFull};
+use pg_ha_replication::conflict::RejectReason;
 use pg_ha_replication::conflict::types::ConflictType;
 use pg_ha_replication::protocol::codec::{CodecError, EncodeError};
 use pg_ha_replication::protocol::validate::StreamError;
@@ -10,10 +10,10 @@ use pgrx::PgSqlErrorCode as Code;
 
 use super::exec::ApplyError;
 use super::exec::target::Target;
-use super::exec::truncate::delete_rows::EmptyError;
+use super::exec::truncate::delete_rows::DeleteRowsError;
 use super::relation_map::TruncateError;
-use super::toast_fetch::CompleteError;
-use crate::logical::catalog::exceptions::Fault;
+use super::toast_fetch::ToastFetchError;
+use crate::logical::catalog::exceptions::ApplyFailure;
 use crate::logical::catalog::sequences::SetError;
 use crate::node::peer::connection::PeerError;
 use crate::pg::bgworker::Caught;
@@ -22,7 +22,7 @@ use crate::pg::spi;
 
 /// An error that the applier returns, as opposed to one that PostgreSQL raises. Show it with [`Failure::report`].
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum ApplierError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error(transparent)]
@@ -36,11 +36,11 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Catalog(#[from] spi::Error),
     #[error(transparent)]
-    Complete(#[from] CompleteError),
+    ToastFetch(#[from] ToastFetchError),
     #[error(transparent)]
     Sequence(#[from] SetError),
     #[error(transparent)]
-    Empty(#[from] EmptyError),
+    DeleteRows(#[from] DeleteRowsError),
     #[error(transparent)]
     Truncate(#[from] TruncateError),
     #[error(transparent)]
@@ -53,9 +53,9 @@ pub(crate) enum Failure {
     #[error("received transaction of node {0}, which this provider cannot forward")]
     ForeignOrigin(NodeId),
     #[error("could not quarantine change: {0}")]
-    SetAside(#[from] EncodeError),
+    Encode(#[from] EncodeError),
     #[error("quarantine is full")]
-    Full(#[from] Full),
+    Full(#[from] QuarantineFull),
     /// The applier's own bookkeeping failed. Whatever the SQLSTATE, the transaction is not retried or quarantined.
     #[error("{0}")]
     Bookkeeping(Report),
@@ -69,46 +69,46 @@ pub(crate) enum Failure {
 
 /// An error with its retry class.
 #[derive(Debug, Clone)]
-pub(crate) struct Trouble {
+pub(crate) struct ClassifiedError {
     /// None if the error concerns the stream or this server rather than the transaction.
-    pub(super) cause: Option<Cause>,
+    pub(super) class: Option<ErrorClass>,
     /// The SQLSTATE for retry decisions and `ha.exceptions`; XX000 for an error without a class.
     pub(crate) sqlstate: String,
     pub(super) report: Report,
 }
 
-impl From<Caught> for Trouble {
-    fn from(caught: Caught) -> Trouble {
+impl From<Caught> for ClassifiedError {
+    fn from(caught: Caught) -> ClassifiedError {
         let sqlstate = caught.sqlstate_text();
-        Trouble {
-            cause: Some(quarantine::cause(&sqlstate)),
+        ClassifiedError {
+            class: Some(quarantine::classify(&sqlstate)),
             sqlstate,
             report: caught.into(),
         }
     }
 }
 
-impl Trouble {
+impl ClassifiedError {
     /// Classifies a returned error.
-    pub(crate) fn of(failure: &Failure) -> Trouble {
-        if let Failure::Raised(caught) = failure {
-            return Trouble::from(caught.clone());
+    pub(crate) fn of(failure: &ApplierError) -> ClassifiedError {
+        if let ApplierError::Raised(caught) = failure {
+            return ClassifiedError::from(caught.clone());
         }
         let sqlstate = failure.sqlstate();
-        Trouble {
-            cause: sqlstate.map(quarantine::cause),
+        ClassifiedError {
+            class: sqlstate.map(quarantine::classify),
             sqlstate: sqlstate.unwrap_or("XX000").to_owned(),
             report: failure.report(),
         }
     }
 
     /// The error as `ha.exceptions` stores it. That has no columns for context and hint, so they follow the detail.
-    pub(crate) fn fault(&self, context: Option<String>) -> Fault {
+    pub(crate) fn to_failure(&self, context: Option<String>) -> ApplyFailure {
         let detail = self.report.detail_text().map(str::to_owned);
         let context = context.map(|context| context_sentence(&context));
         let hint = self.report.hint_text().map(|hint| format!("HINT: {hint}"));
         let parts: Vec<String> = [detail, context, hint].into_iter().flatten().collect();
-        Fault {
+        ApplyFailure {
             sqlstate: self.sqlstate.clone(),
             message: self.report.message().to_owned(),
             detail: (!parts.is_empty()).then(|| parts.join(" ")),
@@ -121,17 +121,17 @@ pub(crate) fn context_sentence(context: &str) -> String {
     format!("Context: {context}.")
 }
 
-impl Failure {
+impl ApplierError {
     /// The SQLSTATE that classifies the error. None if it concerns the stream or pg_ha's own files and tables.
     fn sqlstate(&self) -> Option<&str> {
         match self {
-            Failure::Row(error)
-            | Failure::Empty(EmptyError::Table(error))
-            | Failure::Truncate(TruncateError::Table(error)) => of_change(error),
-            Failure::Complete(error) => of_fetch(error),
-            Failure::Sequence(SetError::Missing(_)) => Some("42P01"),
-            Failure::Sequence(SetError::Direction { .. }) | Failure::Rejected(_) => Some("55000"),
-            Failure::Message(_) => Some("22P02"),
+            ApplierError::Row(error)
+            | ApplierError::DeleteRows(DeleteRowsError::Table(error))
+            | ApplierError::Truncate(TruncateError::Table(error)) => of_change(error),
+            ApplierError::ToastFetch(error) => of_fetch(error),
+            ApplierError::Sequence(SetError::Missing(_)) => Some("42P01"),
+            ApplierError::Sequence(SetError::Direction { .. }) | ApplierError::Rejected(_) => Some("55000"),
+            ApplierError::Message(_) => Some("22P02"),
             _ => None,
         }
     }
@@ -140,21 +140,21 @@ impl Failure {
     fn report(&self) -> Report {
         let with_code = |code| Report::new(code, self.to_string());
         match self {
-            Failure::Bookkeeping(report) | Failure::Rejected(report) => report.clone(),
-            Failure::Raised(caught) => caught.clone().into(),
-            Failure::Row(error)
-            | Failure::Empty(EmptyError::Table(error))
-            | Failure::Truncate(TruncateError::Table(error)) => error.into(),
-            Failure::Complete(error) => error.into(),
-            Failure::Codec(error) => undecodable(error),
-            Failure::Order(error) => out_of_order(&error.to_string()),
-            Failure::Position(_) => with_code(Code::ERRCODE_PROTOCOL_VIOLATION)
+            ApplierError::Bookkeeping(report) | ApplierError::Rejected(report) => report.clone(),
+            ApplierError::Raised(caught) => caught.clone().into(),
+            ApplierError::Row(error)
+            | ApplierError::DeleteRows(DeleteRowsError::Table(error))
+            | ApplierError::Truncate(TruncateError::Table(error)) => error.into(),
+            ApplierError::ToastFetch(error) => error.into(),
+            ApplierError::Codec(error) => undecodable(error),
+            ApplierError::Order(error) => out_of_order(&error.to_string()),
+            ApplierError::Position(_) => with_code(Code::ERRCODE_PROTOCOL_VIOLATION)
                 .hint("Install the same version of pg_ha on both nodes."),
-            Failure::WrongProvider { .. } | Failure::ForeignOrigin(_) => {
+            ApplierError::WrongProvider { .. } | ApplierError::ForeignOrigin(_) => {
                 with_code(Code::ERRCODE_PROTOCOL_VIOLATION)
             }
-            Failure::Spool(_) => with_code(Code::ERRCODE_IO_ERROR),
-            Failure::Full(full) => with_code(Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED)
+            ApplierError::Spool(_) => with_code(Code::ERRCODE_IO_ERROR),
+            ApplierError::Full(full) => with_code(Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED)
                 .detail(sentence(&full.to_string()))
                 .hint("Retry or discard the pending changes in ha.exceptions, or raise the limit."),
             _ => with_code(code(self.sqlstate())),
@@ -181,15 +181,15 @@ fn of_change(error: &ApplyError) -> Option<&'static str> {
     })
 }
 
-fn of_fetch(error: &CompleteError) -> Option<&str> {
+fn of_fetch(error: &ToastFetchError) -> Option<&str> {
     match error {
-        CompleteError::Row(error) => of_change(error),
+        ToastFetchError::Row(error) => of_change(error),
         // An error on the provider may be permanent too, so it is classified like a local one.
-        CompleteError::Peer { error, .. } => Some(match &**error {
+        ToastFetchError::Peer { error, .. } => Some(match &**error {
             PeerError::Server { error, .. } => &error.sqlstate,
             _ => "08006",
         }),
-        CompleteError::Unfinished { .. } => Some("08006"),
+        ToastFetchError::Unfinished { .. } => Some("08006"),
         _ => None,
     }
 }
@@ -213,15 +213,15 @@ impl From<ApplyError> for Report {
     }
 }
 
-impl From<&CompleteError> for Report {
-    fn from(error: &CompleteError) -> Report {
+impl From<&ToastFetchError> for Report {
+    fn from(error: &ToastFetchError) -> Report {
         let report = Report::new(code(of_fetch(error)), error.to_string());
         match error {
-            CompleteError::Row(error) => error.into(),
-            CompleteError::Peer { .. } => report
+            ToastFetchError::Row(error) => error.into(),
+            ToastFetchError::Peer { .. } => report
                 .detail("The provider did not send the value because it is an unchanged TOAST value.")
                 .hint("With REPLICA IDENTITY FULL on the provider, such values are always sent."),
-            CompleteError::Unfinished { xid, waited, .. } => report.detail(format!(
+            ToastFetchError::Unfinished { xid, waited, .. } => report.detail(format!(
                 "Transaction {xid}, which changed the row, is not visible there after {} s. Its commit may be \
                  waiting for a synchronous standby. The transaction will be retried.",
                 waited.as_secs()
@@ -278,34 +278,34 @@ fn rejection(message: String) -> Report {
     Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
 }
 
-impl Failure {
-    pub(super) fn refused(target: &Target, refusal: Refusal) -> Failure {
+impl ApplierError {
+    pub(super) fn unresolvable(target: &Target, reason: RejectReason) -> ApplierError {
         let table = &target.name;
-        Failure::Rejected(match refusal {
-            Refusal::BeyondHorizon => rejection(format!("cannot resolve conflict on table \"{table}\""))
+        ApplierError::Rejected(match reason {
+            RejectReason::BeyondHorizon => rejection(format!("cannot resolve conflict on table \"{table}\""))
                 .detail(
                     "The remote change is not newer than tombstones that were already removed, so the row may have \
                      been deleted.",
                 )
                 .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table()."),
-            Refusal::Resolver(kind) => rejection(format!(
+            RejectReason::Resolver(kind) => rejection(format!(
                 "conflict {} on table \"{table}\" has resolver \"error\"",
                 kind.as_str()
             )),
         })
     }
 
-    pub(super) fn awaits_copy(schema: &str, name: &str) -> Failure {
+    pub(super) fn awaits_copy(schema: &str, name: &str) -> ApplierError {
         let table = pgrx::spi::quote_qualified_identifier(schema, name);
-        Failure::Rejected(
+        ApplierError::Rejected(
             rejection(format!("table \"{table}\" is waiting to be copied"))
                 .hint("Retry after the copy has finished or has been canceled."),
         )
     }
 
     /// A change that a trigger made on a forwarding node carries only the new row, not the amount that was added.
-    pub(super) fn not_merged(table: &str, forwarder: NodeId) -> Failure {
-        Failure::Rejected(
+    pub(super) fn not_merged(table: &str, forwarder: NodeId) -> ApplierError {
+        ApplierError::Rejected(
             rejection(format!("forwarded change for table \"{table}\" lacks the old values of its delta columns"))
                 .detail(format!(
                     "Node {forwarder} has no merge rules for this table, or a trigger on that node made the change."
@@ -317,8 +317,8 @@ impl Failure {
         )
     }
 
-    pub(super) fn may_count_twice(table: &str) -> Failure {
-        Failure::Rejected(
+    pub(super) fn may_count_twice(table: &str) -> ApplierError {
+        ApplierError::Rejected(
             rejection(format!("forwarded change for table \"{table}\" might count twice"))
                 .detail("The table has merge columns, and the change was quarantined on an upstream node.")
                 .hint(
@@ -328,8 +328,8 @@ impl Failure {
         )
     }
 
-    pub(super) fn nobody_to_ask(target: &Target, kind: ConflictType) -> Failure {
-        Failure::Rejected(rejection(format!(
+    pub(super) fn resolver_unavailable(target: &Target, kind: ConflictType) -> ApplierError {
+        ApplierError::Rejected(rejection(format!(
             "cannot call resolver function for conflict {} on table \"{}\"",
             kind.as_str(),
             target.name

@@ -24,10 +24,10 @@ mod write;
 
 pub(crate) use super::conflict::tombstones::step_of_truncate;
 pub(crate) use error::ApplyError;
-pub(crate) use truncate::{is_referenced_by_others, lock_to_truncate, remember_truncated, truncate};
+pub(crate) use truncate::{is_referenced_by_others, lock_to_truncate, record_truncated, truncate};
 
 use pg_ha_replication::conflict::types::{Conflict, ConflictType, Version};
-use pg_ha_replication::conflict::{Death, Kind, Outcome, Placement, RowVersion};
+use pg_ha_replication::conflict::{ChangeKind, Death, Outcome, Placement, RowVersion};
 use pg_ha_replication::protocol::codec::Prior;
 use pgrx::pg_sys;
 
@@ -37,129 +37,129 @@ use crate::pg::{run_as, unguarded, walwriter};
 
 /// The local state of the key that a change refers to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Found {
+pub(crate) enum LookupResult {
     Missing,
     /// The row exists.
-    Row(Stamp),
+    Row(CommitInfo),
     /// The row does not exist, and the key has a tombstone.
-    Deleted(Dead),
+    Deleted(KeyTombstones),
     /// The row exists, and an earlier generation left a tombstone. Only detected in tables with merge columns.
-    Reborn(Stamp, Dead),
+    Reinserted(CommitInfo, KeyTombstones),
 }
 
 /// A summary of the tombstones of one key.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Dead {
+pub(crate) struct KeyTombstones {
     /// The newest tombstone: its commit, and its step within that transaction.
-    pub(crate) newest: (Stamp, u32),
+    pub(crate) newest: (CommitInfo, u32),
     /// The step of the last delete by the current transaction.
     pub(crate) own: Option<u32>,
 }
 
-impl Found {
+impl LookupResult {
     /// Whether there is a row.
-    pub(crate) fn stands(self) -> bool {
-        matches!(self, Found::Row(_) | Found::Reborn(..))
+    pub(crate) fn exists(self) -> bool {
+        matches!(self, LookupResult::Row(_) | LookupResult::Reinserted(..))
     }
 }
 
 /// The commit time and origin of a row or tombstone.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Stamp {
+pub(crate) enum CommitInfo {
     /// Written by the current transaction.
     Own,
     /// Written by a committed transaction: its commit timestamp, if still available, and its replication origin (0 =
     /// local).
     Transaction { timestamp: Option<i64>, origin: u16 },
     /// A recorded version, which overrides that of the writing transaction: commit time and node id.
-    True { timestamp: i64, node: u16 },
+    Recorded { timestamp: i64, node: u16 },
     /// A recorded version of which only an upper bound is known.
     NotAfter { timestamp: i64 },
 }
 
 /// Resolves the conflicts of a change and receives the conflict reports.
-pub(crate) trait Judge {
+pub(crate) trait ConflictResolver {
     /// Whether the change is later than this commit and its writer had seen the commit. If so, the same holds for all
     /// earlier commits of that origin.
-    fn follows(&mut self, _stamp: Stamp) -> bool {
+    fn follows(&mut self, _commit: CommitInfo) -> bool {
         false
     }
 
     /// Decides how to apply the change of one key. `incomplete`: the change lacks unchanged TOAST values. Called again
     /// if the local row changes concurrently, or when more is known about the change.
-    fn judge(&mut self, kind: Kind, found: Found, incomplete: bool) -> Outcome;
+    fn resolve(&mut self, kind: ChangeKind, found: LookupResult, incomplete: bool) -> Outcome;
 
     /// Whether the columns that were sent as unchanged certainly have the same values here as they had for the writer.
-    fn same_before(&mut self, found: Found) -> bool;
+    fn unchanged_columns_match(&mut self, found: LookupResult) -> bool;
 
     /// Calls the resolver function for this conflict type with both rows. Later calls of `resolve` use its result.
     ///
     /// # Errors
     /// There is no such function, or its result is invalid.
-    fn ask(
+    fn call_resolver(
         &mut self,
         target: &target::Target,
         kind: ConflictType,
-        rows: json::Rows,
+        rows: json::ConflictRows,
     ) -> Result<(), ApplyError>;
 
     /// The pre-image that was sent with the change, for tables with merge columns.
-    fn prior(&self) -> Option<Prior<'_>>;
+    fn pre_image(&self) -> Option<Prior<'_>>;
 
     /// Returns the newer of two tombstones of a key.
-    fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32);
+    fn newest(&mut self, one: (CommitInfo, u32), other: (CommitInfo, u32)) -> (CommitInfo, u32);
 
     /// The step of the delete that was resolved last: its number among the deletes of that key in its transaction.
     fn step(&self) -> u32;
 
     /// The version that the open transaction will commit with.
-    fn own(&self) -> Version;
+    fn own_version(&self) -> Version;
 
     /// Converts commit information to a row version.
-    fn version_of(&mut self, stamp: Stamp) -> RowVersion;
+    fn version_of(&mut self, commit: CommitInfo) -> RowVersion;
 
     /// Decides whether a row wins against the rows that hold one of its unique values, and which conflict to report.
     /// `row`: its version and the digest of its key.
-    fn place(
+    fn resolve_unique(
         &mut self,
-        kind: Kind,
+        kind: ChangeKind,
         row: (RowVersion, &[u8]),
-        rivals: &[unique_conflict::Rival],
+        conflicting: &[unique_conflict::ConflictingRow],
     ) -> (Placement, Option<Conflict>);
 
     /// In a table with merge columns: the tombstone that started the generation of the row resolved last, unless the
     /// current transaction wrote it.
-    fn life(&self) -> Option<Death> {
+    fn generation_start(&self) -> Option<Death> {
         None
     }
 
     /// Whether this is an attempt to unpark a row rather than a change.
-    fn returns(&self) -> bool {
+    fn is_unparking(&self) -> bool {
         false
     }
 
     /// Reports a conflict of the last resolved change of this kind, with its rows if the history needs them.
-    fn met(&mut self, kind: Kind, conflict: Conflict, rows: Option<json::Rows>);
+    fn report_conflict(&mut self, kind: ChangeKind, conflict: Conflict, rows: Option<json::ConflictRows>);
 }
 
 /// A target, opened in the current transaction.
-pub(crate) enum Opened {
+pub(crate) enum OpenTarget {
     Plain(Box<table::OpenTable>),
     Partitioned(Box<partition::PartitionedTable>),
 }
 
-impl Opened {
+impl OpenTarget {
     /// Opens a target that [`lock_table`] has locked.
     ///
     /// # Errors
     /// See [`table::OpenTable::open`].
-    pub(crate) fn open(target: &target::Target) -> Result<Opened, ApplyError> {
+    pub(crate) fn open(target: &target::Target) -> Result<OpenTarget, ApplyError> {
         if target.partitioned {
-            Ok(Opened::Partitioned(Box::new(partition::PartitionedTable::open(
-                target,
-            )?)))
+            Ok(OpenTarget::Partitioned(Box::new(
+                partition::PartitionedTable::open(target)?,
+            )))
         } else {
-            Ok(Opened::Plain(Box::new(table::OpenTable::open(target, true)?)))
+            Ok(OpenTarget::Plain(Box::new(table::OpenTable::open(target, true)?)))
         }
     }
 
@@ -168,28 +168,28 @@ impl Opened {
         &mut self,
         target: &target::Target,
         change: &table::RowChange<'_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        let _during = error_context::During(|| format!("{} table \"{}\"", change.verb(), target.name));
+        let _context = error_context::ContextGuard(|| format!("{} table \"{}\"", change.verb(), target.name));
         match self {
-            Opened::Plain(table) => table.apply(target, change, judge),
-            Opened::Partitioned(table) => table.apply(target, change, judge),
+            OpenTarget::Plain(table) => table.apply(target, change, resolver),
+            OpenTarget::Partitioned(table) => table.apply(target, change, resolver),
         }
     }
 
     /// Closes it; locks stay until the end of the transaction.
     pub(crate) fn close(self) {
         match self {
-            Opened::Plain(table) => table.close(),
-            Opened::Partitioned(table) => table.close(),
+            OpenTarget::Plain(table) => table.close(),
+            OpenTarget::Partitioned(table) => table.close(),
         }
     }
 }
 
 /// Starts the local transaction of a remote one.
 pub(crate) fn begin() {
-    run_as::forget_deferred();
-    parked_rows::forget_met();
+    run_as::reset_deferred();
+    parked_rows::reset();
     // SAFETY: outside a transaction; the applier's loop pairs it with commit or abort.
     unsafe {
         unguarded::guarded(|| {
@@ -202,21 +202,21 @@ pub(crate) fn begin() {
 /// Locks an origin against other appliers until [`unlock_origin`] or process exit: they can determine which of them
 /// applied what only between two transactions of the origin. Returns false if the lock is taken and `wait` is not set.
 /// Deadlocks are detected. In a transaction.
-pub(crate) fn claim(origin: u16, wait: bool) -> bool {
-    let tag = claim_tag(origin);
+pub(crate) fn lock_origin(origin: u16, wait: bool) -> bool {
+    let tag = origin_lock_tag(origin);
     // SAFETY: in a transaction; the lock is the session's.
     match unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, true, !wait) } {
         pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL => return false,
         pg_sys::LockAcquireResult::LOCKACQUIRE_OK => {}
         // An earlier wait was granted the lock but ended in an error. Locks are counted, and we release only once.
-        _ => release(origin),
+        _ => unlock_origin(origin),
     }
     true
 }
 
 /// Releases the lock of [`lock_origin`].
-pub(crate) fn release(origin: u16) {
-    let tag = claim_tag(origin);
+pub(crate) fn unlock_origin(origin: u16) {
+    let tag = origin_lock_tag(origin);
     // SAFETY: this session has the lock.
     unsafe {
         pg_sys::LockRelease(&tag, pg_sys::ExclusiveLock as i32, true);
@@ -228,7 +228,7 @@ pub(crate) fn lock_quarantine(subscription_id: i32) {
     let tag = pg_sys::LOCKTAG {
         locktag_field2: 0x6862,
         locktag_field3: subscription_id.cast_unsigned(),
-        ..claim_tag(0)
+        ..origin_lock_tag(0)
     };
     // SAFETY: in a transaction, whose end releases the lock.
     unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, false, false) };
@@ -236,10 +236,10 @@ pub(crate) fn lock_quarantine(subscription_id: i32) {
 
 /// Takes the lock for quarantine retries until process exit: two retry workers would need the same replication origins.
 /// In a transaction, but without a snapshot, which would hold back vacuum during the wait.
-pub(crate) fn retry_alone() {
+pub(crate) fn lock_retries() {
     let tag = pg_sys::LOCKTAG {
         locktag_field2: 0x6864,
-        ..claim_tag(0)
+        ..origin_lock_tag(0)
     };
     // SAFETY: in a transaction; the lock is the session's.
     unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, true, false) };
@@ -247,27 +247,27 @@ pub(crate) fn retry_alone() {
 
 /// Takes the lock that serializes the commits of table copies under this origin, until [`unlock_sync_commit`] or
 /// process exit. In a transaction.
-pub(crate) fn lock_copies(origin: u16) {
-    let tag = copies_tag(origin);
+pub(crate) fn lock_sync_commit(origin: u16) {
+    let tag = sync_commit_tag(origin);
     // SAFETY: in a transaction; the lock is the session's.
     unsafe { pg_sys::LockAcquire(&tag, pg_sys::ExclusiveLock as i32, true, false) };
 }
 
 /// Releases the lock of [`lock_sync_commit`].
-pub(crate) fn unlock_copies(origin: u16) {
-    let tag = copies_tag(origin);
+pub(crate) fn unlock_sync_commit(origin: u16) {
+    let tag = sync_commit_tag(origin);
     // SAFETY: this session has the lock.
     unsafe { pg_sys::LockRelease(&tag, pg_sys::ExclusiveLock as i32, true) };
 }
 
-fn copies_tag(origin: u16) -> pg_sys::LOCKTAG {
+fn sync_commit_tag(origin: u16) -> pg_sys::LOCKTAG {
     pg_sys::LOCKTAG {
         locktag_field2: 0x6865,
-        ..claim_tag(origin)
+        ..origin_lock_tag(origin)
     }
 }
 
-pub(crate) fn claim_tag(origin: u16) -> pg_sys::LOCKTAG {
+pub(crate) fn origin_lock_tag(origin: u16) -> pg_sys::LOCKTAG {
     // Users' advisory locks have 1 or 2 in the last field.
     pg_sys::LOCKTAG {
         // SAFETY: a variable of this process.
@@ -303,7 +303,7 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
             unguarded::CommitTransactionCommand();
             (wrote, held_back)
         });
-        Origin::stamp_nothing();
+        Origin::clear_session_origin();
         let end = pg_sys::XactLastCommitEnd;
         if held_back {
             walwriter::held(end);
@@ -313,11 +313,11 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
 }
 
 /// Commits a local transaction, without a replication origin.
-pub(crate) fn commit_here() {
+pub(crate) fn commit_local() {
     run_as::fire_deferred();
-    Origin::stamp_nothing();
+    Origin::clear_session_origin();
     // The caller rechecks parked rows itself, so the unpark worker needs no wake-up.
-    parked_rows::forget_met();
+    parked_rows::reset();
     // SAFETY: in a transaction.
     unsafe { pg_sys::CommitTransactionCommand() };
 }

@@ -16,14 +16,14 @@ use crate::shmem::holdback::{self, Released};
 use crate::shmem::{self, Status, layout};
 
 /// Time between checks whether commits have been flushed (the WAL writer's own delay).
-const FLUSH_LOOK: Duration = Duration::from_millis(200);
+const FLUSH_POLL: Duration = Duration::from_millis(200);
 
 /// The same for a synchronous subscription. Frequent commits share a flush.
-const SYNCHRONOUS_LOOK: Duration = Duration::from_millis(2);
+const SYNCHRONOUS_POLL: Duration = Duration::from_millis(2);
 
 /// The delay before the receiver is woken, to batch reports. A report also wakes the walsender, and right after a
 /// commit both would compete for the CPU with a session that reads the row.
-const WAKE_PAUSE: Duration = Duration::from_millis(5);
+const WAKE_DELAY: Duration = Duration::from_millis(5);
 
 /// Longest idle wait.
 const IDLE: Duration = Duration::from_secs(10);
@@ -31,15 +31,15 @@ const IDLE: Duration = Duration::from_secs(10);
 /// The positions of one stream.
 pub(super) struct Positions {
     tracker: FlushTracker,
-    place: &'static layout::Subscription,
+    shared: &'static layout::Subscription,
     origin: Origin,
     changed: bool,
     /// Since when there is progress that the receiver has not been woken for.
-    untold: Option<Instant>,
+    unreported_since: Option<Instant>,
     /// When a position without a local commit was last recorded.
     recorded: Instant,
     /// The provider is waiting for feedback on everything so far.
-    asked: bool,
+    reply_requested: bool,
     /// The same, until the requested position is durable.
     awaited: bool,
     /// The provider's commits wait for this subscription.
@@ -57,24 +57,24 @@ fn durable() -> Lsn {
 }
 
 impl Positions {
-    pub(super) fn new(place: &'static layout::Subscription, origin: Origin, start: u64) -> Positions {
+    pub(super) fn new(shared: &'static layout::Subscription, origin: Origin, start: u64) -> Positions {
         // The provider announces this in each session.
-        place.synchronous.store(0, Release);
+        shared.synchronous.store(0, Release);
         Positions {
             tracker: FlushTracker::resumed(Lsn(start), Lsn(pg::flushed_wal())),
-            place,
+            shared,
             origin,
             changed: false,
-            untold: None,
+            unreported_since: None,
             recorded: Instant::now(),
-            asked: false,
+            reply_requested: false,
             awaited: false,
             synchronous: false,
         }
     }
 
-    pub(super) fn place(&self) -> &'static layout::Subscription {
-        self.place
+    pub(super) fn shared(&self) -> &'static layout::Subscription {
+        self.shared
     }
 
     /// The provider LSN up to which everything is processed.
@@ -83,43 +83,43 @@ impl Positions {
     }
 
     /// How often to publish while the applier is busy.
-    pub(super) fn look(&self) -> Duration {
+    pub(super) fn publish_interval(&self) -> Duration {
         if self.synchronous {
-            SYNCHRONOUS_LOOK
+            SYNCHRONOUS_POLL
         } else {
-            FLUSH_LOOK
+            FLUSH_POLL
         }
     }
 
     pub(super) fn committed(&mut self, remote_end: u64, local_end: u64) {
         self.recovered();
         self.tracker.committed(Lsn(remote_end), Lsn(local_end));
-        layout::Subscription::raise(&self.place.applied_lsn, self.tracker.applied().0);
+        layout::Subscription::raise(&self.shared.applied_lsn, self.tracker.applied().0);
         self.changed = true;
     }
 
     pub(super) fn received(&mut self, position: u64) {
-        if position > self.place.applied_lsn.load(Acquire) {
+        if position > self.shared.applied_lsn.load(Acquire) {
             self.recovered();
         }
         self.tracker.remote_received(Lsn(position));
-        layout::Subscription::raise(&self.place.applied_lsn, self.tracker.applied().0);
+        layout::Subscription::raise(&self.shared.applied_lsn, self.tracker.applied().0);
         self.changed = true;
     }
 
     pub(super) fn asked(&mut self) {
-        self.asked = true;
+        self.reply_requested = true;
     }
 
     /// Clears the failed status, because the stream has advanced.
     fn recovered(&mut self) {
-        if self.place.failed_in_applier.swap(0, AcqRel) == 0 {
+        if self.shared.failed_in_applier.swap(0, AcqRel) == 0 {
             return;
         }
-        self.place.clear_error();
-        self.place.set_action("streaming");
-        if self.place.set_status(Status::Replicating) {
-            let name = self.place.text.read(|text| text.name.as_str().to_owned());
+        self.shared.clear_error();
+        self.shared.set_action("streaming");
+        if self.shared.set_status(Status::Replicating) {
+            let name = self.shared.text.read(|text| text.name.as_str().to_owned());
             log!("pg_ha subscription \"{name}\" replicates again");
             events::record(
                 "subscription",
@@ -146,29 +146,29 @@ impl Positions {
                 // A commit that waits only for the apply position need not wait for the flush.
                 self.wake();
             }
-            if self.synchronous || self.asked && between {
+            if self.synchronous || self.reply_requested && between {
                 server::flush_wal(awaited.0);
             }
             self.tracker.local_flushed(durable());
         }
         if between {
-            self.awaited |= core::mem::take(&mut self.asked);
+            self.awaited |= core::mem::take(&mut self.reply_requested);
         }
         self.awaited &= self.tracker.has_pending();
         let flushed = self.tracker.flush().0;
-        self.changed |= flushed > self.place.flushed_lsn.load(Acquire);
-        layout::Subscription::raise(&self.place.flushed_lsn, flushed);
+        self.changed |= flushed > self.shared.flushed_lsn.load(Acquire);
+        layout::Subscription::raise(&self.shared.flushed_lsn, flushed);
         if self.changed {
-            let since = self.untold.get_or_insert_with(Instant::now).elapsed();
-            if since < WAKE_PAUSE && !self.synchronous {
-                return Ok(WAKE_PAUSE - since);
+            let since = self.unreported_since.get_or_insert_with(Instant::now).elapsed();
+            if since < WAKE_DELAY && !self.synchronous {
+                return Ok(WAKE_DELAY - since);
             }
             self.wake();
         }
         // The local flush is immediate if the provider waits; the standbys confirm a moment later.
         Ok(if self.tracker.has_pending() {
             let waits = self.synchronous || self.awaited;
-            next.min(if waits { SYNCHRONOUS_LOOK } else { FLUSH_LOOK })
+            next.min(if waits { SYNCHRONOUS_POLL } else { FLUSH_POLL })
         } else {
             next
         })
@@ -176,14 +176,14 @@ impl Positions {
 
     fn wake(&mut self) {
         self.changed = false;
-        self.untold = None;
-        latch::wake(self.place.receiver_pid.load(Acquire));
+        self.unreported_since = None;
+        latch::wake(self.shared.receiver_pid.load(Acquire));
     }
 
     fn record_in(&self) -> Option<Duration> {
         let since = u64::try_from(self.recorded.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let asked = self.asked || self.synchronous;
-        feedback::record_in(self.tracker.unrecorded(), since, asked).map(Duration::from_millis)
+        let asked = self.reply_requested || self.synchronous;
+        feedback::record_delay_ms(self.tracker.unrecorded(), since, asked).map(Duration::from_millis)
     }
 
     /// Writes the applied position to the WAL, so that it can be reported as flushed.
@@ -208,12 +208,12 @@ impl dispatch::Progress for Positions {
         Positions::received(self, position);
     }
 
-    fn asked(&mut self) {
+    fn reply_requested(&mut self) {
         Positions::asked(self);
     }
 
     fn synchronous(&mut self, synchronous: bool) {
         self.synchronous = synchronous;
-        self.place.synchronous.store(u32::from(synchronous), Release);
+        self.shared.synchronous.store(u32::from(synchronous), Release);
     }
 }

@@ -11,10 +11,10 @@ use pg_ha_model::NodeId;
 use pg_ha_replication::conflict::types::Version;
 use pgrx::prelude::*;
 
-use super::conflict::history::{self, Entry, Writer};
+use super::conflict::history::{self, HistoryEntry, RowWriter};
 use super::conflict::json;
 use super::exec::target::Target;
-use super::resolve::Met;
+use super::resolve::DetectedConflict;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::pg::datum::to_server;
@@ -24,8 +24,8 @@ use crate::shmem::layout::{self, Subscription, TableCounters};
 use crate::shmem::{self};
 
 /// Reports that the provider copied a table from another node, so that this node lacks those rows.
-pub(super) fn copied_on_provider(place: &Subscription, schema: &str, name: &str) {
-    let subscription = place.text.read(|text| text.name.as_str().to_owned());
+pub(super) fn copied_on_provider(shared: &Subscription, schema: &str, name: &str) {
+    let subscription = shared.text.read(|text| text.name.as_str().to_owned());
     let table = pgrx::spi::quote_qualified_identifier(schema, name);
     let what = format!("table {table} of subscription \"{subscription}\" was copied on the provider");
     let detail = "The copied rows, and the changes made during the copy, were not forwarded.";
@@ -46,7 +46,7 @@ pub(super) fn copied_on_provider(place: &Subscription, schema: &str, name: &str)
 }
 
 /// Shortest time between log messages. The counters include all conflicts.
-const QUIET: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A version for the log: the node's name, or its number if it is not known here, and the commit time.
 fn describe(version: Version) -> String {
@@ -62,10 +62,10 @@ fn describe(version: Version) -> String {
 }
 
 /// The conflicts of one subscription.
-pub(super) struct Conflicts {
-    place: &'static Subscription,
+pub(super) struct ConflictLog {
+    shared: &'static Subscription,
     last_line: Option<Instant>,
-    unsaid: u64,
+    unlogged: u64,
     /// The open transaction's number of conflicts, by table.
     of: Vec<(Option<&'static TableCounters>, u64)>,
     /// The log message for the first of them.
@@ -76,12 +76,12 @@ pub(super) struct Conflicts {
     generation: u64,
 }
 
-impl Conflicts {
-    pub(super) fn new(place: &'static Subscription, subscription: &str) -> Conflicts {
-        Conflicts {
-            place,
+impl ConflictLog {
+    pub(super) fn new(shared: &'static Subscription, subscription: &str) -> ConflictLog {
+        ConflictLog {
+            shared,
             last_line: None,
-            unsaid: 0,
+            unlogged: 0,
             of: Vec::new(),
             line: None,
             subscription: to_server(subscription),
@@ -92,30 +92,30 @@ impl Conflicts {
 
     /// Reads the settings at the start of a transaction.
     pub(super) fn begin(&mut self) {
-        json::want((guc::max_conflicts() > 0).then(guc::conflict_max_row_size));
+        json::set_size_limit((guc::max_conflicts() > 0).then(guc::conflict_max_row_size));
     }
 
     /// Records a resolved conflict. `origin_lsn`: the end of the remote transaction on its origin.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
-        met: &Met,
+        detected: &DetectedConflict,
         target: &Target,
         (remote, origin_lsn): (Version, u64),
         counters: Option<&'static TableCounters>,
     ) -> Result<(), spi::Error> {
-        let (conflict, here) = (met.conflict, met.here);
-        if let Some(rows) = &met.rows {
-            self.learn_names();
+        let (conflict, here) = (detected.conflict, detected.here);
+        if let Some(rows) = &detected.rows {
+            self.refresh_names();
             for version in here.iter().chain([&remote]) {
                 self.names
                     .entry(version.origin)
                     .or_insert_with(|| to_server(&version.origin.to_string()));
             }
-            let writer = |version: Version| Writer {
+            let writer = |version: Version| RowWriter {
                 node: self.names.get(&version.origin).map_or(&[], Vec::as_slice),
                 time: version.timestamp.0,
             };
-            let written = history::write(&Entry {
+            let written = history::write(&HistoryEntry {
                 subscription: &self.subscription,
                 relation: target.oid,
                 relation_name: &to_server(&target.name),
@@ -140,7 +140,7 @@ impl Conflicts {
             Some((_, count)) => *count += 1,
             None => self.of.push((counters, 1)),
         }
-        if self.line.is_none() && self.last_line.is_none_or(|at| at.elapsed() >= QUIET) {
+        if self.line.is_none() && self.last_line.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             let against = here.map_or_else(String::new, |here| format!(", local version {}", describe(here)));
             self.line = Some(format!(
                 "pg_ha conflict {} on table {}: {} (remote change {}{against})",
@@ -165,26 +165,26 @@ impl Conflicts {
         if count == 0 {
             return;
         }
-        self.place.conflicts.fetch_add(count, Relaxed);
+        self.shared.conflicts.fetch_add(count, Relaxed);
         let Some(line) = self.line.take() else {
-            self.unsaid += count;
+            self.unlogged += count;
             return;
         };
-        let more = match core::mem::replace(&mut self.unsaid, count - 1) {
+        let more = match core::mem::replace(&mut self.unlogged, count - 1) {
             0 => String::new(),
-            unsaid => format!("; {unsaid} more since the last such line"),
+            unlogged => format!("; {unlogged} more since the last such line"),
         };
         log!("{line}{more}");
         self.last_line = Some(Instant::now());
     }
 
     /// Resets the transaction's state after an abort.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.of.clear();
         self.line = None;
     }
 
-    fn learn_names(&mut self) {
+    fn refresh_names(&mut self) {
         let now = shmem::area().map_or(0, |area: &layout::Area| area.seen_generation.load(Acquire));
         if self.names.is_empty() || self.generation != now {
             self.generation = now;

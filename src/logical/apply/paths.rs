@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
-use pg_ha_replication::origin::dedup::{Arrival, Shape};
-use pg_ha_replication::origin::forwarding::Sources;
+use pg_ha_replication::origin::dedup::{DedupState, TableShape};
+use pg_ha_replication::origin::forwarding::SubscriptionOrigins;
 use pg_ha_replication::protocol::codec::{
     Begin, CommitPrepared, Decoder, Message, Prepare, StreamCommit, is_chunk,
 };
@@ -24,27 +24,27 @@ use crate::pg::{bgworker, spi};
 use crate::shmem;
 
 /// How long to wait for another applier's origin lock before returning to the main loop.
-const PATIENCE: &CStr = c"200ms";
+const LOCK_TIMEOUT: &CStr = c"200ms";
 
 /// The replication origin of one path, and the LSN up to which its transactions are processed.
 #[derive(Clone, Copy)]
-pub(super) struct Lane {
+pub(super) struct PathOrigin {
     pub(super) origin: Origin,
     pub(super) progress: u64,
 }
 
 /// All replication paths through this subscription's provider.
-pub(super) struct Lanes {
+pub(super) struct PathOrigins {
     here: NodeId,
     provider: NodeId,
     provider_uid: String,
-    pub(super) own: Lane,
-    forwarded: HashMap<(NodeId, u16), Lane>,
+    pub(super) own: PathOrigin,
+    forwarded: HashMap<(NodeId, u16), PathOrigin>,
 }
 
-impl Lanes {
-    pub(super) fn new(here: NodeId, provider: NodeId, provider_uid: &str, own: Lane) -> Lanes {
-        Lanes {
+impl PathOrigins {
+    pub(super) fn new(here: NodeId, provider: NodeId, provider_uid: &str, own: PathOrigin) -> PathOrigins {
+        PathOrigins {
             here,
             provider,
             provider_uid: provider_uid.to_owned(),
@@ -54,27 +54,27 @@ impl Lanes {
     }
 
     /// The path of a transaction; an error if this provider cannot have sent it. Call between transactions.
-    pub(super) fn of(&mut self, begin: &Begin<'_>) -> Result<&mut Lane, Stray> {
+    pub(super) fn of(&mut self, begin: &Begin<'_>) -> Result<&mut PathOrigin, PathError> {
         if begin.lane == 0 && begin.origin == self.provider {
             return Ok(&mut self.own);
         }
         if begin.lane == 0 || begin.origin == self.here || begin.origin == self.provider {
-            return Err(Stray::Origin(begin.origin));
+            return Err(PathError::Origin(begin.origin));
         }
         let key = (begin.origin, begin.lane);
         if !self.forwarded.contains_key(&key) {
             let mut path: Vec<NodeId> = begin.via.iter().collect();
             path.push(self.provider);
-            let way = origins::Way {
+            let replication_path = origins::ReplicationPath {
                 node: begin.origin,
                 provider_uid: &self.provider_uid,
-                lane: i32::from(begin.lane),
+                path_id: i32::from(begin.lane),
                 path,
             };
-            let origin = bgworker::read(|| origins::ensure_way(&way))
-                .map_err(Stray::Catalog)?
-                .ok_or_else(|| Stray::Catalog(origin_not_created()))?;
-            let lane = Lane {
+            let origin = bgworker::read(|| origins::ensure_for_path(&replication_path))
+                .map_err(PathError::Catalog)?
+                .ok_or_else(|| PathError::Catalog(origin_not_created()))?;
+            let lane = PathOrigin {
                 origin,
                 progress: origin.durable_progress(),
             };
@@ -82,11 +82,13 @@ impl Lanes {
             shmem::catalog_changed();
             self.forwarded.insert(key, lane);
         }
-        self.forwarded.get_mut(&key).ok_or(Stray::Origin(begin.origin))
+        self.forwarded
+            .get_mut(&key)
+            .ok_or(PathError::Origin(begin.origin))
     }
 
     /// Sets the progress of a path.
-    pub(super) fn passed(&mut self, origin: &NodeId, lane: u16, position: u64) {
+    pub(super) fn set_progress(&mut self, origin: &NodeId, lane: u16, position: u64) {
         let lane = match lane {
             0 => Some(&mut self.own),
             lane => self.forwarded.get_mut(&(*origin, lane)),
@@ -98,71 +100,71 @@ impl Lanes {
 }
 
 /// The reason why a transaction has no path.
-pub(super) enum Stray {
+pub(super) enum PathError {
     Origin(NodeId),
     Catalog(Report),
 }
 
 /// A subscription of this node, with the origins that it delivers.
-struct Path {
+struct SubscriptionInfo {
     subscription_id: i32,
     provider_uid: String,
-    sources: Sources,
+    sources: SubscriptionOrigins,
     created: PgTimestamp,
 }
 
 /// The other subscriptions of this node, enabled or not. A change that several of them deliver is applied once.
-pub(super) struct Rivals {
+pub(super) struct OverlappingSubscriptions {
     subscription_id: i32,
     provider_uid: String,
     /// The catalog generation of this data; None before the first load. (Generations restart at 0 after a crash.)
     generation: Option<u64>,
-    paths: Vec<Path>,
+    paths: Vec<SubscriptionInfo>,
     /// The subscriptions that share an origin with this one.
-    beside: Vec<i32>,
+    ids: Vec<i32>,
     /// The origins that have recorded digests, perhaps from a subscription that was dropped since.
-    noted: Vec<NodeId>,
+    recorded_origins: Vec<NodeId>,
     /// The time of each table's last copy, by name digest. A copy replaces the rows that were applied before it.
     copied: HashMap<u64, u64>,
     /// The origin whose lock this applier holds.
-    claimed: Option<NodeId>,
+    locked: Option<NodeId>,
     /// A cache of all paths of shared origins.
-    lanes: HashMap<NodeId, Vec<(String, Origin)>>,
+    path_origins: HashMap<NodeId, Vec<(String, Origin)>>,
 }
 
-impl Rivals {
-    pub(super) fn new(subscription_id: i32, provider_uid: &str) -> Rivals {
-        Rivals {
+impl OverlappingSubscriptions {
+    pub(super) fn new(subscription_id: i32, provider_uid: &str) -> OverlappingSubscriptions {
+        OverlappingSubscriptions {
             subscription_id,
             provider_uid: provider_uid.to_owned(),
             generation: None,
             paths: Vec::new(),
-            beside: Vec::new(),
-            noted: Vec::new(),
+            ids: Vec::new(),
+            recorded_origins: Vec::new(),
             copied: HashMap::new(),
-            claimed: None,
-            lanes: HashMap::new(),
+            locked: None,
+            path_origins: HashMap::new(),
         }
     }
 
     /// Reloads the subscriptions if the catalogs changed; otherwise one atomic load. Call between transactions.
-    pub(super) fn attend(&mut self) -> Result<(), Report> {
+    pub(super) fn refresh(&mut self) -> Result<(), Report> {
         let current = Some(generation());
         if self.generation != current {
-            bgworker::read(|| self.look())
+            bgworker::read(|| self.reload())
                 .map_err(|error| error.prefixed("could not read replication paths"))?;
             self.generation = current;
         }
         Ok(())
     }
 
-    fn look(&mut self) -> Result<(), spi::Error> {
+    fn reload(&mut self) -> Result<(), spi::Error> {
         let (nodes, subscriptions) = (worker_config::nodes()?, worker_config::subscriptions(None)?);
-        self.beside = worker_config::beside(self.subscription_id, &subscriptions, &nodes);
+        self.ids = worker_config::overlapping(self.subscription_id, &subscriptions, &nodes);
         self.paths = subscriptions
             .into_iter()
             .filter_map(|subscription| {
-                Some(Path {
+                Some(SubscriptionInfo {
                     subscription_id: subscription.id,
                     created: PgTimestamp(subscription.created_at),
                     sources: subscription.sources(&nodes)?,
@@ -172,15 +174,15 @@ impl Rivals {
             .collect();
         self.copied = subscription_tables::copied()?
             .into_iter()
-            .map(|(schema, name, at)| (Shape::new(&schema, &name, []).table(), at.cast_unsigned()))
+            .map(|(schema, name, at)| (TableShape::new(&schema, &name, []).table(), at.cast_unsigned()))
             .collect();
-        self.noted = applied_changes::origins()?;
-        self.lanes.clear();
+        self.recorded_origins = applied_changes::origins()?;
+        self.path_origins.clear();
         Ok(())
     }
 
     /// A salt for the table's digests, so that changes applied before its last copy do not count as duplicates.
-    pub(super) fn era(&self, shape: &Shape) -> u64 {
+    pub(super) fn copy_salt(&self, shape: &TableShape) -> u64 {
         let copied = self.copied.get(&shape.table()).copied().unwrap_or_default();
         copied.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
@@ -193,33 +195,33 @@ impl Rivals {
     }
 
     /// The other subscriptions that can deliver the same changes as this one.
-    pub(super) fn beside(&self) -> &[i32] {
-        &self.beside
+    pub(super) fn ids(&self) -> &[i32] {
+        &self.ids
     }
 
     /// Whether another subscription may have delivered changes of this origin.
     pub(super) fn share(&self, origin: NodeId) -> bool {
-        self.bring_too(origin) || self.noted.contains(&origin)
+        self.others_deliver(origin) || self.recorded_origins.contains(&origin)
     }
 
     /// Whether another subscription can deliver changes of this origin.
-    pub(super) fn bring_too(&self, origin: NodeId) -> bool {
+    pub(super) fn others_deliver(&self, origin: NodeId) -> bool {
         let others = self.paths.iter();
         others
             .filter(|path| path.subscription_id != self.subscription_id)
-            .any(|path| path.sources.brings(origin))
+            .any(|path| path.sources.delivers(origin))
     }
 
     /// Whether a commit predates all subscriptions that deliver its origin. Its effect is then in this node's initial
     /// rows.
-    pub(super) fn began_after(&self, version: Version) -> bool {
+    pub(super) fn predates_subscriptions(&self, version: Version) -> bool {
         let mut paths = self
             .paths
             .iter()
-            .filter(|path| path.sources.brings(version.origin))
+            .filter(|path| path.sources.delivers(version.origin))
             .peekable();
         // Another forwarder may have lagged and may still deliver it. This provider would have sent it by now.
-        let certain = |path: &Path| {
+        let certain = |path: &SubscriptionInfo| {
             path.sources.provider == version.origin || path.subscription_id == self.subscription_id
         };
         paths.peek().is_some() && paths.all(|path| certain(path) && version.timestamp < path.created)
@@ -227,9 +229,10 @@ impl Rivals {
 
     /// Whether this provider forwards the origin's changes, and no other subscription delivers them.
     pub(super) fn only_forwarded(&self, origin: NodeId) -> bool {
-        let mut brought = self.paths.iter().filter(|path| path.sources.brings(origin));
-        let by_us =
-            |path: &&Path| path.subscription_id == self.subscription_id && path.sources.provider != origin;
+        let mut brought = self.paths.iter().filter(|path| path.sources.delivers(origin));
+        let by_us = |path: &&SubscriptionInfo| {
+            path.subscription_id == self.subscription_id && path.sources.provider != origin
+        };
         brought.next().as_ref().is_some_and(by_us) && brought.next().is_none()
     }
 
@@ -245,8 +248,8 @@ impl Rivals {
 
     /// Locks the origin of the transaction that begins in a frame, if other appliers can deliver it too. Returns false
     /// on timeout, so that the caller can serve processes that wait for it. Call between transactions.
-    pub(super) fn claim(&mut self, frame: &[u8]) -> Result<bool, Report> {
-        self.attend()?;
+    pub(super) fn lock_origin(&mut self, frame: &[u8]) -> Result<bool, Report> {
+        self.refresh()?;
         if self.paths.len() < 2 {
             return Ok(true);
         }
@@ -267,74 +270,74 @@ impl Rivals {
                 Ok(None) | Err(_) => return Ok(true),
             }
         };
-        if !self.share(origin) || self.claimed == Some(origin) {
+        if !self.share(origin) || self.locked == Some(origin) {
             return Ok(true);
         }
         let number = origin.get();
-        let mut taken = bgworker::in_transaction(|| exec::claim(number, false));
+        let mut taken = bgworker::in_transaction(|| exec::lock_origin(number, false));
         if let Ok(false) = taken {
-            bgworker::set(c"lock_timeout", PATIENCE);
-            taken = bgworker::in_transaction(|| exec::claim(number, true));
+            bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
+            taken = bgworker::in_transaction(|| exec::lock_origin(number, true));
             bgworker::set(c"lock_timeout", c"0");
         }
         if matches!(&taken, Err(caught) if caught.sqlstate == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE) {
             // The lock may have been granted just as the timeout fired.
-            taken = bgworker::in_transaction(|| exec::claim(number, false));
+            taken = bgworker::in_transaction(|| exec::lock_origin(number, false));
         }
         let taken = taken?;
-        self.claimed = taken.then_some(origin);
+        self.locked = taken.then_some(origin);
         Ok(taken)
     }
 
     /// Releases the origin lock at the end of a transaction.
-    pub(super) fn release(&mut self) {
-        if let Some(origin) = self.claimed.take() {
-            exec::release(origin.get());
+    pub(super) fn unlock_origin(&mut self) {
+        if let Some(origin) = self.locked.take() {
+            exec::unlock_origin(origin.get());
         }
     }
 
     /// Loads what other paths have applied of a transaction. Call in the local transaction, before the first change.
-    pub(super) fn meet(&mut self, id: TransactionId) -> Result<Arrival, spi::Error> {
+    pub(super) fn load_dedup_state(&mut self, id: TransactionId) -> Result<DedupState, spi::Error> {
         // The origin was not known to be shared when the frame arrived.
-        if self.claimed != Some(id.origin) {
-            self.release();
-            exec::claim(id.origin.get(), true);
-            self.claimed = Some(id.origin);
+        if self.locked != Some(id.origin) {
+            self.unlock_origin();
+            exec::lock_origin(id.origin.get(), true);
+            self.locked = Some(id.origin);
         }
         let current = Some(generation());
         bgworker::with_latest_snapshot(|| {
             // Other appliers may have added paths while this one waited.
             if self.generation != current {
-                self.look()?;
+                self.reload()?;
                 self.generation = current;
             }
-            let lanes = match self.lanes.entry(id.origin) {
+            let path_origins = match self.path_origins.entry(id.origin) {
                 std::collections::hash_map::Entry::Occupied(known) => known.into_mut(),
-                std::collections::hash_map::Entry::Vacant(free) => free.insert(origins::ways_of(id.origin)?),
+                std::collections::hash_map::Entry::Vacant(free) => free.insert(origins::paths_of(id.origin)?),
             };
             // The LSNs of a path increase, so only a path that has reached this one can have delivered the transaction.
-            let came = lanes
+            let delivered = path_origins
                 .iter()
                 .filter(|(uid, _)| *uid != self.provider_uid)
                 .any(|(_, lane)| lane.progress() >= id.position);
             // Two paths of this provider may deliver parts of one transaction, but never the same part.
-            Ok(match came {
-                true => Arrival::late(applied_changes::noted(id)?),
-                false => Arrival::first(),
+            Ok(match delivered {
+                true => DedupState::late(applied_changes::recorded_digests(id)?),
+                false => DedupState::first(),
             })
         })
     }
 
     /// Prunes the digests of transactions that cannot arrive again or are older than `oldest`. Returns true if there
     /// may be more. Call between transactions.
-    pub(super) fn forget(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
+    pub(super) fn prune_digests(&mut self, oldest: PgTimestamp) -> Result<bool, Report> {
         bgworker::read(|| -> Result<bool, spi::Error> {
             let mut more = false;
             for origin in applied_changes::origins()? {
-                let paths: Vec<&Path> = self
+                let paths: Vec<&SubscriptionInfo> = self
                     .paths
                     .iter()
-                    .filter(|path| path.sources.brings(origin))
+                    .filter(|path| path.sources.delivers(origin))
                     .collect();
                 if !paths.is_empty()
                     && !paths
@@ -343,21 +346,22 @@ impl Rivals {
                 {
                     continue;
                 }
-                let lanes = origins::ways_of(origin)?;
+                let path_origins = origins::paths_of(origin)?;
                 let passed = paths.iter().map(|path| {
-                    let of_path = lanes.iter().filter(|(uid, _)| *uid == path.provider_uid);
+                    let of_path = path_origins.iter().filter(|(uid, _)| *uid == path.provider_uid);
                     of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
                 });
                 // A forwarder that is past a transaction may still deliver it: by another path, or after a retry there.
                 let forwarders = paths.iter().filter(|path| path.sources.provider != origin);
-                let settled = forwarders.map(|path| shmem::watermarks::told_settled(path.sources.provider));
+                let watermarks =
+                    forwarders.map(|path| shmem::watermarks::reported_watermark(path.sources.provider));
                 let up_to = (
                     passed.min().unwrap_or(u64::MAX),
-                    settled.min().unwrap_or(PgTimestamp(i64::MAX)),
+                    watermarks.min().unwrap_or(PgTimestamp(i64::MAX)),
                 );
-                more |= applied_changes::forget(origin, up_to, oldest)?;
+                more |= applied_changes::prune(origin, up_to, oldest)?;
             }
-            self.noted = applied_changes::origins()?;
+            self.recorded_origins = applied_changes::origins()?;
             Ok(more)
         })
     }

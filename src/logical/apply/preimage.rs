@@ -2,23 +2,23 @@
 
 use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
 
-use super::toast_fetch::CompleteError;
+use super::toast_fetch::ToastFetchError;
 
 /// A [`PreImage`] stored as its encoded message.
 #[derive(Clone)]
-pub(crate) struct Kept(Vec<u8>);
+pub(crate) struct OwnedPreImage(Vec<u8>);
 
-impl Kept {
-    pub(crate) fn keep(prior: &Prior<'_>) -> Result<Kept, CompleteError> {
+impl OwnedPreImage {
+    pub(crate) fn new(pre_image: &Prior<'_>) -> Result<OwnedPreImage, ToastFetchError> {
         let mut encoder = Encoder::new();
-        encoder.message(&Message::Prior(*prior))?;
-        Ok(Kept(encoder.as_bytes().to_vec()))
+        encoder.message(&Message::Prior(*pre_image))?;
+        Ok(OwnedPreImage(encoder.as_bytes().to_vec()))
     }
 
     /// The decoded pre-image.
-    pub(crate) fn prior(&self) -> Option<Prior<'_>> {
+    pub(crate) fn pre_image(&self) -> Option<Prior<'_>> {
         match Decoder::new(&self.0).next() {
-            Ok(Some(Message::Prior(prior))) => Some(prior),
+            Ok(Some(Message::Prior(pre_image))) => Some(pre_image),
             _ => None,
         }
     }

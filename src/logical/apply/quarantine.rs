@@ -16,59 +16,62 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::text::count;
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use pg_ha_replication::apply::quarantine::{Quarantine, Waiting};
+use pg_ha_replication::apply::quarantine::{QuarantineIndex, QuarantinedChange};
 use pg_ha_replication::protocol::codec::{Begin, Encoder, List, Logical, Message, Seen};
 use pgrx::prelude::*;
 
-use super::error::{Failure, Trouble};
+use super::error::{ApplierError, ClassifiedError};
 use super::exec;
-use super::preimage::Kept;
+use super::preimage::OwnedPreImage;
 use super::relation_map::Tables;
 use crate::guc;
-use crate::logical::catalog::exceptions::{self as catalog, Fault, NewChange, NewTransaction};
+use crate::logical::catalog::exceptions::{self as catalog, ApplyFailure, NewChange, NewTransaction};
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
-use crate::logical::catalog::messages::{self, Settled};
+use crate::logical::catalog::messages::{self, WatermarkMessage};
 use crate::node::events::{self, Severity};
 use crate::pg::error::Report;
 use crate::pg::{bgworker, origin};
 use crate::shmem::{layout, watermarks};
 use entry::{relations, shown, touched};
-use other_subscriptions::Beside;
+use other_subscriptions::OtherQuarantines;
 
 /// The most changes, and the most bytes, that are buffered for one write.
 const BATCH: usize = 1000;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Shortest time between log messages. `ha.exceptions` shows all changes.
-const QUIET: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time between reloads of the quarantine, as a multiple of the last reload's duration.
-const REST: u32 = 10;
+const RELOAD_FACTOR: u32 = 10;
 
 /// A reload that takes no longer than this needs no pause.
-const SHORT: Duration = Duration::from_millis(2);
+const CHEAP_RELOAD: Duration = Duration::from_millis(2);
 
 /// For this long after a transaction was quarantined, others with the same error are not retried.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const REPEATED_ERROR_WINDOW: Duration = Duration::from_secs(60);
 
 /// The messages of one remote transaction, which can be visited repeatedly.
 pub(crate) trait Replay {
-    fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure>;
+    fn each(
+        &self,
+        visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError>;
 
     /// Called when the transaction is quarantined, before the local commit.
-    fn leave(&self) -> Result<(), Failure> {
+    fn on_quarantine(&self) -> Result<(), ApplierError> {
         Ok(())
     }
 }
 
 /// The changes that the open transaction is quarantining.
-struct Aside {
+struct QuarantineBatch {
     transaction_id: i64,
     commit_ts: PgTimestamp,
     /// Tables whose description is in a stored frame.
     described: HashSet<u32>,
     changes: Vec<NewChange>,
-    gathered: usize,
+    buffered_bytes: usize,
     file: Option<file::Writer>,
     /// The changes written so far with their ids, reduced to what is needed to block later ones.
     written: Vec<(i64, NewChange)>,
@@ -76,11 +79,11 @@ struct Aside {
     bytes: u64,
     number: i32,
     /// The error of the first failed change.
-    fault: Option<Fault>,
+    fault: Option<ApplyFailure>,
 }
 
 /// An error for which a transaction was quarantined recently.
-struct Reason {
+struct RecentError {
     sqlstate: String,
     /// Schema and name of the table whose change failed.
     table: Option<(String, String)>,
@@ -88,8 +91,8 @@ struct Reason {
 }
 
 /// The applier's view of one subscription's quarantine.
-pub(super) struct Ward {
-    place: &'static layout::Subscription,
+pub(super) struct QuarantineState {
+    shared: &'static layout::Subscription,
     /// The index of the subscription's shared memory entry.
     index: usize,
     /// The origin that the subscription delivers; None if there are several.
@@ -99,81 +102,81 @@ pub(super) struct Ward {
     /// The quarantine generation of this view.
     generation: Option<u64>,
     /// [`Self::refresh`] does not reload before this time.
-    rests_until: Option<Instant>,
-    waiting: Quarantine,
+    next_reload: Option<Instant>,
+    pending: QuarantineIndex,
     /// The commit time of the oldest quarantined transaction, which holds back the applied watermark.
     oldest: Option<PgTimestamp>,
     /// The quarantine of other subscriptions that deliver the same origins.
-    beside: Beside,
+    other_subscriptions: OtherQuarantines,
     /// The changes quarantined in the open transaction, under the ids of their blockers.
-    fresh: Quarantine,
-    aside: Option<Aside>,
+    fresh: QuarantineIndex,
+    batch: Option<QuarantineBatch>,
     /// The open transaction holds the lock that excludes retries.
     locked: bool,
-    reasons: Vec<Reason>,
+    recent_errors: Vec<RecentError>,
     last_line: Option<Instant>,
-    unsaid: u64,
+    unlogged: u64,
 }
 
 /// The header of a transaction whose changes are quarantined.
-pub(super) struct Head<'h> {
+pub(super) struct TransactionHeader<'h> {
     pub(super) xid: u32,
     pub(super) commit_lsn: Lsn,
     pub(super) end_lsn: Lsn,
     pub(super) commit_ts: PgTimestamp,
     pub(super) origin: NodeId,
     pub(super) origin_lsn: Lsn,
-    pub(super) lane: u16,
+    pub(super) path_id: u16,
     pub(super) via: &'h [NodeId],
     /// Its writer's version vector.
     pub(super) seen: &'h [Seen],
     /// The applied watermark of its writer's node.
-    pub(super) settled: PgTimestamp,
+    pub(super) watermark: PgTimestamp,
 }
 
 /// The extent and history of a transaction's quarantine.
-pub(super) struct Why<'w> {
+pub(super) struct QuarantineInfo<'w> {
     /// All changes of the transaction are quarantined.
     pub(super) whole: bool,
     /// The transaction's size, if known in advance.
     pub(super) bytes: u64,
     pub(super) attempts: u32,
-    pub(super) head: &'w Head<'w>,
+    pub(super) head: &'w TransactionHeader<'w>,
 }
 
-impl Ward {
+impl QuarantineState {
     pub(super) fn new(
-        place: &'static layout::Subscription,
+        shared: &'static layout::Subscription,
         subscription_id: i32,
         subscription: &str,
         origin: Option<NodeId>,
-    ) -> Ward {
-        let places = crate::shmem::area().map_or(&[][..], |area| &area.subscriptions);
-        Ward {
-            place,
-            index: places
+    ) -> QuarantineState {
+        let entries = crate::shmem::area().map_or(&[][..], |area| &area.subscriptions);
+        QuarantineState {
+            shared,
+            index: entries
                 .iter()
-                .position(|known| core::ptr::eq(known, place))
+                .position(|known| core::ptr::eq(known, shared))
                 .unwrap_or(usize::MAX),
             origin,
             subscription_id,
             subscription: subscription.to_owned(),
             generation: None,
-            rests_until: None,
-            waiting: Quarantine::new(),
+            next_reload: None,
+            pending: QuarantineIndex::new(),
             oldest: None,
-            beside: Beside::default(),
-            fresh: Quarantine::new(),
-            aside: None,
+            other_subscriptions: OtherQuarantines::default(),
+            fresh: QuarantineIndex::new(),
+            batch: None,
             locked: false,
-            reasons: Vec::new(),
+            recent_errors: Vec::new(),
             last_line: None,
-            unsaid: 0,
+            unlogged: 0,
         }
     }
 
     /// Removes the files that a crash left behind. Called when the applier starts.
-    pub(super) fn tidy(&self) -> Result<(), Report> {
+    pub(super) fn remove_orphan_files(&self) -> Result<(), Report> {
         let known = bgworker::read(|| catalog::spooled(self.subscription_id))?;
         Ok(file::keep_only(self.subscription_id, &known)?)
     }
@@ -183,61 +186,61 @@ impl Ward {
     ///
     /// A reload reads all pending changes, so it is throttled while many are retried in a row. A stale view is safe:
     /// only this process adds changes, so at worst it lists too many, and it is reloaded before that matters.
-    pub(super) fn attend(&mut self, others: &[i32]) -> Result<(), Report> {
-        if self.beside.set(others) {
-            (self.generation, self.rests_until) = (None, None);
+    pub(super) fn refresh(&mut self, others: &[i32]) -> Result<(), Report> {
+        if self.other_subscriptions.set(others) {
+            (self.generation, self.next_reload) = (None, None);
         }
         let current = self.current();
         if self.generation == Some(current) {
             return Ok(());
         }
         let started = Instant::now();
-        if self.rests_until.is_some_and(|until| started < until) {
+        if self.next_reload.is_some_and(|until| started < until) {
             return Ok(());
         }
-        bgworker::read(|| self.learn(current))
+        bgworker::read(|| self.reload(current))
             .map_err(|error| error.prefixed("could not read ha.exceptions"))?;
         let took = started.elapsed();
-        self.rests_until = (took > SHORT).then(|| started + took * REST);
+        self.next_reload = (took > CHEAP_RELOAD).then(|| started + took * RELOAD_FACTOR);
         Ok(())
     }
 
     /// Reloads without throttling, in the local transaction. Returns true if the quarantine had changed.
-    fn look_again(&mut self) -> Result<bool, Failure> {
+    fn reload_if_changed(&mut self) -> Result<bool, ApplierError> {
         let current = self.current();
         if self.generation == Some(current) {
             return Ok(false);
         }
-        bgworker::with_latest_snapshot(|| self.learn(current))?;
+        bgworker::with_latest_snapshot(|| self.reload(current))?;
         Ok(true)
     }
 
     /// Loads what other subscriptions have quarantined since the last load. This applier skips the changes that they
     /// delivered first, so nothing else would block the later changes of those rows. Call in the local transaction.
-    pub(super) fn look_beside(&mut self) -> Result<(), Failure> {
+    pub(super) fn load_other_subscriptions(&mut self) -> Result<(), ApplierError> {
         if watermarks::any_held().is_some() {
-            bgworker::with_latest_snapshot(|| self.beside.learn_more())?;
+            bgworker::with_latest_snapshot(|| self.other_subscriptions.load_new())?;
         }
         Ok(())
     }
 
     /// The quarantine generation, which increases when a change of this or an overlapping subscription leaves it.
     fn current(&self) -> u64 {
-        self.place
+        self.shared
             .exceptions_generation
             .load(Acquire)
-            .wrapping_add(self.beside.generation())
+            .wrapping_add(self.other_subscriptions.generation())
     }
 
-    fn learn(&mut self, generation: u64) -> Result<(), crate::pg::spi::Error> {
+    fn reload(&mut self, generation: u64) -> Result<(), crate::pg::spi::Error> {
         let changes = catalog::pending_changes(self.subscription_id, 0)?;
         let (bytes, oldest) = catalog::pending_size(self.subscription_id)?;
-        self.beside.learn_anew()?;
-        self.waiting = Quarantine::new();
+        self.other_subscriptions.reload()?;
+        self.pending = QuarantineIndex::new();
         for change in changes {
-            self.waiting.add(change.waiting());
+            self.pending.add(change.as_quarantined());
         }
-        self.waiting.set_bytes(bytes);
+        self.pending.set_bytes(bytes);
         self.oldest = oldest.map(PgTimestamp);
         watermarks::hold_back(self.index, self.oldest, self.origin);
         self.generation = Some(generation);
@@ -246,18 +249,22 @@ impl Ward {
 
     /// Whether no change has to wait for another.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.fresh.is_empty() && self.beside.waiting().is_empty()
+        self.pending.is_empty() && self.fresh.is_empty() && self.other_subscriptions.pending().is_empty()
     }
 
     /// The pending change that this one has to wait for.
-    pub(super) fn holds(&self, tables: &Tables, message: &Message<'_>) -> Result<Option<i64>, Failure> {
+    pub(super) fn blocker(
+        &self,
+        tables: &Tables,
+        message: &Message<'_>,
+    ) -> Result<Option<i64>, ApplierError> {
         let touched = touched(tables, message)?;
-        let find = |quarantine: &Quarantine| match (message, touched.tables.as_slice()) {
-            (Message::Truncate(_), tables) => quarantine.holds_tables(tables),
-            (_, [table]) => quarantine.holds(*table, &touched.rows),
+        let find = |quarantine: &QuarantineIndex| match (message, touched.tables.as_slice()) {
+            (Message::Truncate(_), tables) => quarantine.truncate_blocker(tables),
+            (_, [table]) => quarantine.row_blocker(*table, &touched.rows),
             _ => None,
         };
-        Ok([&self.waiting, &self.fresh, self.beside.waiting()]
+        Ok([&self.pending, &self.fresh, self.other_subscriptions.pending()]
             .into_iter()
             .filter_map(find)
             .min())
@@ -265,12 +272,16 @@ impl Ward {
 
     /// Waits for running retries and excludes new ones, before a transaction's first blocked change. Call in the local
     /// transaction. Returns true if the quarantine had changed.
-    pub(super) fn lock(&mut self) -> Result<bool, Failure> {
+    pub(super) fn lock(&mut self) -> Result<bool, ApplierError> {
         // Lock in a fixed order, because the other appliers take the same locks.
-        let all: BTreeSet<i32> = self.beside.ids().chain([self.subscription_id]).collect();
+        let all: BTreeSet<i32> = self
+            .other_subscriptions
+            .ids()
+            .chain([self.subscription_id])
+            .collect();
         all.into_iter().for_each(exec::lock_quarantine);
         self.locked = true;
-        self.look_again()
+        self.reload_if_changed()
     }
 
     /// Whether the open transaction has [`Self::lock`]ed it.
@@ -279,87 +290,92 @@ impl Ward {
     }
 
     /// Whether another transaction failed for this reason a moment ago.
-    pub(super) fn knows(&mut self, trouble: &Trouble, table: Option<&(String, String)>) -> bool {
-        self.reasons.retain(|reason| reason.at.elapsed() < REMEMBERED);
-        self.reasons
+    pub(super) fn is_repeated_error(
+        &mut self,
+        classified: &ClassifiedError,
+        table: Option<&(String, String)>,
+    ) -> bool {
+        self.recent_errors
+            .retain(|reason| reason.at.elapsed() < REPEATED_ERROR_WINDOW);
+        self.recent_errors
             .iter()
-            .any(|known| known.sqlstate == trouble.sqlstate && known.table.as_ref() == table)
+            .any(|known| known.sqlstate == classified.sqlstate && known.table.as_ref() == table)
     }
 
     /// Quarantines one change of the open transaction, with its pre-image. `fault`: its error; `waits_for`: the
     /// exception that it must not overtake.
-    pub(super) fn set_aside(
+    pub(super) fn add_change(
         &mut self,
         tables: &Tables,
-        (message, told): (&Message<'_>, Option<&Kept>),
-        fault: Option<Fault>,
+        (message, pre_image): (&Message<'_>, Option<&OwnedPreImage>),
+        fault: Option<ApplyFailure>,
         waits_for: Option<i64>,
-        why: &Why<'_>,
-    ) -> Result<(), Failure> {
-        if self.aside.is_none() {
+        why: &QuarantineInfo<'_>,
+    ) -> Result<(), ApplierError> {
+        if self.batch.is_none() {
             // Changes that have left the quarantine must not count against its limits.
-            self.look_again()?;
-            self.aside = Some(self.begin(why)?);
+            self.reload_if_changed()?;
+            self.batch = Some(self.begin(why)?);
         }
-        let Some(aside) = &mut self.aside else {
+        let Some(batch) = &mut self.batch else {
             return Ok(());
         };
         let touched = touched(tables, message)?;
         let mut frame = Vec::new();
         for relation in relations(message) {
-            if aside.described.insert(relation) {
+            if batch.described.insert(relation) {
                 frame.extend_from_slice(tables.described(relation)?.0);
             }
         }
         // The retry needs the pre-image, above all to compute deltas.
-        if let Some(told) = told {
-            frame.extend_from_slice(told.message());
+        if let Some(pre_image) = pre_image {
+            frame.extend_from_slice(pre_image.message());
         }
         let mut encoder = Encoder::new();
         encoder.message(message)?;
         frame.extend_from_slice(encoder.as_bytes());
-        aside.number += 1;
-        aside.count += 1;
-        aside.bytes += frame.len() as u64;
+        batch.number += 1;
+        batch.count += 1;
+        batch.bytes += frame.len() as u64;
         let taken = self
-            .waiting
-            .room(aside.count, aside.bytes, guc::exception_limits());
+            .pending
+            .check_capacity(batch.count, batch.bytes, guc::exception_limits());
         taken?;
-        if aside.fault.is_none() {
-            aside.fault.clone_from(&fault);
+        if batch.fault.is_none() {
+            batch.fault.clone_from(&fault);
         }
         let mut change = NewChange {
-            number: aside.number,
-            fault,
+            number: batch.number,
+            failure: fault,
             waits_for,
             table_digests: touched.tables,
             row_digests: touched.rows,
-            ..shown(tables, message, aside.file.is_none())?
+            ..shown(tables, message, batch.file.is_none())?
         };
-        match &mut aside.file {
+        match &mut batch.file {
             Some(file) => file.append(&frame)?,
             None => {
-                aside.gathered += frame.len();
+                batch.buffered_bytes += frame.len();
                 change.change = Some(frame);
             }
         }
         if !why.whole {
             // Later changes of these rows in this transaction wait for the same exception.
-            self.fresh.add(Waiting {
+            self.fresh.add(QuarantinedChange {
                 id: waits_for.unwrap_or(i64::MAX),
                 tables: &change.table_digests,
                 rows: &change.row_digests,
-                empties: matches!(message, Message::Truncate(_)),
+                is_truncate: matches!(message, Message::Truncate(_)),
             });
         }
-        aside.changes.push(change);
-        if aside.changes.len() >= BATCH || aside.gathered >= BATCH_BYTES {
-            aside.write()?;
+        batch.changes.push(change);
+        if batch.changes.len() >= BATCH || batch.buffered_bytes >= BATCH_BYTES {
+            batch.write()?;
         }
         Ok(())
     }
 
-    fn begin(&self, why: &Why<'_>) -> Result<Aside, Failure> {
+    fn begin(&self, why: &QuarantineInfo<'_>) -> Result<QuarantineBatch, ApplierError> {
         let head = why.head;
         let mut frame = Encoder::new();
         frame.begin(&Begin {
@@ -369,23 +385,23 @@ impl Ward {
             commit_ts: head.commit_ts,
             origin: head.origin,
             origin_lsn: head.origin_lsn,
-            lane: head.lane,
+            lane: head.path_id,
             via: List::from(head.via),
             seen: List::from(head.seen),
         })?;
-        let settled = Settled {
+        let watermark = WatermarkMessage {
             // The message has no entries for other origins.
-            at: head.settled.0,
+            at: head.watermark.0,
             floor: 0,
-            settled: head.settled.0,
+            settled: head.watermark.0,
             applied: BTreeMap::new(),
         };
-        let settled = serde_json::to_vec(&settled).map_err(Failure::Message)?;
+        let watermark = serde_json::to_vec(&watermark).map_err(ApplierError::Message)?;
         frame.logical(&Logical {
             transactional: false,
             lsn: head.commit_lsn,
-            prefix: messages::MESSAGE,
-            content: &settled,
+            prefix: messages::WATERMARK_MESSAGE,
+            content: &watermark,
         })?;
         let spooled = why.whole && why.bytes > guc::exception_max_size();
         let nodes = crate::shmem::nodes();
@@ -410,12 +426,12 @@ impl Ward {
                 attempts: why.attempts,
             })
         })?;
-        Ok(Aside {
+        Ok(QuarantineBatch {
             transaction_id,
             commit_ts: head.commit_ts,
             described: HashSet::new(),
             changes: Vec::new(),
-            gathered: 0,
+            buffered_bytes: 0,
             file: if spooled {
                 Some(file::Writer::create(self.subscription_id, transaction_id)?)
             } else {
@@ -430,12 +446,12 @@ impl Ward {
     }
 
     /// Writes all buffered changes. Call before the commit.
-    pub(super) fn write(&mut self) -> Result<(), Failure> {
-        let Some(aside) = &mut self.aside else {
+    pub(super) fn write(&mut self) -> Result<(), ApplierError> {
+        let Some(batch) = &mut self.batch else {
             return Ok(());
         };
-        aside.write()?;
-        if let Some(file) = aside.file.take() {
+        batch.write()?;
+        if let Some(file) = batch.file.take() {
             file.finish()?;
         }
         // Before any later change can count as applied, here or for subscribers that read the WAL.
@@ -443,12 +459,12 @@ impl Ward {
             self.index,
             Some(
                 self.oldest
-                    .map_or(aside.commit_ts, |oldest| oldest.min(aside.commit_ts)),
+                    .map_or(batch.commit_ts, |oldest| oldest.min(batch.commit_ts)),
             ),
             self.origin,
         );
-        origin::as_local(|| messages::tell_gap(aside.commit_ts.0));
-        let (id, count, bytes) = (aside.transaction_id, aside.count, aside.bytes);
+        origin::as_local(|| messages::emit_gap(batch.commit_ts.0));
+        let (id, count, bytes) = (batch.transaction_id, batch.count, batch.bytes);
         bgworker::with_latest_snapshot(|| catalog::set_size(id, count, bytes))?;
         Ok(())
     }
@@ -457,62 +473,62 @@ impl Ward {
     pub(super) fn publish(&mut self) {
         self.locked = false;
         if !self.fresh.is_empty() {
-            self.fresh = Quarantine::new();
+            self.fresh = QuarantineIndex::new();
         }
-        let Some(aside) = self.aside.take() else { return };
-        let first = self.waiting.is_empty();
-        for (id, change) in &aside.written {
-            self.waiting.add(Waiting {
+        let Some(batch) = self.batch.take() else { return };
+        let first = self.pending.is_empty();
+        for (id, change) in &batch.written {
+            self.pending.add(QuarantinedChange {
                 id: *id,
                 tables: &change.table_digests,
                 rows: &change.row_digests,
-                empties: change.operation == TRUNCATE,
+                is_truncate: change.operation == TRUNCATE,
             });
         }
-        self.waiting.add_bytes(aside.bytes);
+        self.pending.add_bytes(batch.bytes);
         self.oldest = Some(
             self.oldest
-                .map_or(aside.commit_ts, |oldest| oldest.min(aside.commit_ts)),
+                .map_or(batch.commit_ts, |oldest| oldest.min(batch.commit_ts)),
         );
-        if let Some(fault) = &aside.fault {
-            let failed = aside.written.iter().find(|(_, change)| change.fault.is_some());
+        if let Some(fault) = &batch.fault {
+            let failed = batch.written.iter().find(|(_, change)| change.failure.is_some());
             let table = failed.and_then(|(_, change)| change.table.clone());
-            self.reasons
+            self.recent_errors
                 .retain(|known| known.sqlstate != fault.sqlstate || known.table != table);
-            self.reasons.push(Reason {
+            self.recent_errors.push(RecentError {
                 sqlstate: fault.sqlstate.clone(),
                 table,
                 at: Instant::now(),
             });
         }
-        self.tell(&aside, first);
+        self.log_quarantined(&batch, first);
     }
 
-    fn tell(&mut self, aside: &Aside, first: bool) {
-        if !first && self.last_line.is_some_and(|at| at.elapsed() < QUIET) {
-            self.unsaid += 1;
+    fn log_quarantined(&mut self, batch: &QuarantineBatch, first: bool) {
+        if !first && self.last_line.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
+            self.unlogged += 1;
             return;
         }
         self.last_line = Some(Instant::now());
-        let why = match &aside.fault {
+        let why = match &batch.fault {
             Some(fault) => format!("{} [SQLSTATE {}]", fault.message, fault.sqlstate),
             None => "earlier changes of the same rows are in quarantine".to_owned(),
         };
-        let number = aside.written.first().map_or(0, |(id, _)| *id);
-        let more = match core::mem::take(&mut self.unsaid) {
+        let number = batch.written.first().map_or(0, |(id, _)| *id);
+        let more = match core::mem::take(&mut self.unlogged) {
             0 => String::new(),
-            unsaid => format!(" (transactions quarantined since the last such message: {unsaid})"),
+            unlogged => format!(" (transactions quarantined since the last such message: {unlogged})"),
         };
         let what = format!(
             "subscription \"{}\" quarantined {}, starting at exception {number}: {why}{more}",
             self.subscription,
-            count(aside.count, "change", "changes")
+            count(batch.count, "change", "changes")
         );
         let mut report = Report::new(
             PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
             format!("pg_ha {what}"),
         );
-        if let Some(detail) = aside.fault.as_ref().and_then(|fault| fault.detail.as_deref()) {
+        if let Some(detail) = batch.fault.as_ref().and_then(|fault| fault.detail.as_deref()) {
             report = report.detail(detail);
         }
         report.hint("See ha.exceptions.").log();
@@ -527,25 +543,25 @@ impl Ward {
     }
 
     /// Resets the transaction's state after an abort.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.locked = false;
         if !self.fresh.is_empty() {
-            self.fresh = Quarantine::new();
+            self.fresh = QuarantineIndex::new();
         }
-        let Some(aside) = self.aside.take() else { return };
+        let Some(batch) = self.batch.take() else { return };
         watermarks::hold_back(self.index, self.oldest, self.origin);
         // The file may be closed already. If this fails, the next applier removes it.
-        let _ = file::forget(self.subscription_id, aside.transaction_id);
+        let _ = file::remove_file(self.subscription_id, batch.transaction_id);
     }
 }
 
-impl Aside {
-    fn write(&mut self) -> Result<(), Failure> {
+impl QuarantineBatch {
+    fn write(&mut self) -> Result<(), ApplierError> {
         let changes = core::mem::take(&mut self.changes);
         if changes.is_empty() {
             return Ok(());
         }
-        self.gathered = 0;
+        self.buffered_bytes = 0;
         let numbers =
             bgworker::with_latest_snapshot(|| catalog::insert_changes(self.transaction_id, &changes))?;
         let written = numbers.into_iter().zip(changes).map(|(number, change)| {

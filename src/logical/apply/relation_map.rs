@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use pg_ha_replication::origin::dedup::{Marks, Shape};
+use pg_ha_replication::origin::dedup::{DedupTable, TableShape};
 use pg_ha_replication::protocol::codec;
 use rustc_hash::FxHashMap;
 
-use super::exec::estate_cache::Kept;
-use super::exec::target::{Key, RemoteTable, Target};
-use super::exec::{self, ApplyError, Opened};
+use super::exec::estate_cache::CachedEState;
+use super::exec::target::{LookupKey, RemoteTable, Target};
+use super::exec::{self, ApplyError, OpenTarget};
 use crate::logical::catalog::{copied_progress, subscription_tables};
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::{bgworker, spi};
@@ -18,7 +18,7 @@ use crate::shmem::table_stats;
 
 /// Which transactions of the stream may change a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Gate {
+pub(super) enum TableSyncState {
     /// All.
     Open,
     /// Those that end beyond this provider LSN. The copy includes the earlier ones.
@@ -28,19 +28,19 @@ pub(super) enum Gate {
 }
 
 /// A table of the provider.
-pub(super) struct Known {
+pub(super) struct MappedTable {
     remote: Rc<RemoteTable>,
-    shape: Rc<Shape>,
+    shape: Rc<TableShape>,
     /// The encoded relation message.
     description: Vec<u8>,
-    gate: Gate,
+    sync_state: TableSyncState,
     /// Its local counterpart, until that changes.
     target: Option<Target>,
     /// The local table's deduplication key, computed on first use.
-    marks: Option<Rc<Marks>>,
+    dedup_table: Option<Rc<DedupTable>>,
     counters: Option<&'static TableCounters>,
     /// The executor state cached from an earlier transaction.
-    kept: Option<Kept>,
+    cached: Option<CachedEState>,
 }
 
 /// An error while checking whether a table may be truncated.
@@ -59,12 +59,12 @@ const MAX_OPEN: usize = 128;
 /// All described tables, and those that the current transaction has opened.
 pub(crate) struct Tables {
     subscription_id: i32,
-    known: FxHashMap<u32, Known>,
+    known: FxHashMap<u32, MappedTable>,
     /// The sync states of tables that are being copied, by schema and name.
-    gates: HashMap<(String, String), Gate>,
-    open: Vec<(u32, Opened)>,
+    sync_states: HashMap<(String, String), TableSyncState>,
+    open: Vec<(u32, OpenTarget)>,
     /// The number of cached executor states, at most [`MAX_OPEN`].
-    kept: usize,
+    cached: usize,
     /// Those whose definition changed while they were open.
     outdated: Vec<u32>,
 }
@@ -75,85 +75,88 @@ impl Tables {
         Tables {
             subscription_id,
             known: FxHashMap::default(),
-            gates: HashMap::new(),
+            sync_states: HashMap::new(),
             open: Vec::new(),
-            kept: 0,
+            cached: 0,
             outdated: Vec::new(),
         }
     }
 
     /// Stores or replaces the provider's description of a table.
     pub(crate) fn describe(&mut self, relation: &codec::Relation<'_>) {
-        if let Some(place) = self.open.iter().position(|(id, _)| *id == relation.id) {
-            self.open.swap_remove(place).1.close();
+        if let Some(index) = self.open.iter().position(|(id, _)| *id == relation.id) {
+            self.open.swap_remove(index).1.close();
         }
         let remote = RemoteTable::new(relation);
-        let known = Known {
-            gate: gate(&self.gates, &remote),
+        let known = MappedTable {
+            sync_state: sync_state(&self.sync_states, &remote),
             shape: Rc::new(shape(&remote)),
             description: encoded(relation),
             remote: Rc::new(remote),
             target: None,
-            marks: None,
+            dedup_table: None,
             counters: None,
-            kept: None,
+            cached: None,
         };
         if let Some(before) = self.known.insert(relation.id, known)
-            && let Some(kept) = before.kept
+            && let Some(cached) = before.cached
         {
-            self.kept -= 1;
-            kept.forget();
+            self.cached -= 1;
+            cached.discard();
         }
     }
 
     /// Replaces the sync states of all tables.
-    pub(super) fn set_gates(&mut self, gates: HashMap<(String, String), Gate>) {
+    pub(super) fn set_sync_states(&mut self, sync_states: HashMap<(String, String), TableSyncState>) {
         for known in self.known.values_mut() {
-            known.gate = gate(&gates, &known.remote);
+            known.sync_state = sync_state(&sync_states, &known.remote);
         }
-        self.gates = gates;
+        self.sync_states = sync_states;
     }
 
     /// Makes the stream skip one table until the sync states are replaced.
-    pub(super) fn close_gate(&mut self, schema: String, name: String) {
-        let mut gates = core::mem::take(&mut self.gates);
-        gates.insert((schema, name), Gate::Closed);
-        self.set_gates(gates);
+    pub(super) fn mark_copy_pending(&mut self, schema: String, name: String) {
+        let mut sync_states = core::mem::take(&mut self.sync_states);
+        sync_states.insert((schema, name), TableSyncState::Closed);
+        self.set_sync_states(sync_states);
     }
 
     /// Whether a transaction that ends at this position of the provider may change the table.
     pub(super) fn may_change(&self, id: u32, end_lsn: u64) -> bool {
-        if self.gates.is_empty() {
+        if self.sync_states.is_empty() {
             return true;
         }
-        match self.known.get(&id).map(|known| known.gate) {
-            Some(Gate::Closed) => false,
-            Some(Gate::Beyond(position)) => end_lsn > position,
-            Some(Gate::Open) | None => true,
+        match self.known.get(&id).map(|known| known.sync_state) {
+            Some(TableSyncState::Closed) => false,
+            Some(TableSyncState::Beyond(position)) => end_lsn > position,
+            Some(TableSyncState::Open) | None => true,
         }
     }
 
     /// The same for a TRUNCATE. It names the partition, while the table being copied may be an ancestor.
     pub(super) fn may_truncate(&mut self, id: u32, end_lsn: u64) -> Result<bool, TruncateError> {
-        if self.gates.is_empty() {
+        if self.sync_states.is_empty() {
             return Ok(true);
         }
         if !self.may_change(id, end_lsn) {
             return Ok(false);
         }
         self.resolve(id)?;
-        Ok(self.above(id)?.iter().all(|name| match self.gates.get(name) {
-            Some(Gate::Closed) => false,
-            Some(Gate::Beyond(position)) => end_lsn > *position,
-            Some(Gate::Open) | None => true,
-        }))
+        Ok(self
+            .ancestors(id)?
+            .iter()
+            .all(|name| match self.sync_states.get(name) {
+                Some(TableSyncState::Closed) => false,
+                Some(TableSyncState::Beyond(position)) => end_lsn > *position,
+                Some(TableSyncState::Open) | None => true,
+            }))
     }
 
     /// The local partition ancestors of a table, by schema and name.
-    pub(super) fn above(&self, id: u32) -> Result<Vec<(String, String)>, TruncateError> {
+    pub(super) fn ancestors(&self, id: u32) -> Result<Vec<(String, String)>, TruncateError> {
         let table = self.described(id)?.1;
         Ok(bgworker::with_latest_snapshot(|| {
-            subscription_tables::tables_above(&table.namespace, &table.name)
+            subscription_tables::partition_ancestors(&table.namespace, &table.name)
         })?)
     }
 
@@ -161,21 +164,21 @@ impl Tables {
     pub(super) fn awaits_copy(&self, id: u32) -> bool {
         self.known
             .get(&id)
-            .is_some_and(|known| known.gate == Gate::Closed)
+            .is_some_and(|known| known.sync_state == TableSyncState::Closed)
     }
 
     /// The table, opened in the current transaction.
     pub(crate) fn open(
         &mut self,
         id: u32,
-    ) -> Result<(&Target, &mut Opened, Option<&'static TableCounters>), ApplyError> {
-        let place = match self.open.iter().position(|(open, _)| *open == id) {
+    ) -> Result<(&Target, &mut OpenTarget, Option<&'static TableCounters>), ApplyError> {
+        let index = match self.open.iter().position(|(open, _)| *open == id) {
             // Those in steady use come to the front, where they are found at once.
-            Some(place) if place >= 8 => {
-                self.open.swap(place, place / 2);
-                place / 2
+            Some(index) if index >= 8 => {
+                self.open.swap(index, index / 2);
+                index / 2
             }
-            Some(place) => place,
+            Some(index) => index,
             None => {
                 if self.open.len() >= MAX_OPEN {
                     self.close();
@@ -187,21 +190,21 @@ impl Tables {
         };
         let known = self.known.get(&id).ok_or(ApplyError::UnknownTable(id))?;
         let target = known.target.as_ref().ok_or(ApplyError::UnknownTable(id))?;
-        Ok((target, &mut self.open[place].1, known.counters))
+        Ok((target, &mut self.open[index].1, known.counters))
     }
 
-    fn open_now(&mut self, id: u32) -> Result<Opened, ApplyError> {
+    fn open_now(&mut self, id: u32) -> Result<OpenTarget, ApplyError> {
         if let Some(known) = self.known.get_mut(&id)
-            && known.kept.is_some()
+            && known.cached.is_some()
         {
             let target = known.target.as_ref();
-            let opened = target.and_then(|target| Kept::resume(&mut known.kept, target));
-            self.kept -= 1;
+            let opened = target.and_then(|target| CachedEState::resume(&mut known.cached, target));
+            self.cached -= 1;
             if let Some(opened) = opened {
                 return Ok(opened);
             }
-            if let Some(kept) = known.kept.take() {
-                kept.forget();
+            if let Some(cached) = known.cached.take() {
+                cached.discard();
             }
         }
         loop {
@@ -209,60 +212,68 @@ impl Tables {
             let oid = self.target(id)?.oid;
             exec::lock_table(oid);
             // Taking the lock may have processed an invalidation of the target.
-            self.forget_changed();
+            self.process_invalidations();
             if let Some(target) = self.known.get(&id).and_then(|known| known.target.as_ref())
                 && target.oid == oid
             {
-                return Opened::open(target);
+                return OpenTarget::open(target);
             }
         }
     }
 
     /// The local counterpart of a table that the provider has described.
     pub(crate) fn resolve(&mut self, id: u32) -> Result<(), ApplyError> {
-        self.forget_changed();
+        self.process_invalidations();
         let subscription_id = self.subscription_id;
         let known = self.known.get_mut(&id).ok_or(ApplyError::UnknownTable(id))?;
         if known.target.is_none() {
             let mut target = Target::resolve(&known.remote)?;
-            if !matches!(target.key, Key::Index { .. }) || !target.merges.is_empty() {
+            if !matches!(target.key, LookupKey::Index { .. }) || !target.merges.is_empty() {
                 let (schema, name) = (&known.remote.namespace, &known.remote.name);
-                target.came =
-                    bgworker::with_latest_snapshot(|| copied_progress::came(subscription_id, schema, name))
-                        .map_err(|error| ApplyError::Catalog(error.to_string()))?;
+                target.sync_progress = bgworker::with_latest_snapshot(|| {
+                    copied_progress::sync_progress(subscription_id, schema, name)
+                })
+                .map_err(|error| ApplyError::Catalog(error.to_string()))?;
             }
             known.counters = table_stats::counters(subscription_id, target.oid.to_u32());
             known.target = Some(target);
-            known.marks = None;
+            known.dedup_table = None;
         }
         Ok(())
     }
 
     /// The table's shape on the provider, from which digests are computed.
-    pub(crate) fn shape(&self, id: u32) -> Result<Rc<Shape>, ApplyError> {
+    pub(crate) fn shape(&self, id: u32) -> Result<Rc<TableShape>, ApplyError> {
         let known = self.known.get(&id).ok_or(ApplyError::UnknownTable(id))?;
         Ok(Rc::clone(&known.shape))
     }
 
     /// The table's deduplication key on this node. A missing or incompatible table is assumed to be as on the provider,
     /// so that its changes are still recognized after it is fixed.
-    pub(super) fn marks(&mut self, id: u32) -> Result<Rc<Marks>, ApplyError> {
+    pub(super) fn dedup_table(&mut self, id: u32) -> Result<Rc<DedupTable>, ApplyError> {
         let resolved = self.resolve(id).is_ok();
         let known = self.known.get_mut(&id).ok_or(ApplyError::UnknownTable(id))?;
         let (shape, remote) = (&known.shape, &known.remote);
-        let marks = |key, merges| Rc::new(Marks::new(shape, remote.key_places().collect(), key, merges));
+        let dedup_table = |key, merges| {
+            Rc::new(DedupTable::new(
+                shape,
+                remote.key_indexes().collect(),
+                key,
+                merges,
+            ))
+        };
         let Some(target) = known.target.as_ref().filter(|_| resolved) else {
-            let key = remote.key_places().filter(|_| !remote.full_identity);
-            return Ok(marks(
+            let key = remote.key_indexes().filter(|_| !remote.full_identity);
+            return Ok(dedup_table(
                 key.collect(),
                 remote.columns.iter().any(|column| column.counted),
             ));
         };
         let of_target = || match &target.key {
-            Key::Index { columns, .. } => marks(columns.clone(), !target.merges.is_empty()),
-            Key::Full | Key::None => marks(Vec::new(), !target.merges.is_empty()),
+            LookupKey::Index { columns, .. } => dedup_table(columns.clone(), !target.merges.is_empty()),
+            LookupKey::Full | LookupKey::None => dedup_table(Vec::new(), !target.merges.is_empty()),
         };
-        Ok(Rc::clone(known.marks.get_or_insert_with(of_target)))
+        Ok(Rc::clone(known.dedup_table.get_or_insert_with(of_target)))
     }
 
     /// The provider's description of a table, encoded and decoded.
@@ -286,27 +297,27 @@ impl Tables {
     /// Closes what the transaction opened; before its commit, or to open others.
     pub(crate) fn close(&mut self) {
         for (id, open) in self.open.drain(..) {
-            if self.kept >= MAX_OPEN {
+            if self.cached >= MAX_OPEN {
                 open.close();
             } else if let Some(known) = self.known.get_mut(&id) {
-                known.kept = open.close_and_keep();
-                self.kept += usize::from(known.kept.is_some());
+                known.cached = open.close_and_cache();
+                self.cached += usize::from(known.cached.is_some());
             } else {
                 open.close();
             }
         }
-        self.forget_outdated();
+        self.drop_outdated();
     }
 
     /// Abandons the open tables after an abort has released them.
-    pub(super) fn forget_open(&mut self) {
+    pub(super) fn abandon_open(&mut self) {
         for (_, open) in self.open.drain(..) {
             open.abandon();
         }
-        self.forget_outdated();
+        self.drop_outdated();
     }
 
-    fn forget_outdated(&mut self) {
+    fn drop_outdated(&mut self) {
         for id in self.outdated.drain(..) {
             if let Some(known) = self.known.get_mut(&id) {
                 known.target = None;
@@ -316,7 +327,7 @@ impl Tables {
 
     /// Drops invalidated targets. An open one stays until it is closed: its table is locked, so only privileges and
     /// indexes can change meanwhile.
-    fn forget_changed(&mut self) {
+    fn process_invalidations(&mut self) {
         let changed = inval::take();
         let is_changed = |target: &Target| match &changed {
             Invalidated::Nothing => false,
@@ -327,10 +338,10 @@ impl Tables {
             return;
         }
         let in_use: Vec<u32> = self.open.iter().map(|(id, _)| *id).collect();
-        self.kept = 0;
+        self.cached = 0;
         for (id, known) in &mut self.known {
-            if let Some(kept) = known.kept.take() {
-                kept.forget();
+            if let Some(cached) = known.cached.take() {
+                cached.discard();
             }
             if !known.target.as_ref().is_some_and(&is_changed) {
                 continue;
@@ -353,17 +364,20 @@ fn encoded(relation: &codec::Relation<'_>) -> Vec<u8> {
     }
 }
 
-fn shape(remote: &RemoteTable) -> Shape {
+fn shape(remote: &RemoteTable) -> TableShape {
     // With REPLICA IDENTITY FULL, several rows may be equal.
     let columns = remote.columns.iter();
     let columns = columns.map(|column| (column.name.as_str(), column.key && !remote.full_identity));
-    Shape::new(&remote.namespace, &remote.name, columns)
+    TableShape::new(&remote.namespace, &remote.name, columns)
 }
 
-fn gate(gates: &HashMap<(String, String), Gate>, remote: &RemoteTable) -> Gate {
-    if gates.is_empty() {
-        return Gate::Open;
+fn sync_state(
+    sync_states: &HashMap<(String, String), TableSyncState>,
+    remote: &RemoteTable,
+) -> TableSyncState {
+    if sync_states.is_empty() {
+        return TableSyncState::Open;
     }
     let name = (remote.namespace.clone(), remote.name.clone());
-    gates.get(&name).copied().unwrap_or(Gate::Open)
+    sync_states.get(&name).copied().unwrap_or(TableSyncState::Open)
 }

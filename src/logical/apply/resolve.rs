@@ -5,33 +5,33 @@ use std::collections::HashMap;
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::{
-    Conflict, ConflictType, Local, LocalRow, Resolution, SeenVersions, Version,
+    Conflict, ConflictType, LocalLookup, LocalRow, Resolution, Version, VersionVector,
 };
 use pg_ha_replication::conflict::{
-    Change, Death, Kind, Knowledge, Outcome, Placement, Plan, Resolver, RowVersion, Rules, Standing, Whose,
-    Write, place, ranked, report, resolve,
+    CausalKnowledge, ChangeKind, Death, LocalRowState, Outcome, Placement, Plan, RemoteChange, Resolver,
+    RowVersion, Side, TableRules, WriteAction, placement, rank_version, resolve, unique_conflict_type,
 };
 use pg_ha_replication::origin::dedup;
 use pg_ha_replication::protocol::codec::Prior;
 
-use super::conflict::json::Rows;
-use super::exec::target::{Key, Target};
-use super::exec::unique_conflict::Rival;
-use super::exec::{ApplyError, Found, Judge, Stamp};
-use crate::logical::catalog::conflict_rules::{self, Side};
+use super::conflict::json::ConflictRows;
+use super::exec::target::{LookupKey, Target};
+use super::exec::unique_conflict::ConflictingRow;
+use super::exec::{ApplyError, CommitInfo, ConflictResolver, LookupResult};
+use crate::logical::catalog::conflict_rules::{self, ConflictSide};
 use crate::logical::catalog::origins;
 use crate::pg::origin::{Origin, oldest_commit_time};
 use crate::shmem::{seen_history, tombstone_hints, watermarks};
 
 /// A cache of the nodes that the server's replication origin ids stand for.
-pub(crate) struct Origins {
+pub(crate) struct OriginNodes {
     here: NodeId,
     known: HashMap<u16, NodeId>,
 }
 
-impl Origins {
-    pub(crate) fn new(here: NodeId) -> Origins {
-        Origins {
+impl OriginNodes {
+    pub(crate) fn new(here: NodeId) -> OriginNodes {
+        OriginNodes {
             here,
             known: HashMap::new(),
         }
@@ -56,32 +56,32 @@ impl Origins {
     }
 }
 
-impl Origins {
+impl OriginNodes {
     /// The row version for this commit information; None for the open transaction's own rows.
-    pub(crate) fn version(&mut self, stamp: Stamp) -> Option<RowVersion> {
-        Some(match stamp {
-            Stamp::Own => return None,
-            Stamp::Transaction {
+    pub(crate) fn version(&mut self, commit: CommitInfo) -> Option<RowVersion> {
+        Some(match commit {
+            CommitInfo::Own => return None,
+            CommitInfo::Transaction {
                 timestamp: Some(timestamp),
                 origin,
             } => RowVersion::Known(Version {
                 timestamp: PgTimestamp(timestamp),
                 origin: self.node(origin),
             }),
-            Stamp::Transaction { timestamp: None, .. } => {
+            CommitInfo::Transaction { timestamp: None, .. } => {
                 RowVersion::NotAfter(PgTimestamp(oldest_commit_time()))
             }
-            Stamp::True { timestamp, node } => RowVersion::Known(Version {
+            CommitInfo::Recorded { timestamp, node } => RowVersion::Known(Version {
                 timestamp: PgTimestamp(timestamp),
                 origin: NodeId::new(u32::from(node)).unwrap_or(self.here),
             }),
-            Stamp::NotAfter { timestamp } => RowVersion::NotAfter(PgTimestamp(timestamp)),
+            CommitInfo::NotAfter { timestamp } => RowVersion::NotAfter(PgTimestamp(timestamp)),
         })
     }
 }
 
 /// The changes that the writer of a transaction had seen.
-pub(crate) enum Witness<'w> {
+pub(crate) enum CausalContext<'w> {
     /// Everything in the local table, which is a copy of the writer's.
     Copy {
         /// And nothing else: its node has applied no changes of others since.
@@ -89,7 +89,7 @@ pub(crate) enum Witness<'w> {
     },
     /// The state that its node's stream reported.
     Stream {
-        seen: &'w SeenVersions,
+        seen: &'w VersionVector,
         /// The forwarding node, if it is not the origin. `seen` then describes that node, not the writer.
         forwarder: Option<NodeId>,
         /// Whether everything that it had seen is applied here. Computed on first use.
@@ -99,11 +99,11 @@ pub(crate) enum Witness<'w> {
         /// Its node has fetched rows that are newer than what is applied here from the other providers.
         ahead: bool,
         /// It was quarantined here or upstream, so later changes of its origin may have been applied before it.
-        out_of_turn: bool,
+        out_of_order: bool,
         /// The applied watermark of its node.
-        settled: PgTimestamp,
+        watermark: PgTimestamp,
         /// The tombstone in the change's pre-image, if it predates this node's subscriptions and will never arrive.
-        bygone: Option<Death>,
+        predates_subscription: Option<Death>,
         /// Set for a retry: earlier changes of its transaction may have been committed without it, under this origin.
         /// (Changes of the transaction that other paths delivered may also be later ones.)
         resumes: Option<Origin>,
@@ -112,7 +112,7 @@ pub(crate) enum Witness<'w> {
 
 /// The result of fetching a row from the provider.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum FetchResult {
     /// The row as it is there now, with its true version.
     Row(RowVersion),
     /// The row no longer exists.
@@ -120,68 +120,68 @@ pub(crate) enum Answer {
 }
 
 /// A conflict detected for a change.
-pub(super) struct Met {
+pub(super) struct DetectedConflict {
     pub(crate) conflict: Conflict,
-    pub(crate) rows: Option<Rows>,
+    pub(crate) rows: Option<ConflictRows>,
     /// The version of the local row or tombstone, if known.
     pub(crate) here: Option<Version>,
 }
 
 /// Resolves the conflicts of one change.
-pub(crate) struct Judging<'j> {
+pub(crate) struct StreamResolver<'j> {
     /// The version of the change's transaction.
     own: Version,
-    verdict: dedup::Verdict,
-    rules: Rules,
+    dedup_action: dedup::DedupAction,
+    rules: TableRules,
     /// The table, and whether its rows have a key.
     relation: u32,
     keyed: bool,
-    witness: Witness<'j>,
+    context: CausalContext<'j>,
     prior: Option<Prior<'j>>,
-    origins: &'j mut Origins,
-    answer: Option<Answer>,
+    origins: &'j mut OriginNodes,
+    fetched: Option<FetchResult>,
     /// The local version at the key. `left` is the one at the old key of a key change.
     here: Option<Version>,
     /// The step of the last resolved delete: its number among the transaction's deletes of that key.
     step: u32,
     /// See [`ConflictResolver::generation_start`].
-    life: Option<Death>,
+    generation_start: Option<Death>,
     left: Option<Version>,
     /// Whether the local version at the old key of a key change is older than the change's transaction.
     left_older: bool,
     /// The transaction is not visible on the provider yet, so no fetched row includes its changes.
     pub(super) unseen: bool,
-    met: Vec<Met>,
+    detected: Vec<DetectedConflict>,
 }
 
-impl<'j> Judging<'j> {
+impl<'j> StreamResolver<'j> {
     pub(crate) fn new(
         own: Version,
-        verdict: dedup::Verdict,
+        dedup_action: dedup::DedupAction,
         target: &Target,
-        witness: Witness<'j>,
-        origins: &'j mut Origins,
-    ) -> Judging<'j> {
-        Judging {
+        context: CausalContext<'j>,
+        origins: &'j mut OriginNodes,
+    ) -> StreamResolver<'j> {
+        StreamResolver {
             own,
-            verdict,
-            rules: Rules {
+            dedup_action,
+            rules: TableRules {
                 merges: !target.merges.is_empty(),
                 resolvers: target.resolvers.resolvers(),
             },
             relation: target.oid.to_u32(),
-            keyed: !matches!(target.key, Key::Full),
-            witness,
+            keyed: !matches!(target.key, LookupKey::Full),
+            context,
             prior: None,
             origins,
-            answer: None,
+            fetched: None,
             here: None,
             step: 0,
-            life: None,
+            generation_start: None,
             left: None,
             left_older: false,
             unseen: false,
-            met: Vec::new(),
+            detected: Vec::new(),
         }
     }
 
@@ -192,47 +192,47 @@ impl<'j> Judging<'j> {
     }
 
     /// Adds the change's pre-image.
-    pub(crate) fn knowing(mut self, prior: Option<Prior<'j>>) -> Judging<'j> {
+    pub(crate) fn with_pre_image(mut self, prior: Option<Prior<'j>>) -> StreamResolver<'j> {
         self.prior = prior;
         self
     }
 
     /// Sets the fetched row, and discards the conflicts that were detected without it.
-    pub(crate) fn answered(&mut self, answer: Answer) {
-        self.answer = Some(answer);
-        self.met.clear();
+    pub(crate) fn set_fetched(&mut self, answer: FetchResult) {
+        self.fetched = Some(answer);
+        self.detected.clear();
     }
 
     /// The detected conflicts.
-    pub(super) fn into_met(self) -> Vec<Met> {
-        self.met
+    pub(super) fn into_detected(self) -> Vec<DetectedConflict> {
+        self.detected
     }
 
     fn late(&self) -> bool {
-        self.verdict != dedup::Verdict::Apply
+        self.dedup_action != dedup::DedupAction::Apply
     }
 
     /// Whether a commit has the origin under which the rest of a retried transaction was committed.
-    fn resumes(&self, stamp: Stamp) -> bool {
-        matches!((&self.witness, stamp), (Witness::Stream { resumes: Some(way), .. }, Stamp::Transaction { origin, .. })
-            if way.0 == origin)
+    fn resumes(&self, commit: CommitInfo) -> bool {
+        matches!((&self.context, commit), (CausalContext::Stream { resumes: Some(path), .. }, CommitInfo::Transaction { origin, .. })
+            if path.0 == origin)
     }
 
     /// The row version for this commit information.
-    fn version(&mut self, stamp: Stamp) -> RowVersion {
-        let Some(version) = self.origins.version(stamp) else {
+    fn version(&mut self, commit: CommitInfo) -> RowVersion {
+        let Some(version) = self.origins.version(commit) else {
             return RowVersion::Known(self.own);
         };
         // A change that arrives in its origin's order but is older than that origin's row means that the clock there
         // stepped back. It still supersedes the row.
-        if let (Stamp::Transaction { .. }, RowVersion::Known(version)) = (stamp, version)
+        if let (CommitInfo::Transaction { .. }, RowVersion::Known(version)) = (commit, version)
             && version.origin == self.own.origin
             && version > self.own
             && !self.late()
             && !matches!(
-                self.witness,
-                Witness::Stream {
-                    out_of_turn: true,
+                self.context,
+                CausalContext::Stream {
+                    out_of_order: true,
                     ..
                 }
             )
@@ -246,9 +246,9 @@ impl<'j> Judging<'j> {
         if version.origin == self.own.origin {
             return version.timestamp <= self.own.timestamp;
         }
-        match &self.witness {
-            Witness::Copy { .. } => true,
-            Witness::Stream { seen, forwarder, .. } => {
+        match &self.context {
+            CausalContext::Copy { .. } => true,
+            CausalContext::Stream { seen, forwarder, .. } => {
                 seen.covers(version) || *forwarder == Some(version.origin)
             }
         }
@@ -271,9 +271,9 @@ impl<'j> Judging<'j> {
 
     /// All that the writer had seen is applied here.
     fn complete(&self) -> bool {
-        match &self.witness {
-            Witness::Copy { complete } => *complete,
-            Witness::Stream {
+        match &self.context {
+            CausalContext::Copy { complete } => *complete,
+            CausalContext::Stream {
                 seen,
                 forwarder,
                 complete,
@@ -295,7 +295,7 @@ impl<'j> Judging<'j> {
 
     /// Whether it is beyond doubt that the writer had seen the row, and that all it had seen is here.
     fn certain(&self, row: Option<RowVersion>) -> bool {
-        let Witness::Stream { seen, .. } = &self.witness else {
+        let CausalContext::Stream { seen, .. } = &self.context else {
             return true;
         };
         let saw = match row {
@@ -310,8 +310,8 @@ impl<'j> Judging<'j> {
         })
     }
 
-    fn knowledge(&mut self, standing: &Standing, wants_complete: bool) -> Knowledge {
-        let (saw_row, row_saw) = match standing.row {
+    fn knowledge(&mut self, local_state: &LocalRowState, wants_complete: bool) -> CausalKnowledge {
+        let (saw_row, row_saw) = match local_state.row {
             Some(RowVersion::Known(version)) => {
                 let older = version > self.own;
                 (self.saw(version), older && self.was_seen_by(version))
@@ -321,37 +321,37 @@ impl<'j> Judging<'j> {
                     timestamp: bound,
                     origin: self.origins.here,
                 };
-                (bound <= self.settled() || self.saw(version), false)
+                (bound <= self.watermark() || self.saw(version), false)
             }
             None => (false, false),
         };
-        let death = standing.death.map(|death| death.version);
+        let death = local_state.tombstone.map(|death| death.version);
         let complete = wants_complete && self.complete();
-        Knowledge {
+        CausalKnowledge {
             saw_row,
-            saw_death: death.is_some_and(|death| self.saw(death)),
+            saw_tombstone: death.is_some_and(|death| self.saw(death)),
             row_saw,
-            death_saw: death.is_some_and(|death| death > self.own && self.was_seen_by(death)),
+            tombstone_saw: death.is_some_and(|death| death > self.own && self.was_seen_by(death)),
             complete,
-            certain: complete && saw_row && self.certain(standing.row),
-            acknowledged: watermarks::acknowledged(),
-            forgotten: self.forgotten(),
-            left_out: tombstone_hints::left_out(self.relation),
+            certain: complete && saw_row && self.certain(local_state.row),
+            cluster_watermark: watermarks::cluster_watermark(),
+            force_pruned: self.force_pruned(),
+            skipped_until: tombstone_hints::skipped_until(self.relation),
         }
     }
 
     /// The time up to which tombstones that matter for the change were force-pruned.
-    fn forgotten(&self) -> PgTimestamp {
+    fn force_pruned(&self) -> PgTimestamp {
         if !self.rules.merges {
-            return watermarks::forgotten();
+            return watermarks::force_pruned();
         }
         // For merge columns it matters only whether the writer knew them, which its version vector shows.
-        watermarks::forgotten_unless(|origin, timestamp| {
-            origin.is_some_and(|origin| match &self.witness {
-                Witness::Copy { .. } => true,
+        watermarks::force_pruned_unless(|origin, timestamp| {
+            origin.is_some_and(|origin| match &self.context {
+                CausalContext::Copy { .. } => true,
                 _ if origin == self.own.origin => timestamp <= self.own.timestamp,
-                Witness::Stream { seen, forwarder, .. } => {
-                    seen.was_told(Version { timestamp, origin }) || *forwarder == Some(origin)
+                CausalContext::Stream { seen, forwarder, .. } => {
+                    seen.explicitly_covers(Version { timestamp, origin }) || *forwarder == Some(origin)
                 }
             })
         })
@@ -359,8 +359,8 @@ impl<'j> Judging<'j> {
 
     /// The newest tombstone of the key that the writer knew. Earlier deletes of its own node are implied, and have
     /// arrived before. `own`: the step of the last delete in its own transaction.
-    fn after(&self, found: Found, death: Option<Death>, own: Option<u32>) -> Option<Death> {
-        let told = self.prior.and_then(|prior| prior.after);
+    fn after(&self, found: LookupResult, death: Option<Death>, own: Option<u32>) -> Option<Death> {
+        let reported = self.prior.and_then(|prior| prior.after);
         let mine = match own {
             Some(step) => Some(Death {
                 version: self.own,
@@ -370,20 +370,22 @@ impl<'j> Judging<'j> {
         };
         // Until this stream has reported its applied watermark, rely on its version vector. The node may omit
         // tombstones below the cluster watermark, which this node is still recomputing.
-        let untold = match &self.witness {
-            Witness::Stream { settled, .. } => *settled == PgTimestamp::BEGIN,
+        let unreported = match &self.context {
+            CausalContext::Stream { watermark, .. } => *watermark == PgTimestamp::BEGIN,
             // Tombstones that came with the copy have a recorded version.
-            Witness::Copy { .. } => matches!(found, Found::Deleted(dead) | Found::Reborn(_, dead)
-                if matches!(dead.newest.0, Stamp::True { .. })),
+            CausalContext::Copy { .. } => {
+                matches!(found, LookupResult::Deleted(dead) | LookupResult::Reinserted(_, dead)
+                if matches!(dead.newest.0, CommitInfo::Recorded { .. }))
+            }
         };
         let foreign = death.filter(|death| death.version.origin != self.own.origin);
-        let applied = foreign.filter(|death| untold && self.saw(death.version));
-        let after = told.max(mine).max(applied);
+        let applied = foreign.filter(|death| unreported && self.saw(death.version));
+        let after = reported.max(mine).max(applied);
         // If that delete was applied here and its tombstone pruned, the local row is later than it, so use the local
         // tombstone instead. The same holds for a delete that predates this node's initial rows.
-        let bygone = matches!(self.witness, Witness::Stream { bygone, .. } if bygone == after);
+        let predates_subscription = matches!(self.context, CausalContext::Stream { predates_subscription, .. } if predates_subscription == after);
         match after {
-            Some(known) if after > death && (bygone || self.was_here(known.version)) => death,
+            Some(known) if after > death && (predates_subscription || self.was_here(known.version)) => death,
             after => after,
         }
     }
@@ -392,40 +394,40 @@ impl<'j> Judging<'j> {
     /// after a restart or a new subscription, while pruned tombstones stay pruned.
     fn was_here(&self, Version { timestamp, origin }: Version) -> bool {
         // The rows of a copy are not as far as the streams are.
-        let by_streams = matches!(self.witness, Witness::Stream { .. });
+        let by_streams = matches!(self.context, CausalContext::Stream { .. });
         by_streams && (origin == self.origins.here || watermarks::has_applied(origin, timestamp))
-            || watermarks::may_be_forgotten(origin, timestamp)
+            || watermarks::may_be_force_pruned(origin, timestamp)
     }
 
     /// The time up to which the writer knew all deletes; or the forwarder, which sends the row generation that it had.
-    fn settled(&self) -> PgTimestamp {
-        match &self.witness {
-            Witness::Stream { settled, .. } => *settled,
-            Witness::Copy { .. } => PgTimestamp::BEGIN,
+    fn watermark(&self) -> PgTimestamp {
+        match &self.context {
+            CausalContext::Stream { watermark, .. } => *watermark,
+            CausalContext::Copy { .. } => PgTimestamp::BEGIN,
         }
     }
 
-    fn standing(&mut self, found: Found) -> Standing {
+    fn local_state(&mut self, found: LookupResult) -> LocalRowState {
         match found {
-            Found::Missing => Standing::default(),
-            Found::Row(stamp) => Standing {
-                row: Some(self.version(stamp)),
-                death: None,
+            LookupResult::Missing => LocalRowState::default(),
+            LookupResult::Row(commit) => LocalRowState {
+                row: Some(self.version(commit)),
+                tombstone: None,
             },
-            Found::Reborn(row, death) => Standing {
+            LookupResult::Reinserted(row, death) => LocalRowState {
                 row: Some(self.version(row)),
-                death: Some(self.death(death.newest)),
+                tombstone: Some(self.death(death.newest)),
             },
-            Found::Deleted(dead) => Standing {
+            LookupResult::Deleted(dead) => LocalRowState {
                 row: None,
-                death: Some(self.death(dead.newest)),
+                tombstone: Some(self.death(dead.newest)),
             },
         }
     }
 
-    fn death(&mut self, (stamp, step): (Stamp, u32)) -> Death {
+    fn death(&mut self, (commit, step): (CommitInfo, u32)) -> Death {
         Death {
-            version: match self.version(stamp) {
+            version: match self.version(commit) {
                 RowVersion::Known(version) => version,
                 RowVersion::NotAfter(bound) => Version {
                     timestamp: bound,
@@ -437,112 +439,119 @@ impl<'j> Judging<'j> {
     }
 }
 
-impl Judge for Judging<'_> {
-    fn judge(&mut self, kind: Kind, found: Found, incomplete: bool) -> Outcome {
-        let mut standing = self.standing(found);
-        if let (Witness::Copy { .. }, Some(RowVersion::NotAfter(bound))) = (&self.witness, &mut standing.row)
+impl ConflictResolver for StreamResolver<'_> {
+    fn resolve(&mut self, kind: ChangeKind, found: LookupResult, incomplete: bool) -> Outcome {
+        let mut local_state = self.local_state(found);
+        if let (CausalContext::Copy { .. }, Some(RowVersion::NotAfter(bound))) =
+            (&self.context, &mut local_state.row)
         {
             // The change has already won against that row on the provider, however old it is.
             *bound = PgTimestamp::BEGIN;
         }
-        let here = match (standing.row, standing.death) {
+        let here = match (local_state.row, local_state.tombstone) {
             (Some(RowVersion::Known(version)), _) => Some(version),
             (None, Some(death)) => Some(death.version),
             _ => None,
         };
         match kind {
-            Kind::MoveAway => {
+            ChangeKind::MoveAway => {
                 self.left = here;
                 self.left_older = here.is_none_or(|here| here < self.own);
             }
             _ => self.here = here,
         }
-        if self.late() && dedup::overtaken(self.verdict, self.own, local(found, standing.row)) {
-            return Outcome::Do(nothing(&standing, None));
+        if self.late() && dedup::is_superseded(self.dedup_action, self.own, local(found, local_state.row)) {
+            return Outcome::Execute(nothing(&local_state, None));
         }
-        if !self.keyed && !found.stands() && kind != Kind::Insert {
+        if !self.keyed && !found.exists() && kind != ChangeKind::Insert {
             // Without a key, a missing row cannot be distinguished from a changed one.
             let kind = if kind.deletes() {
                 ConflictType::DeleteMissing
             } else {
                 ConflictType::UpdateMissing
             };
-            return Outcome::Do(nothing(&standing, Some(kind)));
+            return Outcome::Execute(nothing(&local_state, Some(kind)));
         }
         let own = match found {
-            Found::Deleted(dead) | Found::Reborn(_, dead) => match self.witness {
+            LookupResult::Deleted(dead) | LookupResult::Reinserted(_, dead) => match self.context {
                 // A tombstone known only from a third node's pre-image has not been applied yet.
-                Witness::Stream { .. } if !self.resumes(dead.newest.0) => dead.own,
+                CausalContext::Stream { .. } if !self.resumes(dead.newest.0) => dead.own,
                 // The local transaction covers only a part of the remote one, or all that a table copy catches up on.
-                _ => standing
-                    .death
+                _ => local_state
+                    .tombstone
                     .filter(|death| death.version == self.own)
                     .map(|death| death.step)
                     .max(dead.own),
             },
-            Found::Missing | Found::Row(_) => None,
+            LookupResult::Missing | LookupResult::Row(_) => None,
         };
         self.step = match own {
             Some(step) if kind.deletes() => step.saturating_add(1),
             _ => 0,
         };
-        let change = Change {
+        let change = RemoteChange {
             kind,
             version: self.own,
             row_version: RowVersion::Known(self.own),
             step: self.step,
-            after: self.after(found, standing.death, own),
-            settled: self.settled(),
+            after: self.after(found, local_state.tombstone, own),
+            applied_watermark: self.watermark(),
             incomplete,
         };
-        let change = match self.answer {
-            Some(Answer::Row(version)) if kind != Kind::MoveAway => change.with_row(version),
-            Some(Answer::Gone) if kind != Kind::MoveAway => change.gone(),
+        let change = match self.fetched {
+            Some(FetchResult::Row(version)) if kind != ChangeKind::MoveAway => change.with_row(version),
+            Some(FetchResult::Gone) if kind != ChangeKind::MoveAway => change.gone(),
             _ => change,
         };
-        let known = self.knowledge(&standing, incomplete || standing.row.is_none());
-        let outcome = resolve(&change, &standing, &self.rules, &known);
-        if let Outcome::Do(plan) = &outcome {
-            self.life = plan
-                .death
-                .max(standing.death)
+        let known = self.knowledge(&local_state, incomplete || local_state.row.is_none());
+        let outcome = resolve(&change, &local_state, &self.rules, &known);
+        if let Outcome::Execute(plan) = &outcome {
+            self.generation_start = plan
+                .tombstone
+                .max(local_state.tombstone)
                 .filter(|death| death.version != self.own);
         }
-        match (outcome, self.verdict) {
+        match (outcome, self.dedup_action) {
             // The conflict was reported at the first delivery.
-            (Outcome::Do(plan), dedup::Verdict::Again | dedup::Verdict::Remains | dedup::Verdict::Skip) => {
-                Outcome::Do(Plan {
-                    conflict: None,
-                    ..plan
-                })
-            }
+            (
+                Outcome::Execute(plan),
+                dedup::DedupAction::Reapply | dedup::DedupAction::RecheckDelete | dedup::DedupAction::Skip,
+            ) => Outcome::Execute(Plan {
+                conflict: None,
+                ..plan
+            }),
             _ => outcome,
         }
     }
 
-    fn follows(&mut self, stamp: Stamp) -> bool {
-        matches!(self.origins.version(stamp), Some(RowVersion::Known(version))
+    fn follows(&mut self, commit: CommitInfo) -> bool {
+        matches!(self.origins.version(commit), Some(RowVersion::Known(version))
             if version.timestamp < self.own.timestamp && self.saw(version))
     }
 
-    fn same_before(&mut self, found: Found) -> bool {
-        let standing = self.standing(found);
-        match standing.row {
+    fn unchanged_columns_match(&mut self, found: LookupResult) -> bool {
+        let local_state = self.local_state(found);
+        match local_state.row {
             // A fetch may have returned the transaction's final row at this key, which is a different row.
             Some(RowVersion::Known(version)) if version == self.own => self.unseen,
             // Changes of an ended row generation may have been skipped on either node; see `Change::gone`.
-            Some(RowVersion::Known(_)) => !self.rules.merges && self.knowledge(&standing, true).certain,
+            Some(RowVersion::Known(_)) => !self.rules.merges && self.knowledge(&local_state, true).certain,
             _ => false,
         }
     }
 
-    fn ask(&mut self, target: &Target, kind: ConflictType, rows: Rows) -> Result<(), ApplyError> {
+    fn call_resolver(
+        &mut self,
+        target: &Target,
+        kind: ConflictType,
+        rows: ConflictRows,
+    ) -> Result<(), ApplyError> {
         let text = |row: Vec<u8>| crate::pg::encoding::decode(&row);
-        let local = Side {
+        let local = ConflictSide {
             row: rows.local.map(text),
             version: self.here,
         };
-        let remote = Side {
+        let remote = ConflictSide {
             // A delete has only the key.
             row: Some(text(rows.remote.unwrap_or(rows.key))),
             version: Some(self.own),
@@ -568,17 +577,17 @@ impl Judge for Judging<'_> {
         Ok(())
     }
 
-    fn prior(&self) -> Option<Prior<'_>> {
+    fn pre_image(&self) -> Option<Prior<'_>> {
         self.prior
     }
 
-    fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
+    fn newest(&mut self, one: (CommitInfo, u32), other: (CommitInfo, u32)) -> (CommitInfo, u32) {
         // Of two entries for one delete, prefer that of the resumed transaction, then the one from a table copy.
-        let mut rank = |entry: (Stamp, u32)| {
+        let mut rank = |entry: (CommitInfo, u32)| {
             (
                 self.death(entry),
                 self.resumes(entry.0),
-                matches!(entry.0, Stamp::True { .. }),
+                matches!(entry.0, CommitInfo::Recorded { .. }),
             )
         };
         if rank(other) > rank(one) { other } else { one }
@@ -588,36 +597,40 @@ impl Judge for Judging<'_> {
         self.step
     }
 
-    fn life(&self) -> Option<Death> {
-        self.life
+    fn generation_start(&self) -> Option<Death> {
+        self.generation_start
     }
 
-    fn own(&self) -> Version {
+    fn own_version(&self) -> Version {
         self.own
     }
 
-    fn version_of(&mut self, stamp: Stamp) -> RowVersion {
+    fn version_of(&mut self, commit: CommitInfo) -> RowVersion {
         // This is a row with another key, which the same origin may have changed while this change was quarantined.
-        self.origins.version(stamp).unwrap_or(RowVersion::Known(self.own))
+        self.origins
+            .version(commit)
+            .unwrap_or(RowVersion::Known(self.own))
     }
 
-    fn place(
+    fn resolve_unique(
         &mut self,
-        kind: Kind,
+        kind: ChangeKind,
         (version, key): (RowVersion, &[u8]),
-        rivals: &[Rival],
+        conflicting: &[ConflictingRow],
     ) -> (Placement, Option<Conflict>) {
         // Rows that its own transaction wrote are in an intermediate state.
-        let others = rivals.iter().filter(|rival| !rival.own);
+        let others = conflicting.iter().filter(|rival| !rival.own);
         let ranks = others
             .clone()
-            .map(|rival| (ranked(rival.version), rival.key.exact.as_slice()));
-        let placement = place(&(ranked(version), key), ranks);
+            .map(|rival| (rank_version(rival.version), rival.key.exact.as_slice()));
+        let placement = placement(&(rank_version(version), key), ranks);
         let concurrent = others.clone().any(|rival| match rival.version {
             RowVersion::Known(other) => !(self.saw(other) || other > self.own && self.was_seen_by(other)),
-            RowVersion::NotAfter(bound) => bound > self.settled(),
+            RowVersion::NotAfter(bound) => bound > self.watermark(),
         });
-        if !concurrent || self.verdict != dedup::Verdict::Apply && self.verdict != dedup::Verdict::Late {
+        if !concurrent
+            || self.dedup_action != dedup::DedupAction::Apply && self.dedup_action != dedup::DedupAction::Late
+        {
             return (placement, None);
         }
         self.here = others
@@ -626,43 +639,45 @@ impl Judge for Judging<'_> {
                 RowVersion::NotAfter(_) => None,
             })
             .max();
-        let conflict = report(kind, rivals.len()).map(|kind| Conflict {
+        let conflict = unique_conflict_type(kind, conflicting.len()).map(|kind| Conflict {
             kind,
             resolution: match placement {
-                Placement::Stands => Resolution::ApplyRemote,
-                Placement::Waits => Resolution::KeepLocal,
+                Placement::InTable => Resolution::ApplyRemote,
+                Placement::Parked => Resolution::KeepLocal,
             },
         });
         (placement, conflict)
     }
 
-    fn met(&mut self, kind: Kind, conflict: Conflict, rows: Option<Rows>) {
-        self.met.push(Met {
+    fn report_conflict(&mut self, kind: ChangeKind, conflict: Conflict, rows: Option<ConflictRows>) {
+        self.detected.push(DetectedConflict {
             conflict,
             rows,
             here: match kind {
-                Kind::MoveAway => self.left,
+                ChangeKind::MoveAway => self.left,
                 _ => self.here,
             },
         });
     }
 }
 
-fn local(found: Found, row: Option<RowVersion>) -> Local {
+fn local(found: LookupResult, row: Option<RowVersion>) -> LocalLookup {
     match (found, row) {
-        (Found::Row(Stamp::Own) | Found::Reborn(Stamp::Own, _), _) => Local::SameTransaction,
-        (_, Some(RowVersion::Known(version))) => Local::Present(LocalRow { version }),
-        _ => Local::Missing,
+        (LookupResult::Row(CommitInfo::Own) | LookupResult::Reinserted(CommitInfo::Own, _), _) => {
+            LocalLookup::SameTransaction
+        }
+        (_, Some(RowVersion::Known(version))) => LocalLookup::Present(LocalRow { version }),
+        _ => LocalLookup::Missing,
     }
 }
 
-fn nothing(standing: &Standing, conflict: Option<ConflictType>) -> Plan {
+fn nothing(local_state: &LocalRowState, conflict: Option<ConflictType>) -> Plan {
     Plan {
-        write: Write::Nothing,
-        plain: Whose::Local,
+        write: WriteAction::Nothing,
+        plain: Side::Local,
         merge_local: true,
-        version: standing.row,
-        death: None,
+        version: local_state.row,
+        tombstone: None,
         conflict: conflict.map(|kind| Conflict {
             kind,
             resolution: Resolution::Skip,

@@ -11,38 +11,44 @@ use pg_ha_replication::apply::retry::{
 };
 use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
 
-use super::dispatch::Apply;
-use super::error::{Failure, Trouble, context_sentence};
-use super::exec::table::Look;
+use super::dispatch::Dispatcher;
+use super::error::{ApplierError, ClassifiedError, context_sentence};
+use super::exec::table::InsertMode;
 use super::exec::{error_context, unique_conflict};
 use super::feedback::Positions;
 use super::quarantine::Replay;
-use super::spool::Held;
-use super::worker::Leaps;
+use super::spool::SpooledTransaction;
+use super::worker::OptimisticInsert;
 use crate::guc;
 use crate::pg::error::Report;
 use crate::pg::{bgworker, latch, xact};
 
 /// Longest time between checks for signals while waiting for the next attempt.
-const LOOK_AROUND: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A transaction, or a part of one, in a single frame.
 pub(super) struct OneFrame<'f>(pub(super) &'f [u8]);
 
 impl Replay for OneFrame<'_> {
-    fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
+    fn each(
+        &self,
+        visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
         let mut decoder = Decoder::new(self.0);
         while let Some(message) = decoder.next()? {
-            show(&message)?;
+            visit(&message)?;
         }
         Ok(())
     }
 }
 
 /// A transaction that arrived at its commit in several frames, and was spooled.
-impl Replay for Held {
-    fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
-        Held::each(self, |frame| OneFrame(frame).each(show))
+impl Replay for SpooledTransaction {
+    fn each(
+        &self,
+        visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
+        SpooledTransaction::each(self, |frame| OneFrame(frame).each(visit))
     }
 }
 
@@ -57,144 +63,152 @@ pub(super) struct Streamed<'s, H> {
 
 impl<H> Replay for Streamed<'_, H>
 where
-    H: Fn(&mut dyn FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure>,
+    H: Fn(&mut dyn FnMut(&[u8]) -> Result<(), ApplierError>) -> Result<(), ApplierError>,
 {
-    fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
-        show(&Message::Begin(*self.begin))?;
-        (self.chunks)(&mut |frame| super::spool::each_of_chunk(frame, self.aborted, show))?;
-        show(&Message::Commit(self.begin.commit(self.wal_end)))
+    fn each(
+        &self,
+        visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
+        visit(&Message::Begin(*self.begin))?;
+        (self.chunks)(&mut |frame| super::spool::each_of_chunk(frame, self.aborted, visit))?;
+        visit(&Message::Commit(self.begin.commit(self.wal_end)))
     }
 }
 
 /// Runs `work`, and repeats it after errors if it starts outside a transaction. `work` receives whether this is a
 /// repetition, and the insert mode. `replay` supplies the same messages for quarantine; None forbids quarantine.
 pub(super) fn attempt(
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     positions: &mut Positions,
-    leaps: &mut Leaps,
+    optimistic: &mut OptimisticInsert,
     replay: Option<&dyn Replay>,
-    work: impl FnMut(&mut Apply, bool, Look, &mut Positions) -> Result<(), Failure>,
+    work: impl FnMut(&mut Dispatcher, bool, InsertMode, &mut Positions) -> Result<(), ApplierError>,
 ) -> Result<(), Report> {
-    let outcome = attempts(apply, positions, leaps, replay, work);
+    let outcome = attempts(apply, positions, optimistic, replay, work);
     apply.set_by_rows(false);
-    outcome.map_err(|trouble| with_context(trouble.report, apply))
+    outcome.map_err(|classified| with_context(classified.report, apply))
 }
 
 /// Like [`attempt`], but returns the error with its retry class.
 pub(super) fn attempts(
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     positions: &mut Positions,
-    leaps: &mut Leaps,
+    optimistic: &mut OptimisticInsert,
     replay: Option<&dyn Replay>,
-    mut work: impl FnMut(&mut Apply, bool, Look, &mut Positions) -> Result<(), Failure>,
-) -> Result<(), Trouble> {
+    mut work: impl FnMut(&mut Dispatcher, bool, InsertMode, &mut Positions) -> Result<(), ApplierError>,
+) -> Result<(), ClassifiedError> {
     let repeatable = !apply.in_transaction();
     // An optimistic insert fails if the row exists, so only work that can be repeated may use it.
-    let mut state = Attempts::new(repeatable, repeatable && leaps.next() == Look::Never);
+    let mut state = Attempts::new(
+        repeatable,
+        repeatable && optimistic.next() == InsertMode::Optimistic,
+    );
     let mut again = false;
     loop {
-        unique_conflict::look(state.precheck);
+        unique_conflict::set_precheck(state.precheck);
         apply.set_by_rows(state.by_rows);
-        let look = if state.optimistic {
-            Look::Never
+        let mode = if state.optimistic {
+            InsertMode::Optimistic
         } else {
-            Look::First
+            InsertMode::LookupFirst
         };
-        let Err((source, trouble)) = run(|| work(apply, again, look, positions)) else {
+        let Err((source, classified)) = run(|| work(apply, again, mode, positions)) else {
             return Ok(());
         };
         let error = AttemptError {
             source,
-            class: trouble.cause,
-            sqlstate: &trouble.sqlstate,
+            class: classified.class,
+            sqlstate: &classified.sqlstate,
         };
         let next = next_attempt(
             &mut state,
             error,
             guc::exception_behaviour(),
-            guc::exception_patience(),
-            || available(apply, replay, repeatable, &trouble),
+            guc::exception_retry_policy(),
+            || available(apply, replay, repeatable, &classified),
         )
-        .map_err(|failure| Trouble::of(&failure))?;
+        .map_err(|failure| ClassifiedError::of(&failure))?;
         match (next, replay) {
             (NextAttempt::Quarantine { attempts }, Some(replay)) => {
-                return quarantine(apply, replay, trouble, attempts, positions);
+                return quarantine(apply, replay, classified, attempts, positions);
             }
-            (NextAttempt::Fail | NextAttempt::Quarantine { .. }, _) => return Err(trouble),
+            (NextAttempt::Fail | NextAttempt::Quarantine { .. }, _) => return Err(classified),
             (NextAttempt::FailAndSpool, _) => {
                 positions
-                    .place()
+                    .shared()
                     .to_gather
-                    .store(apply.under_way().unwrap_or(0), Release);
-                return Err(trouble);
+                    .store(apply.current_end_lsn().unwrap_or(0), Release);
+                return Err(classified);
             }
-            (NextAttempt::WithLookup, _) => leaps.missed(),
+            (NextAttempt::WithLookup, _) => optimistic.back_off(),
             (NextAttempt::WithPrecheck | NextAttempt::ByRows, _) => {}
             (NextAttempt::AfterTransient(_) | NextAttempt::AfterPermanent(_), _) => {
-                positions.place().retries.fetch_add(1, Relaxed);
+                positions.shared().retries.fetch_add(1, Relaxed);
             }
         }
         again = true;
-        error_context::take_place();
-        apply.forget_open_transaction();
+        error_context::take_context();
+        apply.reset_transaction();
         if let NextAttempt::AfterTransient(delay) = next {
             latch::wait(delay);
         } else if let NextAttempt::AfterPermanent(delay) = next {
-            pause(delay, positions).map_err(|report| Trouble::of(&Failure::Bookkeeping(report)))?;
+            pause(delay, positions)
+                .map_err(|report| ClassifiedError::of(&ApplierError::Bookkeeping(report)))?;
         }
     }
 }
 
 /// Runs one attempt. After an error the local transaction is aborted.
-fn run(work: impl FnOnce() -> Result<(), Failure>) -> Result<(), (ErrorSource, Trouble)> {
-    let outcome = bgworker::catch(work).map_err(|caught| (ErrorSource::Server, Trouble::from(caught)))?;
+fn run(work: impl FnOnce() -> Result<(), ApplierError>) -> Result<(), (ErrorSource, ClassifiedError)> {
+    let outcome =
+        bgworker::catch(work).map_err(|caught| (ErrorSource::Server, ClassifiedError::from(caught)))?;
     outcome.map_err(|failure| {
         xact::abort();
         let source = match failure {
-            Failure::Raised(_) => ErrorSource::Rethrown,
+            ApplierError::Raised(_) => ErrorSource::Rethrown,
             _ => ErrorSource::Applier,
         };
-        (source, Trouble::of(&failure))
+        (source, ClassifiedError::of(&failure))
     })
 }
 
 /// How much of the failed transaction `replay` holds.
 fn available(
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     replay: Option<&dyn Replay>,
     repeatable: bool,
-    trouble: &Trouble,
-) -> Result<Available, Failure> {
-    let (Some(end), Some(replay)) = (apply.under_way(), replay) else {
+    classified: &ClassifiedError,
+) -> Result<Available, ApplierError> {
+    let (Some(end), Some(replay)) = (apply.current_end_lsn(), replay) else {
         return Ok(Available::Nothing);
     };
-    if !repeatable || !ends(replay, end)? {
+    if !repeatable || !has_commit(replay, end)? {
         return Ok(Available::Part);
     }
-    let table = apply.table_of(replay, apply.number())?;
+    let table = apply.table_of(replay, apply.message_number())?;
     Ok(Available::All {
-        repeated_error: apply.knows(trouble, table.as_ref()),
+        repeated_error: apply.is_repeated_error(classified, table.as_ref()),
     })
 }
 
 /// Quarantines the failed transaction. If that fails too, the error names both causes and has no retry class.
 fn quarantine(
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     replay: &dyn Replay,
-    trouble: Trouble,
+    classified: ClassifiedError,
     attempts: u32,
     positions: &mut Positions,
-) -> Result<(), Trouble> {
+) -> Result<(), ClassifiedError> {
     apply.set_by_rows(false);
-    let (failed, context) = (apply.number(), error_context::take_place());
+    let (failed, context) = (apply.message_number(), error_context::take_context());
     let outcome =
-        run(|| apply.set_transaction_aside(replay, (failed, &trouble), attempts, context, positions));
-    outcome.map_err(|(_, second)| Trouble {
-        cause: None,
+        run(|| apply.quarantine_transaction(replay, (failed, &classified), attempts, context, positions));
+    outcome.map_err(|(_, second)| ClassifiedError {
+        class: None,
         report: second
             .report
-            .more_detail(&format!("The transaction failed with: {}", trouble.report)),
-        sqlstate: trouble.sqlstate,
+            .more_detail(&format!("The transaction failed with: {}", classified.report)),
+        sqlstate: classified.sqlstate,
     })
 }
 
@@ -207,9 +221,9 @@ fn pause(wait: Duration, positions: &mut Positions) -> Result<(), Report> {
             return Ok(());
         }
         let next = positions.publish(false)?;
-        latch::wait(left.min(next).min(LOOK_AROUND));
-        bgworker::heed_signals(0);
-        if positions.place().receiver_pid.load(Acquire) == 0 {
+        latch::wait(left.min(next).min(POLL_INTERVAL));
+        bgworker::handle_interrupts(0);
+        if positions.shared().receiver_pid.load(Acquire) == 0 {
             bgworker::exit(0);
         }
     }
@@ -217,7 +231,7 @@ fn pause(wait: Duration, positions: &mut Positions) -> Result<(), Report> {
 
 /// Adds the failed value and the remote transaction to an error. Its message and detail, which may quote a wide row,
 /// are shortened so that the additions and the hint still fit in `last_error`.
-fn with_context(report: Report, apply: &Apply) -> Report {
+fn with_context(report: Report, apply: &Dispatcher) -> Report {
     const MAX_BYTES: usize = 660;
     let hint = report.hint_text().map(str::to_owned);
     let mut left = MAX_BYTES.saturating_sub(hint.as_ref().map_or(0, String::len));
@@ -235,7 +249,7 @@ fn with_context(report: Report, apply: &Apply) -> Report {
     if let Some(hint) = hint {
         report = report.hint(hint);
     }
-    if let Some(context) = error_context::take_place() {
+    if let Some(context) = error_context::take_context() {
         report = report.more_detail(&context_sentence(&context));
     }
     apply.add_transaction(report)
@@ -243,7 +257,7 @@ fn with_context(report: Report, apply: &Apply) -> Report {
 
 /// Whether the messages include the commit of the transaction that ends at `end`. The first of several frames also
 /// starts outside a transaction, but is not all of it.
-fn ends(replay: &dyn Replay, end: u64) -> Result<bool, Failure> {
+fn has_commit(replay: &dyn Replay, end: u64) -> Result<bool, ApplierError> {
     let (mut within, mut ended) = (false, false);
     replay.each(&mut |message| {
         match message {

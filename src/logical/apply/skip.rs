@@ -5,7 +5,7 @@
 
 use pg_ha_model::Lsn;
 use pg_ha_model::text::count;
-use pg_ha_replication::apply::skip::{self, Verdict};
+use pg_ha_replication::apply::skip::{self, SkipAction};
 use pg_ha_replication::protocol::codec::Begin;
 use pgrx::prelude::*;
 
@@ -17,23 +17,23 @@ use crate::pg::{bgworker, spi};
 use crate::shmem;
 
 /// The skip request of one subscription.
-pub(super) struct Skip {
+pub(super) struct SkipRequest {
     subscription_id: i32,
     subscription: String,
     wanted: Option<Lsn>,
 }
 
 /// A transaction that is being skipped.
-pub(super) struct Passed {
+pub(super) struct SkippedTransaction {
     pub(super) xid: u32,
     pub(super) end_lsn: u64,
     /// Rows and truncates that are not applied.
     pub(super) changes: u64,
 }
 
-impl Passed {
-    pub(super) fn new(begin: &Begin<'_>) -> Passed {
-        Passed {
+impl SkippedTransaction {
+    pub(super) fn new(begin: &Begin<'_>) -> SkippedTransaction {
+        SkippedTransaction {
             xid: begin.xid,
             end_lsn: begin.end_lsn.0,
             changes: 0,
@@ -41,9 +41,9 @@ impl Passed {
     }
 }
 
-impl Skip {
-    pub(super) fn new(subscription_id: i32, subscription: &str, wanted: Option<u64>) -> Skip {
-        Skip {
+impl SkipRequest {
+    pub(super) fn new(subscription_id: i32, subscription: &str, wanted: Option<u64>) -> SkipRequest {
+        SkipRequest {
             subscription_id,
             subscription: subscription.to_owned(),
             wanted: wanted.map(Lsn),
@@ -52,20 +52,20 @@ impl Skip {
 
     /// Decides whether to skip a transaction. The request may have been withdrawn since this process started, so the
     /// catalog is read again before skipping. Call between transactions.
-    pub(super) fn judge(&mut self, begin: &Begin<'_>) -> Result<Verdict, Report> {
-        let verdict = skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn);
-        if verdict == Verdict::PassOver {
+    pub(super) fn decide(&mut self, begin: &Begin<'_>) -> Result<SkipAction, Report> {
+        let action = skip::decide(self.wanted, begin.commit_lsn, begin.end_lsn);
+        if action == SkipAction::Skip {
             let found = bgworker::read(|| worker_config::subscriptions(Some(self.subscription_id)))
                 .map_err(|error| error.prefixed("could not read skip LSN"))?
                 .pop();
             self.wanted = found.and_then(|known| known.skip_lsn).map(Lsn);
-            return Ok(skip::judge(self.wanted, begin.commit_lsn, begin.end_lsn));
+            return Ok(skip::decide(self.wanted, begin.commit_lsn, begin.end_lsn));
         }
-        Ok(verdict)
+        Ok(action)
     }
 
     /// A hint on how to skip the transaction.
-    pub(super) fn advice(&self, end_lsn: u64) -> String {
+    pub(super) fn hint(&self, end_lsn: u64) -> String {
         format!(
             "Run SELECT ha.sub_skip_lsn({}, '{}') to skip the transaction.",
             pgrx::spi::quote_literal(&self.subscription),
@@ -74,27 +74,27 @@ impl Skip {
     }
 
     /// Starts the local transaction that replaces the skipped one, at that one's commit.
-    pub(super) fn begin_in_its_place(&self) -> Result<(), spi::Error> {
+    pub(super) fn begin_replacement(&self) -> Result<(), spi::Error> {
         exec::begin();
-        self.forget()
+        self.clear()
     }
 
     /// Clears the skip LSN in the current transaction. Call [`SkipRequest::report_skipped`] or
     /// [`SkipRequest::report_missed`] after its commit.
-    pub(super) fn forget(&self) -> Result<(), spi::Error> {
+    pub(super) fn clear(&self) -> Result<(), spi::Error> {
         let Some(wanted) = self.wanted else { return Ok(()) };
-        bgworker::with_latest_snapshot(|| subscriptions::forget_skip(self.subscription_id, wanted.0))
+        bgworker::with_latest_snapshot(|| subscriptions::clear_skip(self.subscription_id, wanted.0))
     }
 
     /// Reports the skipped transaction. The skip becomes durable like any other commit.
-    pub(super) fn done(&mut self, passed: &Passed) {
+    pub(super) fn report_skipped(&mut self, skipped: &SkippedTransaction) {
         self.wanted = None;
         let what = format!(
             "subscription \"{}\" skipped transaction {} ending at {} with {}",
             self.subscription,
-            passed.xid,
-            Lsn(passed.end_lsn),
-            count(passed.changes, "change", "changes")
+            skipped.xid,
+            Lsn(skipped.end_lsn),
+            count(skipped.changes, "change", "changes")
         );
         log!("pg_ha {what}, as requested by ha.sub_skip_lsn()");
         events::record(
@@ -102,15 +102,15 @@ impl Skip {
             Severity::Warning,
             &what,
             serde_json::json!({
-                "subscription": self.subscription, "xid": passed.xid, "end_lsn": Lsn(passed.end_lsn).to_string(),
-                "changes": passed.changes,
+                "subscription": self.subscription, "xid": skipped.xid, "end_lsn": Lsn(skipped.end_lsn).to_string(),
+                "changes": skipped.changes,
             }),
         );
         shmem::catalog_changed();
     }
 
     /// Reports that the stream passed the skip LSN, and no transaction ended there.
-    pub(super) fn outrun(&mut self) {
+    pub(super) fn report_missed(&mut self) {
         let Some(wanted) = self.wanted.take() else { return };
         let what = format!(
             "subscription \"{}\" skipped nothing: no transaction ends at skip LSN {wanted}",

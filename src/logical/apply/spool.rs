@@ -9,15 +9,15 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Instant;
 
-use pg_ha_replication::apply::spool::{Full, Ledger, Limits, Step, Unknown};
+use pg_ha_replication::apply::spool::{SpoolAction, SpoolFull, SpoolIndex, SpoolLimits, UnknownTransaction};
 use pg_ha_replication::protocol::codec::{CodecError, Decoder, Message, StreamCommit};
 use pgrx::PgSqlErrorCode;
 
-use super::dispatch::Apply;
-use super::error::{Failure, out_of_order, undecodable};
+use super::dispatch::Dispatcher;
+use super::error::{ApplierError, out_of_order, undecodable};
 use super::feedback::Positions;
 use super::retry::{Streamed, attempt};
-use super::worker::Leaps;
+use super::worker::OptimisticInsert;
 use crate::guc;
 use crate::pg::bgworker;
 use crate::pg::error::{Report, sentence};
@@ -26,7 +26,7 @@ use file::SpoolFile;
 
 /// The spooled frames of one transaction.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct SpooledTransaction {
     /// The frames on disk, in order of arrival.
     file: Option<SpoolFile>,
     /// The frames in memory; empty if there is a file.
@@ -34,10 +34,10 @@ pub(super) struct Held {
 }
 
 /// The invalid xid under which a failed, unstreamed transaction is spooled.
-const GATHERED: u32 = 0;
+const UNSTREAMED_XID: u32 = 0;
 
-fn limits() -> Limits {
-    Limits {
+fn limits() -> SpoolLimits {
+    SpoolLimits {
         memory: guc::spool_mem(),
         disk: guc::spool_max_size(),
     }
@@ -45,24 +45,24 @@ fn limits() -> Limits {
 
 /// All transactions in progress of one stream.
 pub(super) struct Spool {
-    place: &'static layout::Subscription,
+    shared: &'static layout::Subscription,
     pub(super) subscription_id: i32,
-    ledger: Ledger,
-    held: HashMap<u32, Held>,
+    index: SpoolIndex,
+    spooled: HashMap<u32, SpooledTransaction>,
     /// An unstreamed transaction of several frames that failed before: its end LSN and its frames so far.
-    gathering: Option<(u64, Held)>,
+    unstreamed: Option<(u64, SpooledTransaction)>,
 }
 
 impl Spool {
-    pub(super) fn new(place: &'static layout::Subscription, subscription_id: i32) -> Spool {
+    pub(super) fn new(shared: &'static layout::Subscription, subscription_id: i32) -> Spool {
         let spool = Spool {
-            place,
+            shared,
             subscription_id,
-            ledger: Ledger::new(),
-            held: HashMap::new(),
-            gathering: None,
+            index: SpoolIndex::new(),
+            spooled: HashMap::new(),
+            unstreamed: None,
         };
-        spool.show();
+        spool.publish_size();
         spool
     }
 
@@ -70,9 +70,9 @@ impl Spool {
     pub(super) fn frame(
         &mut self,
         frame: &[u8],
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-        leaps: &mut Leaps,
+        optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
         if apply.in_transaction() {
             return Err(out_of_order("streamed transaction inside another transaction"));
@@ -82,21 +82,23 @@ impl Spool {
             match message {
                 // The rest of the frame is the chunk.
                 Message::StreamStart(start) => {
-                    self.keep(start.xid, frame)?;
+                    self.store(start.xid, frame)?;
                     break;
                 }
                 Message::StreamAbortSub(abort) => {
-                    self.ledger.aborted(abort.xid, abort.subxid).map_err(unknown)?
+                    self.index.aborted(abort.xid, abort.subxid).map_err(unknown)?
                 }
                 Message::StreamAbort(abort) => {
-                    self.ledger.ended(abort.xid).map_err(unknown)?;
-                    self.held.remove(&abort.xid);
+                    self.index.ended(abort.xid).map_err(unknown)?;
+                    self.spooled.remove(&abort.xid);
                 }
-                Message::StreamCommit(commit) => self.committed(&commit, apply, positions, leaps)?,
-                Message::Prepare(prepare) => self.prepared(&prepare, apply, positions, leaps)?,
-                Message::CommitPrepared(commit) => self.commit_prepared(&commit, apply, positions, leaps)?,
+                Message::StreamCommit(commit) => self.committed(&commit, apply, positions, optimistic)?,
+                Message::Prepare(prepare) => self.prepared(&prepare, apply, positions, optimistic)?,
+                Message::CommitPrepared(commit) => {
+                    self.commit_prepared(&commit, apply, positions, optimistic)?
+                }
                 Message::RollbackPrepared(rollback) => {
-                    self.rollback_prepared(&rollback, apply, positions, leaps)?;
+                    self.rollback_prepared(&rollback, apply, positions, optimistic)?;
                 }
                 other => {
                     return Err(out_of_order(&format!(
@@ -106,46 +108,46 @@ impl Spool {
                 }
             }
         }
-        self.show();
+        self.publish_size();
         Ok(())
     }
 
     /// Stores a chunk in memory or on disk.
-    fn keep(&mut self, xid: u32, frame: &[u8]) -> Result<(), Report> {
+    fn store(&mut self, xid: u32, frame: &[u8]) -> Result<(), Report> {
         let bytes = frame.len() as u64;
         loop {
-            let step = self.ledger.next(xid, bytes, limits()).map_err(|full| {
+            let step = self.index.next(xid, bytes, limits()).map_err(|full| {
                 spool_full(full).hint(
                     "Raise \"ha.spool_max_size\", or set the subscription option \"streaming\" to false.",
                 )
             })?;
             match step {
-                Step::Keep => {
-                    self.held.entry(xid).or_default().frames.push(frame.into());
-                    self.ledger.kept(xid, bytes);
+                SpoolAction::Buffer => {
+                    self.spooled.entry(xid).or_default().frames.push(frame.into());
+                    self.index.buffered(xid, bytes);
                     return Ok(());
                 }
-                Step::Write => {
-                    if let Some(file) = self.held.entry(xid).or_default().file.as_mut() {
+                SpoolAction::Write => {
+                    if let Some(file) = self.spooled.entry(xid).or_default().file.as_mut() {
                         file.append(frame)?;
                     }
-                    self.ledger.written(xid, bytes);
+                    self.index.written(xid, bytes);
                     return Ok(());
                 }
-                Step::Move(victim) => self.move_to_disk(victim)?,
+                SpoolAction::Spill(victim) => self.move_to_disk(victim)?,
             }
         }
     }
 
     fn move_to_disk(&mut self, xid: u32) -> Result<(), crate::node::state_dir::Error> {
-        let held = self.held.entry(xid).or_default();
+        let spooled = self.spooled.entry(xid).or_default();
         let mut file = SpoolFile::create(self.subscription_id, xid)?;
-        for frame in held.frames.drain(..) {
+        for frame in spooled.frames.drain(..) {
             file.append(&frame)?;
         }
-        held.frames = Vec::new();
-        held.file = Some(file);
-        self.ledger.moved(xid);
+        spooled.frames = Vec::new();
+        spooled.file = Some(file);
+        self.index.spilled(xid);
         Ok(())
     }
 
@@ -153,148 +155,148 @@ impl Spool {
     fn committed(
         &mut self,
         commit: &StreamCommit<'_>,
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-        leaps: &mut Leaps,
+        optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
-        let (held, aborted) = self
+        let (spooled, aborted) = self
             .take(commit.begin.xid)
-            .ok_or_else(|| unknown(Unknown(commit.begin.xid)))?;
-        self.place.set_action("applying a large transaction");
+            .ok_or_else(|| unknown(UnknownTransaction(commit.begin.xid)))?;
+        self.shared.set_action("applying a large transaction");
         let whole = Streamed {
             begin: &commit.begin,
             wal_end: commit.wal_end,
             aborted: &aborted,
-            chunks: |show: &mut dyn FnMut(&[u8]) -> Result<(), Failure>| held.each(show),
+            chunks: |visit: &mut dyn FnMut(&[u8]) -> Result<(), ApplierError>| spooled.each(visit),
         };
         let outcome = attempt(
             apply,
             positions,
-            leaps,
+            optimistic,
             Some(&whole),
-            |apply, again, look, positions| {
-                apply.start_frame(again, look);
+            |apply, again, mode, positions| {
+                apply.start_frame(again, mode);
                 apply.next(&Message::Begin(commit.begin), positions)?;
                 // Applied before a restart, all of it.
                 if !apply.was_applied() {
-                    held.play(&aborted, apply, positions)?;
+                    spooled.play(&aborted, apply, positions)?;
                 }
                 let commit = commit.begin.commit(commit.wal_end);
                 apply.next(&Message::Commit(commit), positions)
             },
         );
-        self.place.set_action("streaming");
+        self.shared.set_action("streaming");
         outcome
     }
 
     /// Whether a failed transaction is being spooled.
-    pub(super) fn is_gathering(&self) -> bool {
-        self.gathering.is_some()
+    pub(super) fn is_spooling_unstreamed(&self) -> bool {
+        self.unstreamed.is_some()
     }
 
     /// Whether a frame belongs to the failed transaction that must be spooled before its next attempt.
-    pub(super) fn gathers(&mut self, frame: &[u8]) -> Result<bool, Report> {
-        let wanted = self.place.to_gather.load(Acquire);
-        if self.gathering.is_some() || wanted == 0 {
-            return Ok(self.gathering.is_some());
+    pub(super) fn must_spool(&mut self, frame: &[u8]) -> Result<bool, Report> {
+        let wanted = self.shared.to_gather.load(Acquire);
+        if self.unstreamed.is_some() || wanted == 0 {
+            return Ok(self.unstreamed.is_some());
         }
         let (begun, ended) = ends(frame).map_err(|error| undecodable(&error))?;
         if begun != Some(wanted) || ended {
             return Ok(false);
         }
-        let file = SpoolFile::create(self.subscription_id, GATHERED)?;
-        let held = Held {
+        let file = SpoolFile::create(self.subscription_id, UNSTREAMED_XID)?;
+        let spooled = SpooledTransaction {
             file: Some(file),
             frames: Vec::new(),
         };
-        self.ledger.moved(GATHERED);
-        self.gathering = Some((wanted, held));
+        self.index.spilled(UNSTREAMED_XID);
+        self.unstreamed = Some((wanted, spooled));
         Ok(true)
     }
 
     /// Spools a frame of that transaction, and applies it after the last one.
-    pub(super) fn gathered(
+    pub(super) fn spool_unstreamed(
         &mut self,
         frame: &[u8],
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-        leaps: &mut Leaps,
+        optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
-        let Some((_, held)) = &mut self.gathering else {
+        let Some((_, spooled)) = &mut self.unstreamed else {
             return Ok(());
         };
         let bytes = frame.len() as u64;
-        self.ledger.next(GATHERED, bytes, limits()).map_err(|full| {
+        self.index.next(UNSTREAMED_XID, bytes, limits()).map_err(|full| {
             spool_full(full)
                 .more_detail("A transaction that failed must be spooled before it can be retried.")
                 .hint("Raise \"ha.spool_max_size\".")
         })?;
-        if let Some(file) = &mut held.file {
+        if let Some(file) = &mut spooled.file {
             file.append(frame)?;
         }
-        self.ledger.written(GATHERED, bytes);
-        self.show();
+        self.index.written(UNSTREAMED_XID, bytes);
+        self.publish_size();
         if !ends(frame).map_err(|error| undecodable(&error))?.1 {
             return Ok(());
         }
-        self.ledger.ended(GATHERED).map_err(unknown)?;
-        let Some((_, held)) = self.gathering.take() else {
+        self.index.ended(UNSTREAMED_XID).map_err(unknown)?;
+        let Some((_, spooled)) = self.unstreamed.take() else {
             return Ok(());
         };
         attempt(
             apply,
             positions,
-            leaps,
-            Some(&held),
-            |apply, again, look, positions| {
-                apply.start_frame(again, look);
-                held.each(|frame| {
+            optimistic,
+            Some(&spooled),
+            |apply, again, mode, positions| {
+                apply.start_frame(again, mode);
+                spooled.each(|frame| {
                     let mut decoder = Decoder::new(frame);
                     while let Some(message) = decoder.next()? {
                         apply.next(&message, positions)?;
                     }
-                    bgworker::heed_signals(0);
+                    bgworker::handle_interrupts(0);
                     Ok(())
                 })
             },
         )?;
-        self.place.to_gather.store(0, Release);
-        self.show();
+        self.shared.to_gather.store(0, Release);
+        self.publish_size();
         Ok(())
     }
 
     /// Removes a transaction from the spool. Returns its frames and its aborted subtransactions.
-    pub(super) fn take(&mut self, xid: u32) -> Option<(Held, HashSet<u32>)> {
-        let aborted = self.ledger.ended(xid).ok()?;
-        Some((self.held.remove(&xid).unwrap_or_default(), aborted))
+    pub(super) fn take(&mut self, xid: u32) -> Option<(SpooledTransaction, HashSet<u32>)> {
+        let aborted = self.index.ended(xid).ok()?;
+        Some((self.spooled.remove(&xid).unwrap_or_default(), aborted))
     }
 
     /// Publishes the spool's size for `ha.status_subscriptions`.
-    fn show(&self) {
-        self.place.spool_memory.store(self.ledger.memory(), Relaxed);
-        self.place.spool_disk.store(self.ledger.disk(), Relaxed);
-        self.place
+    fn publish_size(&self) {
+        self.shared.spool_memory.store(self.index.memory(), Relaxed);
+        self.shared.spool_disk.store(self.index.disk(), Relaxed);
+        self.shared
             .spool_transactions
-            .store(self.ledger.open() as u64, Relaxed);
+            .store(self.index.open() as u64, Relaxed);
     }
 }
 
-impl Held {
+impl SpooledTransaction {
     /// Applies all of it, in the open transaction.
     pub(super) fn play(
         &self,
         aborted: &HashSet<u32>,
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-    ) -> Result<(), Failure> {
-        let mut looked = Instant::now();
+    ) -> Result<(), ApplierError> {
+        let mut published_at = Instant::now();
         self.each(|frame| {
             chunk(frame, aborted, apply, positions)?;
-            bgworker::heed_signals(0);
+            bgworker::handle_interrupts(0);
             // Earlier commits become durable meanwhile.
-            if looked.elapsed() >= positions.look() {
-                looked = Instant::now();
-                positions.publish(false).map_err(Failure::Bookkeeping)?;
+            if published_at.elapsed() >= positions.publish_interval() {
+                published_at = Instant::now();
+                positions.publish(false).map_err(ApplierError::Bookkeeping)?;
             }
             Ok(())
         })
@@ -306,14 +308,17 @@ impl Held {
     }
 
     /// Visits all frames in order of arrival.
-    pub(super) fn each(&self, mut show: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
+    pub(super) fn each(
+        &self,
+        mut visit: impl FnMut(&[u8]) -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
         if let Some(file) = &self.file {
-            let (mut place, mut frame) = (0, Vec::new());
-            while file.read(&mut place, &mut frame)? {
-                show(&frame)?;
+            let (mut offset, mut frame) = (0, Vec::new());
+            while file.read(&mut offset, &mut frame)? {
+                visit(&frame)?;
             }
         }
-        self.frames.iter().try_for_each(|frame| show(frame))
+        self.frames.iter().try_for_each(|frame| visit(frame))
     }
 }
 
@@ -321,9 +326,9 @@ impl Held {
 pub(super) fn chunk(
     frame: &[u8],
     aborted: &HashSet<u32>,
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     positions: &mut Positions,
-) -> Result<(), Failure> {
+) -> Result<(), ApplierError> {
     each_of_chunk(frame, aborted, &mut |message| apply.next(message, positions))
 }
 
@@ -331,16 +336,16 @@ pub(super) fn chunk(
 pub(super) fn each_of_chunk(
     frame: &[u8],
     aborted: &HashSet<u32>,
-    show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
+) -> Result<(), ApplierError> {
     let mut decoder = Decoder::new(frame);
     let mut counts = true;
     while let Some(message) = decoder.next()? {
         match message {
             Message::StreamStart(start) => counts = aborted.is_empty() || !aborted.contains(&start.subxid),
             // Later changes need the table description even if its subtransaction aborted.
-            Message::Relation(_) => show(&message)?,
-            _ if counts => show(&message)?,
+            Message::Relation(_) => visit(&message)?,
+            _ if counts => visit(&message)?,
             _ => {}
         }
     }
@@ -361,11 +366,11 @@ fn ends(frame: &[u8]) -> Result<(Option<u64>, bool), CodecError> {
     Ok((begun, ended))
 }
 
-fn unknown(error: Unknown) -> Report {
+fn unknown(error: UnknownTransaction) -> Report {
     Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, error.to_string())
 }
 
-fn spool_full(full: Full) -> Report {
+fn spool_full(full: SpoolFull) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
         "spool is full",

@@ -10,11 +10,11 @@ use crate::shmem::layout::{self, TableCounters};
 #[derive(Default)]
 pub(super) struct Counts {
     /// One entry for each table and operation, in order of first use.
-    of: Vec<Entry>,
+    of: Vec<CountEntry>,
     skipped: u64,
 }
 
-struct Entry {
+struct CountEntry {
     operation: Operation,
     table: Option<&'static TableCounters>,
     rows: u64,
@@ -25,12 +25,12 @@ impl Counts {
     pub(super) fn wrote(&mut self, operation: Operation, table: Option<&'static TableCounters>) {
         let address = |table: Option<&'static TableCounters>| table.map(std::ptr::from_ref);
         let same =
-            |entry: &&mut Entry| entry.operation == operation && address(entry.table) == address(table);
+            |entry: &&mut CountEntry| entry.operation == operation && address(entry.table) == address(table);
         // The last one first: rows of one table come one after the other.
         if let Some(entry) = self.of.iter_mut().rev().find(same) {
             entry.rows += 1;
         } else {
-            self.of.push(Entry {
+            self.of.push(CountEntry {
                 operation,
                 table,
                 rows: 1,
@@ -44,18 +44,18 @@ impl Counts {
     }
 
     /// Resets the counters after an abort.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.of.clear();
         self.skipped = 0;
     }
 
     /// The transaction is committed.
-    pub(super) fn publish(&mut self, place: &layout::Subscription) {
+    pub(super) fn publish(&mut self, shared: &layout::Subscription) {
         for entry in self.of.drain(..) {
             let (total, of_table) = match entry.operation {
-                Operation::Insert => (&place.inserted, entry.table.map(|table| &table.inserted)),
-                Operation::Update => (&place.updated, entry.table.map(|table| &table.updated)),
-                Operation::Delete => (&place.deleted, entry.table.map(|table| &table.deleted)),
+                Operation::Insert => (&shared.inserted, entry.table.map(|table| &table.inserted)),
+                Operation::Update => (&shared.updated, entry.table.map(|table| &table.updated)),
+                Operation::Delete => (&shared.deleted, entry.table.map(|table| &table.deleted)),
             };
             total.fetch_add(entry.rows, Relaxed);
             if let Some(of_table) = of_table {
@@ -63,7 +63,7 @@ impl Counts {
             }
         }
         if self.skipped > 0 {
-            place.skipped.fetch_add(self.skipped, Relaxed);
+            shared.skipped.fetch_add(self.skipped, Relaxed);
             self.skipped = 0;
         }
     }

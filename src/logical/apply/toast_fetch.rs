@@ -22,21 +22,21 @@ use pg_ha_replication::protocol::codec::{
 use pg_ha_replication::snapshot;
 
 use super::conflict::row_versions;
-use super::exec::table::{Look, RowChange};
+use super::exec::table::{InsertMode, RowChange};
 use super::exec::target::Target;
-use super::exec::{ApplyError, Judge, Opened};
-use super::resolve::{Answer, Judging};
+use super::exec::{ApplyError, ConflictResolver, OpenTarget};
+use super::resolve::{FetchResult, StreamResolver};
 use crate::guc;
 use crate::logical::catalog::messages;
 use crate::logical::clock;
 use crate::node::peer::connection::{Peer, PeerError, Purpose, literal};
-use crate::pg::libpq::Patience;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{bgworker, datum, latch, now, origin, spi};
 use crate::shmem::{tombstone_hints, watermarks};
 
 /// Why a row could not be completed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CompleteError {
+pub(crate) enum ToastFetchError {
     #[error(transparent)]
     Row(#[from] ApplyError),
     #[error(transparent)]
@@ -78,23 +78,23 @@ enum Fetched {
 }
 
 /// Fetches rows from the provider of one subscription.
-pub(crate) struct Completer {
+pub(crate) struct ToastFetcher {
     dsn: String,
     provider: NodeId,
     /// The open transaction's xid on the provider.
     xid: u32,
     /// The newest commit time that the open transaction has fetched, if that is newer than the transaction.
-    learned: Option<PgTimestamp>,
+    newest_fetched: Option<PgTimestamp>,
     connection: Option<Peer>,
 }
 
-impl Completer {
-    pub(crate) fn new(dsn: &str, provider: NodeId) -> Completer {
-        Completer {
+impl ToastFetcher {
+    pub(crate) fn new(dsn: &str, provider: NodeId) -> ToastFetcher {
+        ToastFetcher {
             dsn: dsn.to_owned(),
             provider,
             xid: 0,
-            learned: None,
+            newest_fetched: None,
             connection: None,
         }
     }
@@ -105,42 +105,42 @@ impl Completer {
     }
 
     /// Closes the connection at the end of a transaction.
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.connection = None;
     }
 
     /// Records that the open transaction has rows of this time, ahead of the streams.
-    pub(crate) fn learn(&mut self, time: PgTimestamp) {
-        self.learned = self.learned.max(Some(time));
+    pub(crate) fn record_fetched(&mut self, time: PgTimestamp) {
+        self.newest_fetched = self.newest_fetched.max(Some(time));
     }
 
     /// Informs this node's subscribers that its later changes may depend on fetched rows. Call before the commit.
-    pub(crate) fn tell_learned(&mut self) -> Result<(), spi::Error> {
-        if let Some(learned) = self.learned.take() {
+    pub(crate) fn publish_fetched(&mut self) -> Result<(), spi::Error> {
+        if let Some(newest_fetched) = self.newest_fetched.take() {
             // A reader of the fetched row must count as having seen this time.
-            watermarks::learn(learned);
+            watermarks::record_fetched(newest_fetched);
             // A local change of the row must be newer than the fetched version.
-            clock::raise(learned.0);
-            origin::as_local(|| messages::tell_ahead(learned.0));
+            clock::raise(newest_fetched.0);
+            origin::as_local(|| messages::emit_ahead(newest_fetched.0));
         }
         Ok(())
     }
 
     /// Resets the transaction's state after an abort.
-    pub(crate) fn forget(&mut self) {
-        self.learned = None;
+    pub(crate) fn reset(&mut self) {
+        self.newest_fetched = None;
     }
 
     /// Applies a change, completed where that is needed.
     pub(crate) fn apply(
         &mut self,
         target: &Target,
-        table: &mut Opened,
+        table: &mut OpenTarget,
         relation: u32,
         change: &RowChange<'_, '_>,
-        judging: &mut Judging<'_>,
-    ) -> Result<Outcome, CompleteError> {
-        let outcome = table.apply(target, change, judging)?;
+        resolver: &mut StreamResolver<'_>,
+    ) -> Result<Outcome, ToastFetchError> {
+        let outcome = table.apply(target, change, resolver)?;
         if outcome != Outcome::NeedRow {
             return Ok(outcome);
         }
@@ -155,32 +155,32 @@ impl Completer {
         }
         // Merge columns use the change's own values, and an unchanged one contributes nothing.
         let lacking = (0..row.len())
-            .find(|place| matches!(row[*place], Column::Unchanged) && !target.is_merged(*place));
+            .find(|col_idx| matches!(row[*col_idx], Column::Unchanged) && !target.is_merged(*col_idx));
         let fetched;
         if let Some(lacking) = lacking {
-            let before = before(target, change, &row, judging);
-            let (values, version) = match self.fetch(target, &row, before.as_deref(), lacking, judging)? {
+            let before = before(target, change, &row, resolver);
+            let (values, version) = match self.fetch(target, &row, before.as_deref(), lacking, resolver)? {
                 Fetched::Now(values, version) => (values, Some(version)),
                 Fetched::Before(values) => (values, None),
                 Fetched::Unseen => {
                     // That fact alone may be enough to resolve the change.
-                    judging.unseen = true;
-                    return self.apply(target, table, relation, change, judging);
+                    resolver.unseen = true;
+                    return self.apply(target, table, relation, change, resolver);
                 }
                 Fetched::Gone => {
-                    tombstone_hints::leave_out(target.oid.to_u32(), latest_anywhere());
-                    judging.answered(Answer::Gone);
-                    return Ok(table.apply(target, change, judging)?);
+                    tombstone_hints::record_skipped(target.oid.to_u32(), latest_anywhere());
+                    resolver.set_fetched(FetchResult::Gone);
+                    return Ok(table.apply(target, change, resolver)?);
                 }
             };
-            let own = RowVersion::Known(judging.own());
+            let own = RowVersion::Known(resolver.own_version());
             if let Some(version) = version.filter(|version| *version != own) {
-                self.learn(version.timestamp());
+                self.record_fetched(version.timestamp());
             }
-            judging.answered(Answer::Row(version.unwrap_or(own)));
+            resolver.set_fetched(FetchResult::Row(version.unwrap_or(own)));
             fetched = values;
-            for (place, (value, answered)) in row.iter_mut().zip(&fetched).enumerate() {
-                if !target.is_merged(place) && (version.is_some() || matches!(value, Column::Unchanged)) {
+            for (col_idx, (value, answered)) in row.iter_mut().zip(&fetched).enumerate() {
+                if !target.is_merged(col_idx) && (version.is_some() || matches!(value, Column::Unchanged)) {
                     *value = match answered {
                         Some(text) => Column::Text(text),
                         None => Column::Null,
@@ -195,9 +195,9 @@ impl Completer {
         };
         let whole = match change {
             RowChange::Update(old, _) => RowChange::Update(*old, &insert.new),
-            _ => RowChange::Insert(&insert.new, Look::First),
+            _ => RowChange::Insert(&insert.new, InsertMode::LookupFirst),
         };
-        Ok(table.apply(target, &whole, judging)?)
+        Ok(table.apply(target, &whole, resolver)?)
     }
 
     /// Fetches a row. `before`: the row with the key that it had before the change's transaction, if that row has the
@@ -208,9 +208,9 @@ impl Completer {
         row: &[Column<'_>],
         before: Option<&[Column<'_>]>,
         lacking: usize,
-        judging: &Judging<'_>,
-    ) -> Result<Fetched, CompleteError> {
-        let own = judging.own();
+        resolver: &StreamResolver<'_>,
+    ) -> Result<Fetched, ToastFetchError> {
+        let own = resolver.own_version();
         let Some(query) = query(target, row)? else {
             return Ok(Fetched::Gone);
         };
@@ -218,38 +218,38 @@ impl Completer {
             Some(before) => self::query(target, before)?,
             None => None,
         };
-        let unreadable = || CompleteError::Answer(target.name.clone());
+        let unreadable = || ToastFetchError::Answer(target.name.clone());
         let started = Instant::now();
         let mut found = loop {
-            let (found, seen) = self.look(target, &query, lacking)?;
+            let (found, seen) = self.query_row(target, &query, lacking)?;
             if seen {
                 break found;
             }
             if let Some(before) = &before {
                 let (mut found, seen) = match *before == query {
                     true => (found, seen),
-                    false => self.look(target, before, lacking)?,
+                    false => self.query_row(target, before, lacking)?,
                 };
                 // Whether there is a row, and what its version was.
-                let stands = found.pop().flatten().is_some();
+                let exists = found.pop().flatten().is_some();
                 found.truncate(target.columns.len());
-                if stands && !seen {
-                    return Ok(Fetched::Before(as_here(found)));
+                if exists && !seen {
+                    return Ok(Fetched::Before(to_server_encoding(found)));
                 }
             }
-            if !judging.unseen {
+            if !resolver.unseen {
                 return Ok(Fetched::Unseen);
             }
             let waited = started.elapsed();
             if waited >= guc::connect_timeout() {
-                return Err(CompleteError::Unfinished {
+                return Err(ToastFetchError::Unfinished {
                     table: target.name.clone(),
                     xid: self.xid,
                     waited,
                 });
             }
             latch::wait(UNFINISHED_PAUSE);
-            bgworker::heed_signals(0);
+            bgworker::handle_interrupts(0);
         };
         // Whether there is a row.
         if found.pop().flatten().is_none() {
@@ -272,18 +272,21 @@ impl Completer {
                 },
             },
         };
-        Ok(Fetched::Now(as_here(found), RowVersion::Known(version.max(own))))
+        Ok(Fetched::Now(
+            to_server_encoding(found),
+            RowVersion::Known(version.max(own)),
+        ))
     }
 
     /// Runs the query. Also returns whether its snapshot includes the open transaction.
-    fn look(
+    fn query_row(
         &mut self,
         target: &Target,
         query: &str,
         lacking: usize,
-    ) -> Result<(Vec<Option<String>>, bool), CompleteError> {
-        let unreadable = || CompleteError::Answer(target.name.clone());
-        let rows = self.ask(query).map_err(|error| CompleteError::Peer {
+    ) -> Result<(Vec<Option<String>>, bool), ToastFetchError> {
+        let unreadable = || ToastFetchError::Answer(target.name.clone());
+        let rows = self.ask(query).map_err(|error| ToastFetchError::Peer {
             table: target.name.clone(),
             column: target
                 .columns
@@ -293,14 +296,14 @@ impl Completer {
         })?;
         let mut found = rows.into_iter().next().ok_or_else(unreadable)?;
         let shown = found.pop().flatten().ok_or_else(unreadable)?;
-        let seen = snapshot::sees(&shown, self.xid).ok_or_else(unreadable)?;
+        let seen = snapshot::is_visible(&shown, self.xid).ok_or_else(unreadable)?;
         Ok((found, seen))
     }
 
     fn ask(&mut self, query: &str) -> Result<Vec<Vec<Option<String>>>, PeerError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => Peer::connect(&self.dsn, Purpose::Sql, Patience::Interruptible)?,
+            None => Peer::connect(&self.dsn, Purpose::Sql, InterruptMode::Interruptible)?,
         };
         let rows = connection.simple(query)?;
         self.connection = Some(connection);
@@ -315,7 +318,7 @@ fn latest_anywhere() -> PgTimestamp {
 }
 
 /// Converts fetched values to the server's encoding.
-fn as_here(values: Vec<Option<String>>) -> Values {
+fn to_server_encoding(values: Vec<Option<String>>) -> Values {
     values
         .into_iter()
         .map(|value| value.map(|text| datum::to_server(&text)))
@@ -329,19 +332,19 @@ fn before<'a>(
     target: &Target,
     change: &RowChange<'_, 'a>,
     row: &[Column<'a>],
-    judging: &Judging<'_>,
+    resolver: &StreamResolver<'_>,
 ) -> Option<Vec<Column<'a>>> {
     let RowChange::Update(old, new) = change else {
         return None;
     };
     let mut before = row.to_vec();
-    if let Some((kind, old)) = target.leaves_key(*old, new) {
-        if !judging.moves_an_older_row() {
+    if let Some((kind, old)) = target.changed_key(*old, new) {
+        if !resolver.moves_an_older_row() {
             return None;
         }
-        for (place, value) in places(kind, old, &target.key_columns) {
-            if target.key_columns.contains(&place)
-                && let Some(column) = before.get_mut(place)
+        for (col_idx, value) in old_values(kind, old, &target.key_columns) {
+            if target.key_columns.contains(&col_idx)
+                && let Some(column) = before.get_mut(col_idx)
             {
                 *column = value;
             }
@@ -351,7 +354,7 @@ fn before<'a>(
 }
 
 /// The values of an old row, with their column indexes.
-fn places<'a>(
+fn old_values<'a>(
     kind: OldKind,
     old: &Tuple<'a>,
     key_columns: &[usize],
@@ -366,8 +369,8 @@ fn places<'a>(
 
 /// Takes what the new row lacks from the old one.
 fn take_from<'a>(row: &mut [Column<'a>], kind: OldKind, old: &Tuple<'a>, key_columns: &[usize]) {
-    for (place, value) in places(kind, old, key_columns) {
-        if let Some(column) = row.get_mut(place)
+    for (col_idx, value) in old_values(kind, old, key_columns) {
+        if let Some(column) = row.get_mut(col_idx)
             && matches!(column, Column::Unchanged)
         {
             *column = value;
@@ -397,14 +400,14 @@ fn frame(relation: u32, row: Vec<Column<'_>>) -> Result<Vec<u8>, EncodeError> {
 /// query's snapshot, which is returned even without a row.
 ///
 /// `ha.asked_row` reads the table, as its owner: the role of the link needs no rights on it.
-fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, CompleteError> {
+fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFetchError> {
     let mut keys = Vec::new();
     let mut wanted = Vec::new();
-    for place in &target.key_columns {
-        let (Some(column), Some(value)) = (target.columns.get(*place), row.get(*place)) else {
+    for col_idx in &target.key_columns {
+        let (Some(column), Some(value)) = (target.columns.get(*col_idx), row.get(*col_idx)) else {
             return Ok(None);
         };
-        let Some(text) = target.text_of(*place, value)? else {
+        let Some(text) = target.text_of(*col_idx, value)? else {
             return Ok(None);
         };
         keys.push(literal(&column.name));
@@ -421,11 +424,11 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, Complete
         .collect();
     // The value as the server would send it, or that of the parked row.
     let (mut shown, mut columns) = (Vec::new(), Vec::new());
-    for (place, (column, text)) in target.columns.iter().zip(&names).enumerate() {
+    for (col_idx, (column, text)) in target.columns.iter().zip(&names).enumerate() {
         let name = pgrx::spi::quote_identifier(&column.name);
         columns.push(format!(
             "pg_catalog.convert_from(ha_values[{}], pg_catalog.getdatabaseencoding()) AS {name}",
-            place + 1
+            col_idx + 1
         ));
         shown.push(format!(
             "CASE WHEN ha_xmin IS NULL THEN ha_w.\"values\"[pg_catalog.array_position(ha_w.columns, {text}::text)] \
@@ -438,13 +441,13 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, Complete
     let digest =
         row_versions::key_expression(target).map_or_else(|| "NULL::bytea".to_owned(), |key| key.digest);
     let framed = frame(0, row.to_vec())?;
-    let waits = match Decoder::new(&framed).next()? {
+    let parked_key = match Decoder::new(&framed).next()? {
         Some(Message::Insert(insert)) => {
             bgworker::with_latest_snapshot(|| row_versions::name_of(target, &insert.new))?
         }
         _ => None,
     };
-    let waits = waits.map_or_else(
+    let parked_key = parked_key.map_or_else(
         || "NULL::bytea".to_owned(),
         |(_, key)| {
             let digests = key.all().map(|digest| {
@@ -466,6 +469,6 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, Complete
                                 ha_answer (ha_values, ha_xmin, ha_root, ha_at, ha_origin)) ha_columns) ha_row \
            LEFT JOIN ha.origin_ids ha_o ON ha_o.roident = ha_origin \
            LEFT JOIN ha.row_versions ha_v ON ha_v.relation = ha_root AND ha_v.key = ha_key AND ha_v.holds_for::text = ha_xmin \
-           LEFT JOIN ha.waiting_row_entries ha_w ON ha_xmin IS NULL AND ha_w.key IN ({waits}) AND ha_w.relation = ha_root"
+           LEFT JOIN ha.waiting_row_entries ha_w ON ha_xmin IS NULL AND ha_w.key IN ({parked_key}) AND ha_w.relation = ha_root"
     )))
 }

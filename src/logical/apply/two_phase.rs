@@ -10,19 +10,19 @@ pub(crate) mod commit;
 use std::collections::HashSet;
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_replication::apply::quarantine::Cause;
+use pg_ha_replication::apply::quarantine::ErrorClass;
 use pg_ha_replication::protocol::codec::{Begin, CommitPrepared, List, Message, Prepare, RollbackPrepared};
 use pgrx::PgSqlErrorCode;
 
-use super::dispatch::Apply;
-use super::error::Failure;
-use super::exec::table::Look;
+use super::dispatch::Dispatcher;
+use super::error::ApplierError;
+use super::exec::table::InsertMode;
 use super::feedback::Positions;
 use super::quarantine::Replay;
 use super::retry::{attempt as attempt_replayed, attempts};
-use super::spool::{Held, Spool, chunk, each_of_chunk};
-use super::worker::Leaps;
-use crate::logical::catalog::prepared::{self as catalog, Found};
+use super::spool::{Spool, SpooledTransaction, chunk, each_of_chunk};
+use super::worker::OptimisticInsert;
+use crate::logical::catalog::prepared::{self as catalog, PreparedState};
 use crate::pg::bgworker;
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
@@ -47,25 +47,25 @@ impl Spool {
     pub(super) fn prepared(
         &mut self,
         prepare: &Prepare<'_>,
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-        leaps: &mut Leaps,
+        optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
         let (id, xid) = (self.subscription_id, prepare.begin.xid);
         let local_gid = self.local_gid(xid, prepare.gid);
         let (held, aborted) = self.take(xid).unwrap_or_default();
-        if read(|| catalog::find(id, xid, &local_gid))? != Found::Nothing {
+        if read(|| catalog::find(id, xid, &local_gid))? != PreparedState::Nothing {
             // It was prepared or deferred before a restart, and is durable already.
-            return attempt(apply, positions, leaps, |apply, _, _, positions| {
+            return attempt(apply, positions, optimistic, |apply, _, _, positions| {
                 apply.instead_of(&prepare.begin, positions, || Ok(()))
             });
         }
-        if apply.passes_over(&prepare.begin)? {
+        if apply.should_skip(&prepare.begin)? {
             // Store it without changes, so that its commit applies nothing.
-            return attempt(apply, positions, leaps, |apply, _, _, positions| {
-                apply.pass_over(&prepare.begin, positions, || {
-                    let (nothing, none) = (Held::default(), HashSet::new());
-                    keep(
+            return attempt(apply, positions, optimistic, |apply, _, _, positions| {
+                apply.skip_transaction(&prepare.begin, positions, || {
+                    let (nothing, none) = (SpooledTransaction::default(), HashSet::new());
+                    defer(
                         id,
                         prepare,
                         "it was skipped with ha.sub_skip_lsn()",
@@ -83,12 +83,12 @@ impl Spool {
             // transactions.
             Some("this node has other subscriptions".to_owned())
         } else {
-            tentatively(prepare, &local_gid, &held, &aborted, apply, positions, leaps)?
+            try_prepare(prepare, &local_gid, &held, &aborted, apply, positions, optimistic)?
         };
         let Some(reason) = reason else { return Ok(()) };
-        attempt(apply, positions, leaps, |apply, _, _, positions| {
+        attempt(apply, positions, optimistic, |apply, _, _, positions| {
             apply.instead_of(&prepare.begin, positions, || {
-                keep(id, prepare, &reason, &held, &aborted)
+                defer(id, prepare, &reason, &held, &aborted)
             })
         })
     }
@@ -96,28 +96,28 @@ impl Spool {
     pub(super) fn commit_prepared(
         &mut self,
         commit: &CommitPrepared<'_>,
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-        leaps: &mut Leaps,
+        optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
         let (id, xid) = (self.subscription_id, commit.begin.xid);
         let local_gid = self.local_gid(xid, commit.gid);
         let found = read(|| catalog::find(id, xid, &local_gid))?;
-        let passes_over = found != Found::Nothing && apply.passes_over(&commit.begin)?;
+        let skip = found != PreparedState::Nothing && apply.should_skip(&commit.begin)?;
         match found {
-            Found::Prepared if passes_over => attempt(apply, positions, leaps, |apply, _, _, positions| {
+            PreparedState::Prepared if skip => attempt(apply, positions, optimistic, |apply, _, _, positions| {
                 apply.finish(&local_gid, &commit.begin, false, positions)?;
-                apply.pass_over(&commit.begin, positions, || Ok(()))
+                apply.skip_transaction(&commit.begin, positions, || Ok(()))
             }),
-            Found::Kept(_) if passes_over => attempt(apply, positions, leaps, |apply, _, _, positions| {
-                apply.pass_over(&commit.begin, positions, || forget(id, xid))
+            PreparedState::Deferred(_) if skip => attempt(apply, positions, optimistic, |apply, _, _, positions| {
+                apply.skip_transaction(&commit.begin, positions, || remove_deferred(id, xid))
             }),
-            Found::Prepared => attempt(apply, positions, leaps, |apply, _, _, positions| {
+            PreparedState::Prepared => attempt(apply, positions, optimistic, |apply, _, _, positions| {
                 apply.finish(&local_gid, &commit.begin, true, positions)
             }),
-            Found::Kept(aborted) => {
+            PreparedState::Deferred(aborted) => {
                 let aborted: HashSet<u32> = aborted.into_iter().collect();
-                let whole = Kept {
+                let whole = DeferredPrepared {
                     subscription_id: id,
                     commit,
                     aborted: &aborted,
@@ -125,14 +125,14 @@ impl Spool {
                 attempt_replayed(
                     apply,
                     positions,
-                    leaps,
+                    optimistic,
                     Some(&whole),
-                    |apply, again, look, positions| {
-                        apply.start_frame(again, look);
+                    |apply, again, mode, positions| {
+                        apply.start_frame(again, mode);
                         apply.next(&Message::Begin(commit.begin), positions)?;
                         if !apply.was_applied() {
-                            play_kept(id, xid, &aborted, apply, positions)?;
-                            forget(id, xid)?;
+                            apply_deferred(id, xid, &aborted, apply, positions)?;
+                            remove_deferred(id, xid)?;
                         }
                         let commit = commit.begin.commit(commit.wal_end);
                         apply.next(&Message::Commit(commit), positions)
@@ -140,8 +140,8 @@ impl Spool {
                 )
             }
             // It was committed before a restart.
-            Found::Nothing if apply.is_behind(&commit.begin) => Ok(()),
-            Found::Nothing => Err(Report::new(
+            PreparedState::Nothing if apply.is_behind(&commit.begin) => Ok(()),
+            PreparedState::Nothing => Err(Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
                 format!("prepared transaction \"{local_gid}\" does not exist"),
             )
@@ -156,9 +156,9 @@ impl Spool {
     pub(super) fn rollback_prepared(
         &mut self,
         rollback: &RollbackPrepared<'_>,
-        apply: &mut Apply,
+        apply: &mut Dispatcher,
         positions: &mut Positions,
-        leaps: &mut Leaps,
+        optimistic: &mut OptimisticInsert,
     ) -> Result<(), Report> {
         let (id, xid) = (self.subscription_id, rollback.xid);
         let local_gid = self.local_gid(xid, rollback.gid);
@@ -174,62 +174,73 @@ impl Spool {
             via: List::from(&[][..]),
             seen: List::from(&[][..]),
         };
-        attempt(apply, positions, leaps, |apply, _, _, positions| match found {
-            Found::Prepared => apply.finish(&local_gid, &end, false, positions),
-            Found::Kept(_) => apply.instead_of(&end, positions, || forget(id, xid)),
-            // It was never sent, or was rolled back before a restart.
-            Found::Nothing => apply.instead_of(&end, positions, || Ok(())),
-        })
+        attempt(
+            apply,
+            positions,
+            optimistic,
+            |apply, _, _, positions| match found {
+                PreparedState::Prepared => apply.finish(&local_gid, &end, false, positions),
+                PreparedState::Deferred(_) => apply.instead_of(&end, positions, || remove_deferred(id, xid)),
+                // It was never sent, or was rolled back before a restart.
+                PreparedState::Nothing => apply.instead_of(&end, positions, || Ok(())),
+            },
+        )
     }
 }
 
 /// Prepares the transaction here. Returns the reason, with nothing done, if it must be deferred.
-fn tentatively(
+fn try_prepare(
     prepare: &Prepare<'_>,
     local_gid: &str,
-    held: &Held,
+    held: &SpooledTransaction,
     aborted: &HashSet<u32>,
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     positions: &mut Positions,
-    leaps: &mut Leaps,
+    optimistic: &mut OptimisticInsert,
 ) -> Result<Option<String>, Report> {
-    let mut refused = None;
-    let outcome = attempts(apply, positions, leaps, None, |apply, again, look, positions| {
-        apply.begin_tentative(&prepare.begin, again, look)?;
-        let played = held.play(aborted, apply, positions);
-        match played.and_then(|()| apply.prepare(local_gid, positions)) {
-            Ok(()) => {}
-            Err(Failure::NotBeforeCommit(reason)) => {
-                apply.give_up();
-                refused = Some(reason);
+    let mut deferral = None;
+    let outcome = attempts(
+        apply,
+        positions,
+        optimistic,
+        None,
+        |apply, again, mode, positions| {
+            apply.begin_prepare(&prepare.begin, again, mode)?;
+            let played = held.play(aborted, apply, positions);
+            match played.and_then(|()| apply.prepare(local_gid, positions)) {
+                Ok(()) => {}
+                Err(ApplierError::NotBeforeCommit(reason)) => {
+                    apply.abort_prepare();
+                    deferral = Some(reason);
+                }
+                Err(other) => return Err(other),
             }
-            Err(other) => return Err(other),
-        }
-        Ok(())
-    });
+            Ok(())
+        },
+    );
     match outcome {
-        Ok(()) => Ok(refused),
+        Ok(()) => Ok(deferral),
         // It may still be rolled back. If it commits, the error is handled then.
-        Err(trouble) if trouble.cause == Some(Cause::Lasting) => {
-            apply.give_up();
-            Ok(Some(trouble.report.to_string()))
+        Err(classified) if classified.class == Some(ErrorClass::Permanent) => {
+            apply.abort_prepare();
+            Ok(Some(classified.report.to_string()))
         }
-        Err(trouble) => Err(trouble.report),
+        Err(classified) => Err(classified.report),
     }
 }
 
 /// Stores a deferred transaction in the catalog, in the open transaction.
-fn keep(
+fn defer(
     subscription_id: i32,
     prepare: &Prepare<'_>,
     reason: &str,
-    held: &Held,
+    held: &SpooledTransaction,
     aborted: &HashSet<u32>,
-) -> Result<(), Failure> {
+) -> Result<(), ApplierError> {
     let xid = prepare.begin.xid;
     let aborted: Vec<i64> = aborted.iter().map(|subxid| i64::from(*subxid)).collect();
     bgworker::with_latest_snapshot(|| {
-        catalog::keep(
+        catalog::defer(
             subscription_id,
             xid,
             prepare.gid,
@@ -240,82 +251,85 @@ fn keep(
     })?;
     let mut number = 0;
     held.each(|frame| {
-        bgworker::heed_signals(0);
-        bgworker::with_latest_snapshot(|| catalog::keep_frame(subscription_id, xid, number, frame))?;
+        bgworker::handle_interrupts(0);
+        bgworker::with_latest_snapshot(|| catalog::store_frame(subscription_id, xid, number, frame))?;
         number += 1;
         Ok(())
     })
 }
 
 /// Removes a deferred transaction from the catalog, in the open transaction.
-fn forget(subscription_id: i32, xid: u32) -> Result<(), Failure> {
+fn remove_deferred(subscription_id: i32, xid: u32) -> Result<(), ApplierError> {
     Ok(bgworker::with_latest_snapshot(|| {
-        catalog::forget(subscription_id, xid)
+        catalog::remove(subscription_id, xid)
     })?)
 }
 
 /// Applies a deferred transaction, in the open transaction.
-fn play_kept(
+fn apply_deferred(
     subscription_id: i32,
     xid: u32,
     aborted: &HashSet<u32>,
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     positions: &mut Positions,
-) -> Result<(), Failure> {
-    each_kept(subscription_id, xid, &mut |frame| {
+) -> Result<(), ApplierError> {
+    each_deferred_frame(subscription_id, xid, &mut |frame| {
         chunk(frame, aborted, apply, positions)?;
-        bgworker::heed_signals(0);
+        bgworker::handle_interrupts(0);
         Ok(())
     })
 }
 
 /// Visits the frames of a deferred transaction. Uses its own transactions if none is open.
-fn each_kept(
+fn each_deferred_frame(
     subscription_id: i32,
     xid: u32,
-    show: &mut dyn FnMut(&[u8]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    visit: &mut dyn FnMut(&[u8]) -> Result<(), ApplierError>,
+) -> Result<(), ApplierError> {
     let mut number = 0;
     loop {
         let frame = if bgworker::is_in_transaction() {
             bgworker::with_latest_snapshot(|| catalog::frame(subscription_id, xid, number))?
         } else {
-            read(|| catalog::frame(subscription_id, xid, number)).map_err(Failure::Bookkeeping)?
+            read(|| catalog::frame(subscription_id, xid, number)).map_err(ApplierError::Bookkeeping)?
         };
         let Some(frame) = frame else { return Ok(()) };
-        show(&frame)?;
+        visit(&frame)?;
         number += 1;
     }
 }
 
 /// A deferred transaction that has committed on the provider.
-struct Kept<'k> {
+struct DeferredPrepared<'k> {
     subscription_id: i32,
     commit: &'k CommitPrepared<'k>,
     aborted: &'k HashSet<u32>,
 }
 
-impl Replay for Kept<'_> {
-    fn each(&self, show: &mut dyn FnMut(&Message<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
+impl Replay for DeferredPrepared<'_> {
+    fn each(
+        &self,
+        visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
         let begin = &self.commit.begin;
-        show(&Message::Begin(*begin))?;
-        each_kept(self.subscription_id, begin.xid, &mut |frame| {
-            each_of_chunk(frame, self.aborted, show)
+        visit(&Message::Begin(*begin))?;
+        each_deferred_frame(self.subscription_id, begin.xid, &mut |frame| {
+            each_of_chunk(frame, self.aborted, visit)
         })?;
-        show(&Message::Commit(begin.commit(self.commit.wal_end)))
+        visit(&Message::Commit(begin.commit(self.commit.wal_end)))
     }
 
-    fn leave(&self) -> Result<(), Failure> {
-        forget(self.subscription_id, self.commit.begin.xid)
+    fn on_quarantine(&self) -> Result<(), ApplierError> {
+        remove_deferred(self.subscription_id, self.commit.begin.xid)
     }
 }
 
 /// Runs work that must not be quarantined.
 fn attempt(
-    apply: &mut Apply,
+    apply: &mut Dispatcher,
     positions: &mut Positions,
-    leaps: &mut Leaps,
-    work: impl FnMut(&mut Apply, bool, Look, &mut Positions) -> Result<(), Failure>,
+    optimistic: &mut OptimisticInsert,
+    work: impl FnMut(&mut Dispatcher, bool, InsertMode, &mut Positions) -> Result<(), ApplierError>,
 ) -> Result<(), Report> {
-    attempt_replayed(apply, positions, leaps, None, work)
+    attempt_replayed(apply, positions, optimistic, None, work)
 }

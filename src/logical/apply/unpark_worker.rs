@@ -10,19 +10,21 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::{Conflict, ConflictType, Version};
-use pg_ha_replication::conflict::{Kind, Outcome, Placement, Plan, RowVersion, Whose, Write, place, ranked};
+use pg_ha_replication::conflict::{
+    ChangeKind, Outcome, Placement, Plan, RowVersion, Side, WriteAction, placement, rank_version,
+};
 use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
 use pg_ha_replication::subscription_options::RunAs;
 use pgrx::PgSqlErrorCode;
 
-use super::conflict::json::Rows;
+use super::conflict::json::ConflictRows;
 use super::exec::table::RowChange;
 use super::exec::target::{RemoteColumn, RemoteTable, Target};
-use super::exec::unique_conflict::{self, Rival};
-use super::exec::{self, ApplyError, Found, Judge, Opened, Stamp};
-use super::resolve::Origins;
+use super::exec::unique_conflict::{self, ConflictingRow};
+use super::exec::{self, ApplyError, CommitInfo, ConflictResolver, LookupResult, OpenTarget};
+use super::resolve::OriginNodes;
 use super::worker as apply_worker;
-use crate::logical::catalog::parked_rows::{self, WaitingTable};
+use crate::logical::catalog::parked_rows::{self, ParkedTable};
 use crate::logical::catalog::worker_config;
 use crate::pg::error::{LastLogged, Report};
 use crate::pg::xact;
@@ -30,21 +32,21 @@ use crate::pg::{bgworker, latch, origin, run_as, server, spi};
 use crate::shmem::{self, tombstone_hints};
 
 /// Time between scans if the worker is not woken.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// After a scan, the worker pauses for this multiple of its duration.
-const SHARE: u32 = 10;
+const IDLE_FACTOR: u32 = 10;
 
 /// How long to wait for a lock.
 const LOCK_TIMEOUT: &core::ffi::CStr = c"5s";
 
 pub(crate) fn run() {
-    if !tombstone_hints::set_returner(bgworker::process_id()) {
+    if !tombstone_hints::set_unpark_worker(bgworker::process_id()) {
         bgworker::exit(0);
     }
     bgworker::at_exit(
         |_| {
-            tombstone_hints::set_returner(0);
+            tombstone_hints::set_unpark_worker(0);
         },
         0,
     );
@@ -55,40 +57,40 @@ pub(crate) fn run() {
         bgworker::exit(0)
     };
     bgworker::connect(local.database_oid);
-    apply_worker::settle();
+    apply_worker::configure_session();
     bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
-    unique_conflict::look(true);
-    let mut complained = LastLogged::default();
+    unique_conflict::set_precheck(true);
+    let mut last_logged = LastLogged::default();
     loop {
-        bgworker::heed_signals(0);
+        bgworker::handle_interrupts(0);
         let began = Instant::now();
-        let (progress, error) = match look(here) {
+        let (progress, error) = match scan(here) {
             Ok(outcome) => outcome,
             Err(error) => (false, Some(error)),
         };
         match error {
-            Some(error) => complained.log("pg_ha could not reinsert a row from ha.waiting_rows", error),
-            None => complained.clear(),
+            Some(error) => last_logged.log("pg_ha could not reinsert a row from ha.waiting_rows", error),
+            None => last_logged.clear(),
         }
         let took = began.elapsed();
         if progress {
             continue;
         }
-        if bgworker::read(nobody_waits).unwrap_or(false) {
+        if bgworker::read(none_parked).unwrap_or(false) {
             bgworker::exit(0);
         }
-        latch::wait(LOOK);
+        latch::wait(POLL_INTERVAL);
         // With many parked rows, let many changes accumulate between scans.
-        let until = Instant::now() + took * SHARE;
+        let until = Instant::now() + took * IDLE_FACTOR;
         while Instant::now() < until {
-            bgworker::heed_signals(0);
+            bgworker::handle_interrupts(0);
             latch::wait(until.saturating_duration_since(Instant::now()));
         }
     }
 }
 
 /// Whether no row is parked, and no transaction is parking one.
-fn nobody_waits() -> Result<bool, spi::Error> {
+fn none_parked() -> Result<bool, spi::Error> {
     if !server::try_lock_against_writers(parked_rows::table()?) {
         return Ok(false);
     }
@@ -96,12 +98,12 @@ fn nobody_waits() -> Result<bool, spi::Error> {
     if bgworker::with_latest_snapshot(parked_rows::any)? {
         return Ok(false);
     }
-    tombstone_hints::none_waits();
+    tombstone_hints::clear_parked();
     Ok(true)
 }
 
 /// Checks all parked rows. Returns whether any was reinserted, and the first error.
-fn look(here: NodeId) -> Result<(bool, Option<Report>), Report> {
+fn scan(here: NodeId) -> Result<(bool, Option<Report>), Report> {
     let subscriptions = bgworker::read(|| worker_config::subscriptions(None))?;
     let trusts_owners = |run_as| run_as == RunAs::SubscriptionOwner;
     let all = !subscriptions.is_empty()
@@ -113,13 +115,13 @@ fn look(here: NodeId) -> Result<(bool, Option<Report>), Report> {
     } else {
         RunAs::TableOwner
     });
-    let mut origins = Origins::new(here);
+    let mut origins = OriginNodes::new(here);
     let (mut progress, mut error) = (false, None);
     for table in bgworker::read(parked_rows::tables)? {
         let remote = Rc::new(described(&table));
         for key in bgworker::read(|| parked_rows::keys(&table))? {
-            bgworker::heed_signals(0);
-            match bgworker::catch(|| one(&remote, &key, here, &mut origins)) {
+            bgworker::handle_interrupts(0);
+            match bgworker::catch(|| unpark_row(&remote, &key, here, &mut origins)) {
                 Ok(Ok(returned)) => progress |= returned,
                 Ok(Err(failure)) => {
                     xact::abort();
@@ -133,7 +135,7 @@ fn look(here: NodeId) -> Result<(bool, Option<Report>), Report> {
 }
 
 /// A remote table description that has only the key columns.
-fn described(table: &WaitingTable) -> RemoteTable {
+fn described(table: &ParkedTable) -> RemoteTable {
     RemoteTable {
         namespace: table.namespace.clone(),
         name: table.name.clone(),
@@ -154,11 +156,11 @@ fn described(table: &WaitingTable) -> RemoteTable {
 }
 
 /// Reinserts one row if possible, and returns whether it did.
-fn one(
+fn unpark_row(
     remote: &Rc<RemoteTable>,
     key: &[Vec<u8>],
     here: NodeId,
-    origins: &mut Origins,
+    origins: &mut OriginNodes,
 ) -> Result<bool, Report> {
     let invalid_key = |reason: String| {
         Report::new(
@@ -183,54 +185,59 @@ fn one(
     };
     exec::begin();
     origin::mark_unsent();
-    let mut judge = Returning {
+    let mut resolver = UnparkResolver {
         here,
         origins,
-        stands: false,
+        reinserted: false,
     };
     let target = Target::resolve(remote)?;
     exec::lock_table(target.oid);
-    let mut table = Opened::open(&target)?;
-    table.apply(&target, &RowChange::Update(None, &insert.new), &mut judge)?;
+    let mut table = OpenTarget::open(&target)?;
+    table.apply(&target, &RowChange::Update(None, &insert.new), &mut resolver)?;
     table.close();
-    exec::commit_here();
-    Ok(judge.stands)
+    exec::commit_local();
+    Ok(resolver.reinserted)
 }
 
 /// The resolver that reinserts a parked row unchanged.
-struct Returning<'o> {
+struct UnparkResolver<'o> {
     here: NodeId,
-    origins: &'o mut Origins,
-    stands: bool,
+    origins: &'o mut OriginNodes,
+    reinserted: bool,
 }
 
-impl Judge for Returning<'_> {
-    fn judge(&mut self, _: Kind, found: Found, _: bool) -> Outcome {
-        let stamp = match found {
-            Found::Row(stamp) | Found::Reborn(stamp, _) => Some(stamp),
-            Found::Missing | Found::Deleted(_) => None,
+impl ConflictResolver for UnparkResolver<'_> {
+    fn resolve(&mut self, _: ChangeKind, found: LookupResult, _: bool) -> Outcome {
+        let commit = match found {
+            LookupResult::Row(commit) | LookupResult::Reinserted(commit, _) => Some(commit),
+            LookupResult::Missing | LookupResult::Deleted(_) => None,
         };
         // Unless a conflicting row wins in `resolve_unique`.
-        self.stands = stamp.is_some();
-        Outcome::Do(Plan {
-            write: if stamp.is_some() {
-                Write::Update
+        self.reinserted = commit.is_some();
+        Outcome::Execute(Plan {
+            write: if commit.is_some() {
+                WriteAction::Update
             } else {
-                Write::Nothing
+                WriteAction::Nothing
             },
-            plain: Whose::Local,
+            plain: Side::Local,
             merge_local: true,
-            version: stamp.map(|stamp| self.version_of(stamp)),
-            death: None,
+            version: commit.map(|commit| self.version_of(commit)),
+            tombstone: None,
             conflict: None,
         })
     }
 
-    fn same_before(&mut self, _: Found) -> bool {
+    fn unchanged_columns_match(&mut self, _: LookupResult) -> bool {
         true
     }
 
-    fn ask(&mut self, target: &Target, kind: ConflictType, _: Rows) -> Result<(), ApplyError> {
+    fn call_resolver(
+        &mut self,
+        target: &Target,
+        kind: ConflictType,
+        _: ConflictRows,
+    ) -> Result<(), ApplyError> {
         Err(ApplyError::Resolver {
             table: target.name.clone(),
             conflict: kind.as_str(),
@@ -238,13 +245,17 @@ impl Judge for Returning<'_> {
         })
     }
 
-    fn prior(&self) -> Option<Prior<'_>> {
+    fn pre_image(&self) -> Option<Prior<'_>> {
         None
     }
 
-    fn newest(&mut self, one: (Stamp, u32), other: (Stamp, u32)) -> (Stamp, u32) {
-        let mut death = |(stamp, step): (Stamp, u32)| (ranked(self.version_of(stamp)), step);
-        if death(other) > death(one) { other } else { one }
+    fn newest(&mut self, unpark_row: (CommitInfo, u32), other: (CommitInfo, u32)) -> (CommitInfo, u32) {
+        let mut rank = |(commit, step): (CommitInfo, u32)| (rank_version(self.version_of(commit)), step);
+        if rank(other) > rank(unpark_row) {
+            other
+        } else {
+            unpark_row
+        }
     }
 
     fn step(&self) -> u32 {
@@ -252,37 +263,37 @@ impl Judge for Returning<'_> {
     }
 
     /// No row gets this version: every written row keeps its own.
-    fn own(&self) -> Version {
+    fn own_version(&self) -> Version {
         Version {
             timestamp: PgTimestamp(i64::MAX),
             origin: self.here,
         }
     }
 
-    fn version_of(&mut self, stamp: Stamp) -> RowVersion {
+    fn version_of(&mut self, commit: CommitInfo) -> RowVersion {
         self.origins
-            .version(stamp)
-            .unwrap_or(RowVersion::Known(self.own()))
+            .version(commit)
+            .unwrap_or(RowVersion::Known(self.own_version()))
     }
 
-    fn place(
+    fn resolve_unique(
         &mut self,
-        _: Kind,
+        _: ChangeKind,
         (version, key): (RowVersion, &[u8]),
-        rivals: &[Rival],
+        conflicting: &[ConflictingRow],
     ) -> (Placement, Option<Conflict>) {
-        let others = rivals
+        let others = conflicting
             .iter()
-            .map(|rival| (ranked(rival.version), rival.key.exact.as_slice()));
-        let placement = place(&(ranked(version), key), others);
-        self.stands = placement == Placement::Stands;
+            .map(|rival| (rank_version(rival.version), rival.key.exact.as_slice()));
+        let placement = placement(&(rank_version(version), key), others);
+        self.reinserted = placement == Placement::InTable;
         // The conflict was reported when the row was parked.
         (placement, None)
     }
 
-    fn returns(&self) -> bool {
+    fn is_unparking(&self) -> bool {
         true
     }
 
-    fn met(&mut self, _: Kind, _: Conflict, _: Option<Rows>) {}
+    fn report_conflict(&mut self, _: ChangeKind, _: Conflict, _: Option<ConflictRows>) {}
 }

@@ -13,76 +13,76 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
-use pg_ha_replication::conflict::types::SeenVersions;
+use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::is_streamed;
 use pgrx::prelude::*;
 
 use super::delay::Delay;
-use super::dispatch::Apply;
+use super::dispatch::Dispatcher;
 use super::error::{not_a_node, origin_not_created, subscription_dropped};
-use super::exec::table::Look;
+use super::exec::table::InsertMode;
 use super::feedback::Positions;
 use super::retry;
 use super::spool::Spool;
-use super::sync_gate::Gates;
+use super::sync_gate::SyncStates;
 use crate::group::fence;
 use crate::guc;
 use crate::logical::catalog::{origins, seen_origins, worker_config};
-use crate::logical::receiver::{HEADER, KIND_ASKED, KIND_DATA};
+use crate::logical::receiver::{HEADER, KIND_DATA, KIND_REPLY_REQUESTED};
 use crate::node::events::{self, Severity};
 use crate::pg::error::Report;
 use crate::pg::fatal_error::{self, FatalError};
 use crate::pg::origin::Origin;
-use crate::pg::shm_mq::{Receiver, Taken};
+use crate::pg::shm_mq::{ReceiveResult, Receiver};
 use crate::pg::{self, bgworker, latch};
 use crate::shmem::{self, Status, layout, seen_history, watermarks};
 
 /// Shortest time between saves of the provider's version vector.
-const SAVE_PAUSE: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shortest time between prunings of deduplication digests.
-const FORGET_PAUSE: Duration = Duration::from_secs(10);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The same if the last pruning left some.
-const FORGET_ON: Duration = Duration::from_millis(200);
+const PRUNE_BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(index: usize, queue: u32) {
     let Some(area) = shmem::area() else {
         bgworker::exit(0)
     };
-    let Some(place) = area.subscriptions.get(index) else {
+    let Some(shared) = area.subscriptions.get(index) else {
         bgworker::exit(0)
     };
-    if place
+    if shared
         .applier_pid
         .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
         .is_err()
     {
         bgworker::exit(0);
     }
-    bgworker::at_exit(forget, index);
-    fatal_error::on_exit(move |fatal| report_fatal(place, &fatal));
+    bgworker::at_exit(clear_shared_state, index);
+    fatal_error::on_exit(move |fatal| report_fatal(shared, &fatal));
     // Attaching fails if the receiver has exited already.
     let Some(queue) = Receiver::attach(queue) else {
         bgworker::exit(0)
     };
     bgworker::connect(area.local.read(|local| local.database_oid));
-    settle();
+    configure_session();
     fence::acknowledge_by_report();
-    if let Err(error) = serve(place, queue) {
-        fail(place, &error);
+    if let Err(error) = serve(shared, queue) {
+        fail(shared, &error);
     }
     bgworker::exit(0);
 }
 
 /// Shows the subscription as failed, until a transaction is applied again.
-fn fail(place: &layout::Subscription, error: &Report) {
-    let name = place.text.read(|text| text.name.as_str().to_owned());
-    place.failed_in_applier.store(1, Release);
+fn fail(shared: &layout::Subscription, error: &Report) {
+    let name = shared.text.read(|text| text.name.as_str().to_owned());
+    shared.failed_in_applier.store(1, Release);
     // Set the error first, so that a reader of the status finds it.
-    let other = place.set_error(&error.to_string());
-    place.set_action("waiting to try again");
-    if place.set_status(Status::Failed) || other {
+    let other = shared.set_error(&error.to_string());
+    shared.set_action("waiting to try again");
+    if shared.set_status(Status::Failed) || other {
         error.log_as(&format!("pg_ha subscription \"{name}\" failed"));
         events::record(
             "subscription",
@@ -94,33 +94,37 @@ fn fail(place: &layout::Subscription, error: &Report) {
 }
 
 /// Reports a FATAL error. A termination between transactions, or together with the receiver, is not a failure.
-fn report_fatal(place: &layout::Subscription, fatal: &FatalError) {
-    if !place.is_wanted() || place.receiver_pid.load(Acquire) == 0 {
+fn report_fatal(shared: &layout::Subscription, fatal: &FatalError) {
+    if !shared.is_wanted() || shared.receiver_pid.load(Acquire) == 0 {
         return;
     }
     let error = Report::from(fatal.error.clone()).prefixed("the applier ended");
     if fatal.in_transaction || !fatal.is_termination() {
-        fail(place, &error);
+        fail(shared, &error);
     } else {
-        place.set_error(&error.to_string());
+        shared.set_error(&error.to_string());
     }
 }
 
-pub(crate) fn forget(index: usize) {
+pub(crate) fn clear_shared_state(index: usize) {
     if let Some(area) = shmem::area() {
-        let place = &area.subscriptions[index];
-        place.gates_generation.store(0, Release);
-        for use_of_spool in [&place.spool_memory, &place.spool_disk, &place.spool_transactions] {
+        let shared = &area.subscriptions[index];
+        shared.sync_state_generation.store(0, Release);
+        for use_of_spool in [
+            &shared.spool_memory,
+            &shared.spool_disk,
+            &shared.spool_transactions,
+        ] {
             use_of_spool.store(0, Relaxed);
         }
-        place.applier_pid.store(0, Release);
-        latch::wake(place.receiver_pid.load(Acquire));
+        shared.applier_pid.store(0, Release);
+        latch::wake(shared.receiver_pid.load(Acquire));
         latch::wake(area.supervisor_pid.load(Acquire));
     }
 }
 
 /// Sets the parameters that all applying workers need in addition to the pinned settings.
-pub(crate) fn settle() {
+pub(crate) fn configure_session() {
     // Triggers and rules fire as on a replica: only those enabled as REPLICA or ALWAYS.
     bgworker::set(c"session_replication_role", c"replica");
     // Commits lost in a crash are sent again: the provider keeps them until they are flushed here.
@@ -128,8 +132,8 @@ pub(crate) fn settle() {
 }
 
 /// Applies messages until the receiver exits.
-fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<(), Report> {
-    let id = place.id.load(Acquire);
+fn serve(shared: &'static layout::Subscription, mut queue: Receiver) -> Result<(), Report> {
+    let id = shared.id.load(Acquire);
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(id)))?
         .pop()
         .ok_or_else(subscription_dropped)?;
@@ -141,54 +145,58 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
     bgworker::in_transaction(|| origin.use_in_session())?;
     // The start position is reported as flushed, so it must be durable.
     let start = subscription.start_after(origin.durable_progress());
-    let mut seen = SeenVersions::new(PgTimestamp(subscription.created_at));
+    let mut seen = VersionVector::new(PgTimestamp(subscription.created_at));
     // The table lags behind shared memory, but survives a restart.
-    let (known, settled) = bgworker::read(|| seen_origins::load(id))?;
-    watermarks::tell_settled(provider, settled);
+    let (known, watermark) = bgworker::read(|| seen_origins::load(id))?;
+    watermarks::set_reported_watermark(provider, watermark);
     for (node, timestamp) in known.into_iter().chain(seen_history::last(provider)) {
         seen.advance(node, timestamp);
     }
-    let mut apply = Apply::new(place, &subscription, here, provider, origin, start, seen);
-    apply.tidy()?;
-    let mut positions = Positions::new(place, origin, start);
+    let mut apply = Dispatcher::new(shared, &subscription, here, provider, origin, start, seen);
+    apply.remove_orphan_files()?;
+    let mut positions = Positions::new(shared, origin, start);
     pg::run_as::run_as(subscription.options.run_as());
-    let mut leaps = Leaps::default();
+    let mut optimistic = OptimisticInsert::default();
     let mut saved = Instant::now();
-    let mut gates = Gates::new(place, id);
-    let mut spool = Spool::new(place, id);
-    let mut delay = Delay::new(place, subscription.apply_delay);
+    let mut sync_states = SyncStates::new(shared, id);
+    let mut spool = Spool::new(shared, id);
+    let mut delay = Delay::new(shared, subscription.apply_delay);
     let mut clock = Clock::new();
     let mut published = clock.now;
     let mut statistics = bgworker::Statistics::new();
-    let (mut forgot, mut forget_pause) = (clock.now, FORGET_PAUSE);
+    let (mut pruned_at, mut prune_interval) = (clock.now, PRUNE_INTERVAL);
     loop {
-        bgworker::heed_signals(0);
+        bgworker::handle_interrupts(0);
         if !apply.in_transaction() {
-            gates.attend(&mut positions, apply.tables())?;
+            sync_states.refresh(&mut positions, apply.tables())?;
             // Refresh now, so that a later lock on the catalogs does not delay the next transaction.
-            apply.attend_ways()?;
-            apply.attend_quarantine()?;
-            if clock.since(forgot) >= forget_pause {
+            apply.refresh_paths()?;
+            apply.refresh_quarantine()?;
+            if clock.since(pruned_at) >= prune_interval {
                 let retention = guc::duplicate_retention().as_micros() as i64;
-                let more = apply.forget_noted(PgTimestamp(clock.now.saturating_sub(retention)))?;
-                forgot = clock.now;
-                forget_pause = if more { FORGET_ON } else { FORGET_PAUSE };
+                let more = apply.prune_digests(PgTimestamp(clock.now.saturating_sub(retention)))?;
+                pruned_at = clock.now;
+                prune_interval = if more {
+                    PRUNE_BATCH_INTERVAL
+                } else {
+                    PRUNE_INTERVAL
+                };
             }
         }
         match queue.take() {
-            Taken::Message(message) => {
+            ReceiveResult::Message(message) => {
                 if !apply.in_transaction()
                     && let Some(due) = due(&delay, message)
                 {
                     while let Some(left) = delay.left(due) {
                         let next = positions.publish(true)?;
                         latch::wait(left.min(next));
-                        bgworker::heed_signals(0);
+                        bgworker::handle_interrupts(0);
                         // The queue cannot be polled while its message is borrowed.
-                        if place.receiver_pid.load(Acquire) == 0 {
+                        if shared.receiver_pid.load(Acquire) == 0 {
                             return Ok(());
                         }
-                        gates.attend(&mut positions, apply.tables())?;
+                        sync_states.refresh(&mut positions, apply.tables())?;
                     }
                     delay.over();
                 }
@@ -196,20 +204,20 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                     && let Some(frame) = frame(message)
                 {
                     // The holder of the origin lock may wait for a tablesync worker that waits for this process.
-                    while !apply.claim(frame)? {
+                    while !apply.lock_origin(frame)? {
                         positions.publish(true)?;
-                        bgworker::heed_signals(0);
-                        if place.receiver_pid.load(Acquire) == 0 {
+                        bgworker::handle_interrupts(0);
+                        if shared.receiver_pid.load(Acquire) == 0 {
                             return Ok(());
                         }
-                        gates.attend(&mut positions, apply.tables())?;
+                        sync_states.refresh(&mut positions, apply.tables())?;
                     }
                 }
-                take(&mut apply, &mut spool, &mut positions, &mut leaps, message)?;
-                apply.release_claim();
+                handle_message(&mut apply, &mut spool, &mut positions, &mut optimistic, message)?;
+                apply.unlock_origin();
                 // Send feedback even if the applier is never idle.
-                clock.look(apply.in_transaction());
-                if clock.since(published) >= positions.look() {
+                clock.update(apply.in_transaction());
+                if clock.since(published) >= positions.publish_interval() {
                     published = clock.now;
                     positions.publish(!apply.in_transaction())?;
                     if !apply.in_transaction() {
@@ -217,17 +225,17 @@ fn serve(place: &'static layout::Subscription, mut queue: Receiver) -> Result<()
                     }
                 }
             }
-            Taken::Detached => return Ok(()),
-            Taken::Empty => {
+            ReceiveResult::Detached => return Ok(()),
+            ReceiveResult::Empty => {
                 pg::walwriter::catch_up();
-                let mut next = positions.publish(!apply.in_transaction())?.min(forget_pause);
+                let mut next = positions.publish(!apply.in_transaction())?.min(prune_interval);
                 if !apply.in_transaction()
-                    && saved.elapsed() >= SAVE_PAUSE
-                    && let Some((seen, settled)) = apply.take_changed_seen()
+                    && saved.elapsed() >= SAVE_INTERVAL
+                    && let Some((seen, watermark)) = apply.take_changed_seen()
                 {
                     saved = Instant::now();
                     // If this fails, a restarted stream reports too many conflicts; no data is lost.
-                    let _ = bgworker::read(|| seen_origins::save(id, seen.iter(), settled));
+                    let _ = bgworker::read(|| seen_origins::save(id, seen.iter(), watermark));
                 }
                 if !apply.in_transaction()
                     && let Some(left) = statistics.write()
@@ -258,7 +266,7 @@ impl Clock {
     }
 
     /// Updates the time after a message.
-    pub(crate) fn look(&mut self, in_transaction: bool) {
+    pub(crate) fn update(&mut self, in_transaction: bool) {
         if !in_transaction {
             let ended = pg::xact::ended_at();
             if ended != self.ended {
@@ -287,11 +295,11 @@ pub(crate) fn frame(message: &[u8]) -> Option<&[u8]> {
 }
 
 /// Handles one queue message.
-fn take(
-    apply: &mut Apply,
+fn handle_message(
+    apply: &mut Dispatcher,
     spool: &mut Spool,
     positions: &mut Positions,
-    leaps: &mut Leaps,
+    optimistic: &mut OptimisticInsert,
     message: &[u8],
 ) -> Result<(), Report> {
     let Some((head, payload)) = message.split_at_checked(HEADER) else {
@@ -304,50 +312,50 @@ fn take(
         // Everything up to this position of the provider has passed through the queue before it.
         let mut position = [0; 8];
         position.copy_from_slice(&head[1..9]);
-        if !apply.in_transaction() && !spool.is_gathering() {
+        if !apply.in_transaction() && !spool.is_spooling_unstreamed() {
             positions.received(u64::from_le_bytes(position));
         }
-        if head[0] == KIND_ASKED {
+        if head[0] == KIND_REPLY_REQUESTED {
             positions.asked();
         }
         return Ok(());
     }
     if is_streamed(payload) {
-        return spool.frame(payload, apply, positions, leaps);
+        return spool.frame(payload, apply, positions, optimistic);
     }
-    if spool.gathers(payload)? {
-        return spool.gathered(payload, apply, positions, leaps);
+    if spool.must_spool(payload)? {
+        return spool.spool_unstreamed(payload, apply, positions, optimistic);
     }
     let whole = retry::OneFrame(payload);
     retry::attempt(
         apply,
         positions,
-        leaps,
+        optimistic,
         Some(&whole),
-        |apply, again, look, positions| apply.frame(payload, again, look, positions),
+        |apply, again, update, positions| apply.frame(payload, again, update, positions),
     )
 }
 
 /// Back-off for optimistic inserts, which skip the index lookup.
 #[derive(Default)]
-pub(crate) struct Leaps {
+pub(crate) struct OptimisticInsert {
     /// The number of transactions that must still use the lookup.
-    careful: u32,
+    lookups_left: u32,
 }
 
-impl Leaps {
+impl OptimisticInsert {
     /// If one insert found an existing row, others probably will, and each costs an aborted transaction.
-    const CAREFUL: u32 = 1000;
+    const BACKOFF_TRANSACTIONS: u32 = 1000;
 
-    pub(crate) fn next(&mut self) -> Look {
-        if self.careful == 0 {
-            return Look::Never;
+    pub(crate) fn next(&mut self) -> InsertMode {
+        if self.lookups_left == 0 {
+            return InsertMode::Optimistic;
         }
-        self.careful -= 1;
-        Look::First
+        self.lookups_left -= 1;
+        InsertMode::LookupFirst
     }
 
-    pub(crate) fn missed(&mut self) {
-        self.careful = Self::CAREFUL;
+    pub(crate) fn back_off(&mut self) {
+        self.lookups_left = Self::BACKOFF_TRANSACTIONS;
     }
 }

@@ -48,7 +48,7 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
                     pg_sys::TRIGGER_EVENT_UPDATE if !sets.update => unsent::report(sets.member, "UPDATE"),
                     _ => {}
                 }
-                if !is_remembered(relation) {
+                if !needs_tombstones(relation) {
                     return pg_sys::Datum::from(0);
                 }
                 let left = match event {
@@ -58,13 +58,13 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
                     }
                     _ => false,
                 };
-                if tombstone_hints::any_waiting() {
-                    parked_rows::session_changed(table, left.then_some(old));
+                if tombstone_hints::any_parked() {
+                    parked_rows::on_local_change(table, left.then_some(old));
                 }
                 if left {
                     // If a transaction ends several generations of the row, the step distinguishes them.
-                    let has_lives = !merge_columns::of(relation).is_empty();
-                    row_versions::remember_deleted(table, old, has_lives);
+                    let has_generations = !merge_columns::of(relation).is_empty();
+                    row_versions::record_local_delete(table, old, has_generations);
                 }
             }
         }
@@ -73,15 +73,15 @@ pub unsafe extern "C-unwind" fn ha_remember_delete(fcinfo: pg_sys::FunctionCallI
 }
 
 /// A relation is about to be truncated.
-pub(crate) fn truncates(relation: pg_sys::Oid) {
+pub(crate) fn on_truncate(relation: pg_sys::Oid) {
     // The hook runs in all databases. Without the extension, a schema `ha` may belong to any user and hold anything.
     if !server::has_extension() || trigger_guard::in_own_worker() {
         return;
     }
     // SAFETY: look-ups of a relation that is locked.
     unsafe {
-        if tombstone_hints::any_waiting() {
-            parked_rows::forget_all(relation);
+        if tombstone_hints::any_parked() {
+            parked_rows::delete_all(relation);
         }
         if relation.to_u32() < pg_sys::FirstNormalObjectId
             || pg_sys::get_rel_persistence(relation) as u8 != pg_sys::RELPERSISTENCE_PERMANENT
@@ -92,10 +92,10 @@ pub(crate) fn truncates(relation: pg_sys::Oid) {
             unsent::report(sets.member, "TRUNCATE");
         }
         let table = pg_sys::relation_open(relation, pg_sys::NoLock as i32);
-        let remembered = is_remembered(table);
+        let needed = needs_tombstones(table);
         pg_sys::relation_close(table, pg_sys::NoLock as i32);
-        if remembered {
-            tombstones::remember_truncate(relation);
+        if needed {
+            tombstones::record_truncate(relation);
         }
     }
 }
@@ -105,7 +105,7 @@ pub(crate) fn truncates(relation: pg_sys::Oid) {
 ///
 /// # Safety
 /// The relation is open and locked.
-unsafe fn is_remembered(relation: pg_sys::Relation) -> bool {
+unsafe fn needs_tombstones(relation: pg_sys::Relation) -> bool {
     // SAFETY: the caller's promise.
-    tombstone_hints::wants_local() || !unsafe { merge_columns::of(relation) }.is_empty()
+    tombstone_hints::records_local() || !unsafe { merge_columns::of(relation) }.is_empty()
 }

@@ -14,27 +14,27 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_replication::conflict::Death;
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use super::merge_trigger::newest_foreign;
+use super::merge_trigger::newest_remote_tombstone;
 use crate::logical::apply::conflict::row_versions;
-use crate::logical::apply::exec::lookup::{self, Key};
+use crate::logical::apply::exec::lookup::{self, SavedKey};
 use crate::pg::datum;
 use crate::pg::error::Report;
 use crate::shmem::tombstone_hints;
 
 /// The last insert, which has yet to be rechecked.
-struct Arrival {
+struct PendingInsert {
     table: pg_sys::Oid,
     root: pg_sys::Oid,
-    key: Key,
+    key: SavedKey,
     /// The tombstone counters before the lookup.
-    deaths: (u64, u64),
+    tombstone_counts: (u64, u64),
     /// The tombstone in the row's pre-image.
-    told: Option<Death>,
+    named_tombstone: Option<Death>,
 }
 
 thread_local! {
     // A backend has one thread; nothing is looked up while it is borrowed.
-    static LAST: RefCell<Option<Rc<Arrival>>> = const { RefCell::new(None) };
+    static LAST: RefCell<Option<Rc<PendingInsert>>> = const { RefCell::new(None) };
 }
 
 /// Whether the current transaction has an insert to recheck.
@@ -46,32 +46,32 @@ pub(crate) fn is_pending() -> bool {
 }
 
 /// The transaction was rolled back.
-pub(crate) fn forget() {
+pub(crate) fn reset() {
     PENDING.store(false, Relaxed);
 }
 
 /// The tombstone counters of a table and its partition root.
-pub(crate) fn deaths(root: pg_sys::Oid, table: pg_sys::Oid) -> (u64, u64) {
+pub(crate) fn tombstone_counts(root: pg_sys::Oid, table: pg_sys::Oid) -> (u64, u64) {
     (
-        tombstone_hints::deaths(root.to_u32()),
-        tombstone_hints::deaths(table.to_u32()),
+        tombstone_hints::tombstone_count(root.to_u32()),
+        tombstone_hints::tombstone_count(table.to_u32()),
     )
 }
 
 /// Registers a row that is about to take a key. `tombstone_counts`: the counters from before the trigger's tombstone
 /// lookup. Call [`check`] first.
-pub(crate) fn remember(
+pub(crate) fn register(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
-    key: Key,
-    deaths: (u64, u64),
-    told: Option<Death>,
+    key: SavedKey,
+    tombstone_counts: (u64, u64),
+    named_tombstone: Option<Death>,
 ) {
-    LAST.set(Some(Rc::new(Arrival {
+    LAST.set(Some(Rc::new(PendingInsert {
         table,
         root,
         key,
-        deaths,
-        told,
+        tombstone_counts,
+        named_tombstone,
     })));
     PENDING.store(true, Relaxed);
 }
@@ -81,7 +81,7 @@ pub(crate) fn remember(
 ///
 /// # Safety
 /// In a transaction; `row` holds the current row, and the table is locked.
-pub(crate) unsafe fn updates(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot, own: bool) {
+pub(crate) unsafe fn on_update(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot, own: bool) {
     if !is_pending() {
         return;
     }
@@ -91,14 +91,14 @@ pub(crate) unsafe fn updates(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlo
     let same = LAST.with_borrow(|last| {
         let last = last.as_ref().filter(|last| last.table == table);
         // SAFETY: the caller's promise; the key was saved in this transaction.
-        last.is_some_and(|last| unsafe { last.key.is_of(row) })
+        last.is_some_and(|last| unsafe { last.key.matches(row) })
     });
-    if same { settled() } else { check() }
+    if same { finish() } else { check() }
 }
 
 /// Ends a recheck that found no race.
-fn settled() {
-    forget();
+fn finish() {
+    reset();
     if let Some(last) = LAST.take() {
         // SAFETY: the key was saved in this transaction and is not used again.
         unsafe { last.key.free() };
@@ -111,10 +111,10 @@ pub(crate) fn check() {
         return;
     }
     let Some(last) = LAST.with_borrow(Clone::clone) else {
-        return forget();
+        return reset();
     };
     // The insert stays pending on failure, because the error may be caught while the row remains.
-    if deaths(last.root, last.table) != last.deaths {
+    if tombstone_counts(last.root, last.table) != last.tombstone_counts {
         // SAFETY: in the transaction that registered the insert.
         if let Some(name) = unsafe { missed(&last) } {
             Report::new(
@@ -129,7 +129,7 @@ pub(crate) fn check() {
         }
     }
     drop(last);
-    settled();
+    finish();
 }
 
 /// The table's name, if a tombstone newer than the pre-image's precedes the row and the row exists. The insert may have
@@ -137,7 +137,7 @@ pub(crate) fn check() {
 ///
 /// # Safety
 /// In the transaction that registered the insert.
-unsafe fn missed(last: &Arrival) -> Option<String> {
+unsafe fn missed(last: &PendingInsert) -> Option<String> {
     let lock = pg_sys::AccessShareLock as i32;
     // SAFETY: the caller's promise. A rollback to a savepoint may have given the lock back, and others may have dropped the
     // table since.
@@ -149,8 +149,8 @@ unsafe fn missed(last: &Arrival) -> Option<String> {
         let named = last
             .key
             .as_row(relation, |row| row_versions::name_of_slot(last.table, row));
-        let newest = named.and_then(|(root, name)| newest_foreign(root, last.table, &name));
-        let name = (newest > last.told && lookup::is_own(relation, &last.key))
+        let newest = named.and_then(|(root, name)| newest_remote_tombstone(root, last.table, &name));
+        let name = (newest > last.named_tombstone && lookup::is_own(relation, &last.key))
             .then(|| datum::identifier((*(*relation).rd_rel).relname.data.as_ptr()));
         pg_sys::table_close(relation, lock);
         name

@@ -11,15 +11,15 @@ use std::cell::RefCell;
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::conflict::{Death, MergeRule};
-use pg_ha_replication::protocol::codec::{Note, NoteKind};
+use pg_ha_replication::protocol::codec::{PreImageKind, PreImageMessage};
 use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
 use super::insert_recheck;
 use crate::logical::apply::conflict::row_versions::KeyDigest;
 use crate::logical::apply::conflict::{parked_rows, row_versions, tombstones};
-use crate::logical::apply::exec::{Stamp, lookup};
+use crate::logical::apply::exec::{CommitInfo, lookup};
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
-use crate::logical::catalog::messages::NOTE_MESSAGE;
+use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::origins;
 use crate::node::identity;
 use crate::pg::error::Report;
@@ -83,7 +83,7 @@ unsafe fn insert(data: &pg_sys::TriggerData) {
         }
         insert_recheck::check();
         let rows = (None, data.tg_trigslot);
-        written(data.tg_relation, NoteKind::Insert, rows, Vec::new());
+        before_write(data.tg_relation, PreImageKind::Insert, rows, Vec::new());
     }
 }
 
@@ -91,31 +91,31 @@ unsafe fn insert(data: &pg_sys::TriggerData) {
 ///
 /// # Safety
 /// In a transaction that may write; the relation is open, the slots hold rows of it.
-unsafe fn written(
+unsafe fn before_write(
     relation: pg_sys::Relation,
-    kind: NoteKind,
+    kind: PreImageKind,
     (before, row): (Option<*mut pg_sys::TupleTableSlot>, *mut pg_sys::TupleTableSlot),
     old: Vec<(u16, Option<&[u8]>)>,
 ) {
     // SAFETY: the caller's promise.
     unsafe {
         let table = (*relation).rd_id;
-        let arrives = before.is_none_or(|before| row_versions::changes_key(table, before, row));
+        let takes_key = before.is_none_or(|before| row_versions::changes_key(table, before, row));
         // Wait for a transaction that is deleting or parking a row with this key, so that the lookups below see it.
-        let key = if arrives && tombstone_hints::wants_local() {
-            lookup::free_key(relation, row)
+        let key = if takes_key && tombstone_hints::records_local() {
+            lookup::key_to_recheck(relation, row)
         } else {
             None
         };
-        refuse_waiting(relation, row);
+        reject_parked_key(relation, row);
         // Read the counters before the tombstone lookup.
-        let arrival = key.and_then(|key| {
+        let recheck = key.and_then(|key| {
             let root = row_versions::root_of(table)?;
-            Some((root, key, insert_recheck::deaths(root, table)))
+            Some((root, key, insert_recheck::tombstone_counts(root, table)))
         });
-        let told = tell(relation, kind, (before, row), old);
-        if let Some((root, key, deaths)) = arrival {
-            insert_recheck::remember((root, table), key, deaths, told);
+        let named_tombstone = log_pre_image(relation, kind, (before, row), old);
+        if let Some((root, key, counts)) = recheck {
+            insert_recheck::register((root, table), key, counts, named_tombstone);
         }
     }
 }
@@ -124,9 +124,9 @@ unsafe fn written(
 ///
 /// # Safety
 /// In a transaction; the relation is open, `row` holds the row to be written.
-unsafe fn refuse_waiting(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlot) {
+unsafe fn reject_parked_key(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlot) {
     // SAFETY: the caller's promise.
-    if unsafe { parked_rows::is_waiting((*relation).rd_id, row) } {
+    if unsafe { parked_rows::is_parked((*relation).rd_id, row) } {
         // SAFETY: the relation is open; its name is nul-terminated.
         let name = unsafe { datum::identifier((*(*relation).rd_rel).relname.data.as_ptr()) };
         Report::new(
@@ -155,7 +155,7 @@ unsafe fn update(data: &pg_sys::TriggerData) -> pg_sys::HeapTuple {
             return new;
         }
         let desc = (*data.tg_relation).rd_att;
-        let mut told = Vec::new();
+        let mut old_values = Vec::new();
         for column in columns.iter() {
             let (before, after) = (value(old, desc, column), value(new, desc, column));
             match column.rule {
@@ -163,7 +163,7 @@ unsafe fn update(data: &pg_sys::TriggerData) -> pg_sys::HeapTuple {
                 MergeRule::Delta => {
                     let before = before.map(|value| column.raw(value));
                     if before != after.map(|value| column.raw(value)) {
-                        told.push((column.number as u16, before));
+                        old_values.push((column.number as u16, before));
                     }
                 }
                 MergeRule::Max | MergeRule::Min => {
@@ -192,13 +192,13 @@ unsafe fn update(data: &pg_sys::TriggerData) -> pg_sys::HeapTuple {
         }
         if compat::is_logically_logged(data.tg_relation) {
             let own = pg_sys::TransactionIdIsCurrentTransactionId((*(*old).t_data).t_choice.t_heap.t_xmin);
-            insert_recheck::updates((*data.tg_relation).rd_id, data.tg_trigslot, own);
-            let old = told
+            insert_recheck::on_update((*data.tg_relation).rd_id, data.tg_trigslot, own);
+            let old = old_values
                 .iter()
                 .map(|(number, value)| (*number, value.as_deref()))
                 .collect();
             let rows = (Some(data.tg_trigslot), data.tg_newslot);
-            written(data.tg_relation, NoteKind::Update, rows, old);
+            before_write(data.tg_relation, PreImageKind::Update, rows, old);
         }
         new
     }
@@ -219,7 +219,7 @@ unsafe fn value(
 
 /// The local node's origin id; None if its changes are not sent. After a start, backends may write before the
 /// supervisor has published the id.
-pub(super) fn here() -> Option<NodeId> {
+pub(super) fn local_origin() -> Option<NodeId> {
     if let Some(local) = shmem::local_node() {
         return local.origin().ok();
     }
@@ -234,28 +234,32 @@ pub(super) fn here() -> Option<NodeId> {
 ///
 /// # Safety
 /// In a transaction; the slots hold rows of the table, which is locked.
-unsafe fn known_death(
+unsafe fn known_tombstone(
     table: pg_sys::Oid,
     row: *mut pg_sys::TupleTableSlot,
     before: Option<*mut pg_sys::TupleTableSlot>,
 ) -> Option<Death> {
-    let here = here()?;
+    let here = local_origin()?;
     // SAFETY: the caller's promise.
-    let newest = unsafe { row_versions::newest_death(table, row, before, &mut newer(here)) }?;
-    Some(death(here, newest.newest)).filter(|death| death.version.origin != here)
+    let newest = unsafe { row_versions::newest_tombstone(table, row, before, &mut newer(here)) }?;
+    Some(to_tombstone(here, newest.newest)).filter(|tombstone| tombstone.version.origin != here)
 }
 
 /// Like [`known_tombstone`], for a key digest. In a transaction.
-pub(super) fn newest_foreign(root: pg_sys::Oid, table: pg_sys::Oid, name: &KeyDigest) -> Option<Death> {
-    let here = here()?;
-    let newest = tombstones::newest_death(root, table, name, &mut newer(here))?;
-    Some(death(here, newest.newest)).filter(|death| death.version.origin != here)
+pub(super) fn newest_remote_tombstone(
+    root: pg_sys::Oid,
+    table: pg_sys::Oid,
+    name: &KeyDigest,
+) -> Option<Death> {
+    let here = local_origin()?;
+    let newest = tombstones::newest_tombstone(root, table, name, &mut newer(here))?;
+    Some(to_tombstone(here, newest.newest)).filter(|tombstone| tombstone.version.origin != here)
 }
 
 /// Returns a function that selects the newer of two tombstones.
-fn newer(here: NodeId) -> impl FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32) {
+fn newer(here: NodeId) -> impl FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32) {
     move |one, other| {
-        if death(here, other) > death(here, one) {
+        if to_tombstone(here, other) > to_tombstone(here, one) {
             other
         } else {
             one
@@ -263,21 +267,21 @@ fn newer(here: NodeId) -> impl FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32)
     }
 }
 
-fn death(here: NodeId, (stamp, step): (Stamp, u32)) -> Death {
-    let version = match stamp {
-        Stamp::Own => Version {
+fn to_tombstone(here: NodeId, (commit, step): (CommitInfo, u32)) -> Death {
+    let version = match commit {
+        CommitInfo::Own => Version {
             timestamp: PgTimestamp(i64::MAX),
             origin: here,
         },
-        Stamp::Transaction { timestamp, origin } => Version {
+        CommitInfo::Transaction { timestamp, origin } => Version {
             timestamp: timestamp.map_or(PgTimestamp::BEGIN, PgTimestamp),
             origin: node_of(origin).unwrap_or(here),
         },
-        Stamp::True { timestamp, node } => Version {
+        CommitInfo::Recorded { timestamp, node } => Version {
             timestamp: PgTimestamp(timestamp),
             origin: NodeId::new(u32::from(node)).unwrap_or(here),
         },
-        Stamp::NotAfter { timestamp } => Version {
+        CommitInfo::NotAfter { timestamp } => Version {
             timestamp: PgTimestamp(timestamp),
             origin: NodeId::MAX,
         },
@@ -298,24 +302,24 @@ fn node_of(origin: u16) -> Option<NodeId> {
 /// # Safety
 /// In a transaction that may write; `row` holds the row to be written, as far as its key, and `before` the one that it
 /// replaces.
-unsafe fn tell(
+unsafe fn log_pre_image(
     relation: pg_sys::Relation,
-    kind: NoteKind,
+    kind: PreImageKind,
     (before, row): (Option<*mut pg_sys::TupleTableSlot>, *mut pg_sys::TupleTableSlot),
     old: Vec<(u16, Option<&[u8]>)>,
 ) -> Option<Death> {
     // SAFETY: the caller's promise.
-    let after = unsafe { known_death((*relation).rd_id, row, before) };
+    let after = unsafe { known_tombstone((*relation).rd_id, row, before) };
     // SAFETY: reads this process's transaction state; the relation is open.
     let (top, table) = unsafe {
         let top = u32::from(pg_sys::GetTopTransactionIdIfAny());
         (top, (*relation).rd_id.to_u32())
     };
-    if old.is_empty() && after.is_none() && !(top != 0 && left_behind(top, table)) {
+    if old.is_empty() && after.is_none() && !(top != 0 && may_have_orphan(top, table)) {
         return None;
     }
-    let left = kind == NoteKind::Insert && after.is_some();
-    let note = Note {
+    let may_be_orphaned = kind == PreImageKind::Insert && after.is_some();
+    let pre_image = PreImageMessage {
         kind,
         // SAFETY: the relation is open.
         relation: unsafe { (*relation).rd_id }.to_u32(),
@@ -323,18 +327,18 @@ unsafe fn tell(
         old,
     };
     let mut content = Vec::with_capacity(64);
-    if let Err(error) = note.write(&mut content) {
+    if let Err(error) = pre_image.write(&mut content) {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
             format!("could not encode pre-image for replication: {error}"),
         )
         .raise();
     }
-    compat::log_message(NOTE_MESSAGE, &content, true);
-    if left {
+    compat::log_message(PRE_IMAGE_MESSAGE, &content, true);
+    if may_be_orphaned {
         // SAFETY: reads this process's transaction state; the message has given the transaction its number.
         let top = unsafe { u32::from(pg_sys::GetTopTransactionIdIfAny()) };
-        LEFT.with_borrow_mut(|(xid, tables)| {
+        POSSIBLE_ORPHANS.with_borrow_mut(|(xid, tables)| {
             if *xid != top {
                 *xid = top;
                 tables.clear();
@@ -351,9 +355,9 @@ thread_local! {
     /// The tables for which a transaction has written an insert pre-image with a tombstone. `ON CONFLICT DO NOTHING`
     /// may leave that message without a row. It must not be attributed to the next row, so every later row gets its
     /// own.
-    static LEFT: RefCell<(u32, Vec<u32>)> = const { RefCell::new((0, Vec::new())) };
+    static POSSIBLE_ORPHANS: RefCell<(u32, Vec<u32>)> = const { RefCell::new((0, Vec::new())) };
 }
 
-fn left_behind(top: u32, table: u32) -> bool {
-    LEFT.with_borrow(|(xid, tables)| *xid == top && tables.contains(&table))
+fn may_have_orphan(top: u32, table: u32) -> bool {
+    POSSIBLE_ORPHANS.with_borrow(|(xid, tables)| *xid == top && tables.contains(&table))
 }

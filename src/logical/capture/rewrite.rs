@@ -20,8 +20,8 @@ use super::merge_trigger;
 use crate::guc;
 use crate::logical::apply::conflict::row_versions::{self, KeyColumns};
 use crate::logical::apply::conflict::{frozen, tombstones};
-use crate::logical::apply::exec::{Stamp, lookup};
-use crate::logical::apply::resolve::Origins;
+use crate::logical::apply::exec::{CommitInfo, lookup};
+use crate::logical::apply::resolve::OriginNodes;
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::merge_columns;
 use crate::pg::error::Report;
@@ -116,7 +116,7 @@ impl Layout {
             Versions {
                 table: self.table,
                 rows: Vec::new(),
-                bound: (!has_own_rows).then(|| watermarks::settled().0.max(0)),
+                bound: (!has_own_rows).then(|| watermarks::applied_watermark().0.max(0)),
             }
         })
     }
@@ -131,17 +131,17 @@ impl Layout {
             rows: Vec::new(),
             bound: None,
         };
-        let Some(here) = merge_trigger::here() else {
+        let Some(here) = merge_trigger::local_origin() else {
             return Ok(versions);
         };
-        let mut origins = Origins::new(here);
+        let mut origins = OriginNodes::new(here);
         let (settled, limit) = (
-            watermarks::settled(),
+            watermarks::applied_watermark(),
             guc::max_row_versions().unsigned_abs() as usize,
         );
         let root = self.root();
         let recorded_writers = recorded_writers([root, self.table]);
-        let mut last: Option<(pg_sys::TransactionId, Stamp)> = None;
+        let mut last: Option<(pg_sys::TransactionId, CommitInfo)> = None;
         let mut stopped = None;
         let visit = |position: u64, row: *mut pg_sys::TupleTableSlot| {
             // SAFETY: `row` holds a row of the table, read by its old definition.
@@ -151,12 +151,12 @@ impl Layout {
                 let xmin = lookup::writer_of(row);
                 let (_, stamp) = *last.insert(
                     last.filter(|(writer, _)| *writer == xmin)
-                        .unwrap_or_else(|| (xmin, lookup::stamp_of(xmin))),
+                        .unwrap_or_else(|| (xmin, lookup::commit_info_of(xmin))),
                 );
                 let recorded = recorded_writers.contains(&u32::from(xmin)).then(|| {
                     let key = digest().unwrap_or_default();
-                    let stamp = tombstones::noted_version((root, self.table), &key, xmin)?;
-                    Some((stamp, tombstones::noted_nulls(root, &key, xmin)))
+                    let stamp = tombstones::recorded_version((root, self.table), &key, xmin)?;
+                    Some((stamp, tombstones::recorded_nulls(root, &key, xmin)))
                 });
                 recorded
                     .flatten()
@@ -171,7 +171,7 @@ impl Layout {
             };
             let is_recent = matches!(version, RowVersion::Known(known) if known.timestamp > settled);
             // An existing entry may be needed below the watermark too: a parked row is compared with it.
-            let has_entry = matches!(stamp, Stamp::True { .. }) || !null_columns.is_empty();
+            let has_entry = matches!(stamp, CommitInfo::Recorded { .. }) || !null_columns.is_empty();
             if !(every_row || is_recent || has_entry) {
                 versions.bound = versions.bound.max(Some(version.timestamp().0.max(0)));
             } else if let Some(key) = digest() {
@@ -241,7 +241,7 @@ impl Versions {
     /// Stores the bound for the rows that `writer` inserted.
     fn store_bound(&self, writer: pg_sys::TransactionId) {
         if let Some(bound) = self.bound {
-            tombstones::note_rewrite(self.table, bound, writer);
+            tombstones::record_rewrite(self.table, bound, writer);
         }
     }
 
@@ -251,7 +251,7 @@ impl Versions {
             RowVersion::Known(version) => (version.timestamp.0, Some(version.origin.get())),
             RowVersion::NotAfter(bound) => (bound.0.max(0), None),
         };
-        tombstones::note_version_of((root, self.table), key, version, row.null_columns.clone(), writer);
+        tombstones::record_version_of((root, self.table), key, version, row.null_columns.clone(), writer);
     }
 }
 

@@ -13,10 +13,10 @@ pub(crate) struct TransactionId {
     pub(crate) time: PgTimestamp,
 }
 
-const DIGEST: usize = 8;
+const DIGEST_BYTES: usize = 8;
 
 /// The digests of the changes that were applied of a transaction.
-pub(crate) fn noted(id: TransactionId) -> Result<Vec<u64>, Error> {
+pub(crate) fn recorded_digests(id: TransactionId) -> Result<Vec<u64>, Error> {
     let parts: Vec<Vec<u8>> = read(
         "SELECT changes FROM ha.applied_changes \
           WHERE origin_id = $1 AND origin_lsn = '0/0'::pg_lsn + $2::numeric AND commit_time = $3",
@@ -29,13 +29,13 @@ pub(crate) fn noted(id: TransactionId) -> Result<Vec<u64>, Error> {
     )?;
     Ok(parts
         .iter()
-        .flat_map(|part| part.as_chunks::<DIGEST>().0)
+        .flat_map(|part| part.as_chunks::<DIGEST_BYTES>().0)
         .map(|digest| u64::from_le_bytes(*digest))
         .collect())
 }
 
 /// Records the digests, in the transaction that applied their changes.
-pub(crate) fn note(id: TransactionId, digests: &[u64]) -> Result<(), Error> {
+pub(crate) fn record(id: TransactionId, digests: &[u64]) -> Result<(), Error> {
     let bytes: Vec<u8> = digests.iter().flat_map(|digest| digest.to_le_bytes()).collect();
     execute(
         "INSERT INTO ha.applied_changes (origin_id, origin_lsn, commit_time, changes) \
@@ -69,11 +69,11 @@ pub(crate) fn origins() -> Result<Vec<NodeId>, Error> {
 }
 
 /// How many transactions are pruned at a time: the stream waits meanwhile.
-const AT_ONCE: i32 = 10_000;
+const PRUNE_BATCH: i32 = 10_000;
 
 /// Prunes an origin's transactions up to a position and a time that every path has passed, and those that committed
 /// before `oldest`. The former are skipped if they are locked. True if there may be more.
-pub(crate) fn forget(
+pub(crate) fn prune(
     origin: NodeId,
     (position, time): (u64, PgTimestamp),
     oldest: PgTimestamp,
@@ -86,11 +86,11 @@ pub(crate) fn forget(
         &[
             i32::from(origin.get()).into(),
             position.min(i64::MAX.unsigned_abs()).cast_signed().into(),
-            AT_ONCE.into(),
+            PRUNE_BATCH.into(),
             time.0.into(),
         ],
     )?;
-    if passed >= AT_ONCE.unsigned_abs() as usize {
+    if passed >= PRUNE_BATCH.unsigned_abs() as usize {
         return Ok(true);
     }
     execute(

@@ -80,7 +80,7 @@ pub(crate) fn merge_rules(relation: Oid) -> Result<Vec<(String, MergeRule)>, Err
 }
 
 /// The numbers of the columns with the rule `delta`.
-pub(crate) fn counted(relation: Oid) -> Result<Vec<i16>, Error> {
+pub(crate) fn delta_columns(relation: Oid) -> Result<Vec<i16>, Error> {
     read(
         "SELECT column_number FROM ha.column_merge_rules WHERE relation = $1::oid::regclass AND rule = 'delta' ORDER BY 1",
         &[relation.into()],
@@ -115,14 +115,14 @@ pub(crate) const TRIGGER: &str = "~ha_merge_columns";
 /// An SQL condition: the arguments of trigger `g`, which decoding reads, are the numbers of the table's `delta`
 /// columns. A dump restores the old numbers, which are wrong if columns had been dropped. Numbers of dropped columns
 /// are ignored.
-const TELLS: &str = "ARRAY(SELECT n.column_number FROM ha.column_merge_rules n \
+const TRIGGER_ARGS_MATCH: &str = "ARRAY(SELECT n.column_number FROM ha.column_merge_rules n \
                             WHERE n.relation = g.tgrelid::regclass AND n.rule = 'delta' ORDER BY 1) \
      = ARRAY(SELECT o.attnum FROM pg_catalog.pg_attribute o \
               WHERE o.attrelid = g.tgrelid AND NOT o.attisdropped AND o.attnum::text = ANY ( \
                     pg_catalog.string_to_array(pg_catalog.encode(g.tgargs, 'escape'), E'\\\\000')) ORDER BY 1)";
 
 /// Creates the triggers that pg_upgrade left out, and re-creates those with outdated column numbers.
-pub(crate) fn mend_triggers() -> Result<(), Error> {
+pub(crate) fn fix_triggers() -> Result<(), Error> {
     let is_updated = read_one(
         "SELECT pg_catalog.to_regproc('ha.create_missing_triggers') IS NOT NULL",
         &[],
@@ -136,13 +136,13 @@ pub(crate) fn mend_triggers() -> Result<(), Error> {
             "SELECT g.tgrelid, pg_catalog.format('%I.%I', s.nspname, c.relname) FROM pg_catalog.pg_trigger g \
                JOIN pg_catalog.pg_class c ON c.oid = g.tgrelid JOIN pg_catalog.pg_namespace s ON s.oid = c.relnamespace \
               WHERE g.tgname = $1::text::name AND g.tgparentid = 0 \
-                AND g.tgrelid::regclass IN (SELECT relation FROM ha.column_merge_rules) AND NOT {TELLS}"
+                AND g.tgrelid::regclass IN (SELECT relation FROM ha.column_merge_rules) AND NOT {TRIGGER_ARGS_MATCH}"
         ),
         &[TRIGGER.into()],
         |row| Ok((row.get(1)?, row.get(2)?)),
     )?;
     for (relation, table) in tables {
-        set_trigger(&table, Some(&counted(relation)?))?;
+        set_trigger(&table, Some(&delta_columns(relation)?))?;
     }
     Ok(())
 }
@@ -151,7 +151,7 @@ pub(crate) fn mend_triggers() -> Result<(), Error> {
 pub(crate) fn trigger(relation: Oid) -> Result<Option<bool>, Error> {
     read_one(
         &format!(
-            "SELECT {TELLS} FROM pg_catalog.pg_trigger g \
+            "SELECT {TRIGGER_ARGS_MATCH} FROM pg_catalog.pg_trigger g \
                JOIN pg_catalog.pg_proc p ON p.oid = g.tgfoid JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace \
               WHERE g.tgrelid = $1 AND g.tgname = $2::text::name AND n.nspname = 'ha' AND p.proname = 'merge_columns'"
         ),
@@ -162,7 +162,7 @@ pub(crate) fn trigger(relation: Oid) -> Result<Option<bool>, Error> {
 
 /// Creates or drops a table's trigger. `table`: its name, qualified and quoted; `delta_columns`: the numbers of the
 /// columns with the rule `delta`, which decoding reads from the trigger's arguments.
-pub(crate) fn set_trigger(table: &str, counted: Option<&[i16]>) -> Result<(), Error> {
+pub(crate) fn set_trigger(table: &str, delta_columns: Option<&[i16]>) -> Result<(), Error> {
     let name = pgrx::spi::quote_identifier(TRIGGER);
     let there = read_one(
         "SELECT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = $1::pg_catalog.regclass AND tgname = $2::text::name)",
@@ -172,8 +172,10 @@ pub(crate) fn set_trigger(table: &str, counted: Option<&[i16]>) -> Result<(), Er
     if there == Some(true) {
         execute(&format!("DROP TRIGGER {name} ON {table}"), &[])?;
     }
-    let Some(counted) = counted else { return Ok(()) };
-    let numbers: Vec<String> = counted.iter().map(i16::to_string).collect();
+    let Some(delta_columns) = delta_columns else {
+        return Ok(());
+    };
+    let numbers: Vec<String> = delta_columns.iter().map(i16::to_string).collect();
     execute(
         &format!(
             "CREATE TRIGGER {name} BEFORE INSERT OR UPDATE ON {table} \
@@ -306,16 +308,16 @@ pub(crate) fn functions(schema: &str, name: &str, for_table: Oid) -> Result<Vec<
 }
 
 /// One side of a conflict, for a resolver function.
-pub(crate) struct Side {
+pub(crate) struct ConflictSide {
     /// As JSON.
     pub(crate) row: Option<String>,
     /// As far as it is known.
     pub(crate) version: Option<Version>,
 }
 
-impl Side {
+impl ConflictSide {
     /// When it was committed (TimestampTz), and the name of the node that did.
-    fn told(&self) -> (Option<i64>, Option<String>) {
+    fn commit_info(&self) -> (Option<i64>, Option<String>) {
         let Some(version) = self.version else {
             return (None, None);
         };
@@ -332,8 +334,8 @@ impl Side {
 pub(crate) fn call_resolver(
     function: Oid,
     kind: ConflictType,
-    local: &Side,
-    remote: &Side,
+    local: &ConflictSide,
+    remote: &ConflictSide,
 ) -> Result<Option<String>, Error> {
     let name: Option<String> = read_one(
         "SELECT pg_catalog.format('%I.%I', n.nspname, p.proname) \
@@ -342,11 +344,11 @@ pub(crate) fn call_resolver(
         |row| row.get(1),
     )?;
     let Some(name) = name else { return Ok(None) };
-    let ((local_at, local_by), (remote_at, remote_by)) = (local.told(), remote.told());
+    let ((local_at, local_by), (remote_at, remote_by)) = (local.commit_info(), remote.commit_info());
     let at = |number: u32| {
         format!("'2000-01-01 00:00:00+00'::timestamptz + ${number}::bigint * interval '1 microsecond'")
     };
-    let answer = read_one(
+    let result = read_one(
         &format!(
             "SELECT {name}($1::text, $2::jsonb, {}, $4::name, $5::jsonb, {}, $7::name)",
             at(3),
@@ -363,7 +365,7 @@ pub(crate) fn call_resolver(
         ],
         |row| row.maybe::<String>(1),
     )?;
-    Ok(answer.flatten())
+    Ok(result.flatten())
 }
 
 /// The parts of a qualified name; raises where it is none.
@@ -376,7 +378,7 @@ pub(crate) fn parse_name(name: &str) -> Result<Vec<String>, Error> {
 
 /// A table's rules in the form that nodes compare: readable text that is equal exactly if the rules are.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Described {
+pub(crate) struct RuleSummary {
     pub(crate) schema: String,
     pub(crate) name: String,
     pub(crate) columns: String,
@@ -410,9 +412,9 @@ pub(crate) fn relation_named(schema: &str, name: &str) -> Result<Option<Oid>, Er
 }
 
 /// The rules of these tables (quoted names), and of all that have any.
-pub(crate) fn describe(tables: &[String]) -> Result<Vec<Described>, Error> {
+pub(crate) fn describe(tables: &[String]) -> Result<Vec<RuleSummary>, Error> {
     read(DESCRIBE, &[tables.to_vec().into()], |row| {
-        Ok(Described {
+        Ok(RuleSummary {
             schema: row.get(1)?,
             name: row.get(2)?,
             columns: row.get(3)?,
@@ -431,7 +433,7 @@ pub(crate) fn without_trigger() -> Result<Vec<String>, Error> {
                                   JOIN pg_catalog.pg_proc p ON p.oid = g.tgfoid \
                                   JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace \
                                  WHERE g.tgrelid = r.relation AND g.tgenabled IN ('O', 'A') \
-                                   AND n.nspname = 'ha' AND p.proname = 'merge_columns' AND {TELLS}) \
+                                   AND n.nspname = 'ha' AND p.proname = 'merge_columns' AND {TRIGGER_ARGS_MATCH}) \
               ORDER BY 1"
         ),
         &[],

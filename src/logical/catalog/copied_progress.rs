@@ -1,7 +1,7 @@
 //! `ha.copied_progress`: how far a provider had applied third nodes when a table was copied from it.
 
 use pg_ha_model::{Lsn, NodeId};
-use pg_ha_replication::origin::sync_progress::Came;
+use pg_ha_replication::origin::sync_progress::SyncProgress;
 
 use crate::pg::spi::{Error, execute, read, read_one};
 
@@ -39,7 +39,7 @@ pub(crate) fn here() -> Result<Vec<NodeProgress>, Error> {
 }
 
 /// Records, in the transaction that copies a table, how far the copy includes other nodes' changes.
-pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error> {
+pub(crate) fn record(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.copied_progress WHERE table_id = $1",
         &[table_id.into()],
@@ -66,7 +66,7 @@ pub(crate) fn note(table_id: i32, progress: &[NodeProgress]) -> Result<(), Error
 }
 
 /// Before a subscription is dropped: keeps the progress of its copies for the remaining subscriptions.
-pub(crate) fn outlive(subscription_id: i32) -> Result<(), Error> {
+pub(crate) fn detach_from_subscription(subscription_id: i32) -> Result<(), Error> {
     execute(
         "WITH kept AS ( \
              UPDATE ha.subscription_tables \
@@ -89,7 +89,7 @@ pub(crate) fn outlive(subscription_id: i32) -> Result<(), Error> {
 /// How far a table's last copy, made by another subscription, covers the changes that this one may deliver. That
 /// includes the copy's provider, and third nodes if the provider received all the sets that this subscription does.
 /// Empty if this subscription's slot is younger than the copy and delivers only its provider's own writes.
-pub(crate) fn came(subscription_id: i32, schema: &str, name: &str) -> Result<Came, Error> {
+pub(crate) fn sync_progress(subscription_id: i32, schema: &str, name: &str) -> Result<SyncProgress, Error> {
     let found = read(
         "SELECT held.node_id, (held.lsn - '0/0'::pg_lsn)::bigint \
            FROM (SELECT table_id, subscription_id, copied_at, least(copied_lsn, sync_lsn) AS lsn FROM ha.subscription_tables \
@@ -112,11 +112,11 @@ pub(crate) fn came(subscription_id: i32, schema: &str, name: &str) -> Result<Cam
             Ok(NodeId::new(node).ok().map(|node| (node, Lsn(position))))
         },
     )?;
-    Ok(Came(found.into_iter().flatten().collect()))
+    Ok(SyncProgress(found.into_iter().flatten().collect()))
 }
 
 /// How many tables were copied when their provider had not applied a node as far as this position, and one of them.
-pub(crate) fn behind(node_uid: &str, lsn: u64) -> Result<(i64, Option<String>), Error> {
+pub(crate) fn tables_behind(node_uid: &str, lsn: u64) -> Result<(i64, Option<String>), Error> {
     read_one(
         "SELECT pg_catalog.count(*), pg_catalog.min(pg_catalog.quote_ident(t.nspname) || '.' || pg_catalog.quote_ident(t.relname)) \
            FROM ha.copied_progress p JOIN ha.subscription_tables t USING (table_id) \

@@ -1,6 +1,6 @@
 //! `ha.exception_transactions` and `ha.exception_changes`: the quarantined transactions and their changes.
 
-use pg_ha_replication::apply::quarantine::{PASSING, Waiting};
+use pg_ha_replication::apply::quarantine::{QuarantinedChange, TRANSIENT_SQLSTATES};
 use pgrx::datum::{DatumWithOid, TimestampWithTimeZone};
 use pgrx::spi::Spi;
 
@@ -39,7 +39,7 @@ pub(crate) struct NewChange {
     pub(crate) row: Option<Vec<u8>>,
     pub(crate) old_key: Option<Vec<u8>>,
     pub(crate) omitted: Option<Vec<u8>>,
-    pub(crate) fault: Option<Fault>,
+    pub(crate) failure: Option<ApplyFailure>,
     pub(crate) waits_for: Option<i64>,
     pub(crate) table_digests: Vec<u64>,
     pub(crate) row_digests: Vec<u64>,
@@ -47,7 +47,7 @@ pub(crate) struct NewChange {
 
 /// Why a change could not be applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct ApplyFailure {
     pub(crate) sqlstate: String,
     pub(crate) message: String,
     pub(crate) detail: Option<String>,
@@ -93,7 +93,7 @@ const JSON: &str = "pg_catalog.convert_from($N, pg_catalog.getdatabaseencoding()
 
 /// Writes changes of a quarantined transaction; returns their exception ids.
 pub(crate) fn insert_changes(transaction_id: i64, changes: &[NewChange]) -> Result<Vec<i64>, Error> {
-    let json = |place: &str| JSON.replace("$N", place);
+    let json = |parameter: &str| JSON.replace("$N", parameter);
     let statement = format!(
         "INSERT INTO ha.exception_changes (transaction_id, number, nspname, relname, operation, change, \"row\", old_key, \
                 omitted, sqlstate, message, detail, waits_for, table_digests, row_digests) \
@@ -125,7 +125,7 @@ pub(crate) fn insert_changes(transaction_id: i64, changes: &[NewChange]) -> Resu
         let mut numbers = Vec::with_capacity(changes.len());
         for change in changes {
             let table = change.table.as_ref();
-            let fault = change.fault.as_ref();
+            let failure = change.failure.as_ref();
             let arguments: [DatumWithOid<'_>; 15] = [
                 transaction_id.into(),
                 change.number.into(),
@@ -136,9 +136,9 @@ pub(crate) fn insert_changes(transaction_id: i64, changes: &[NewChange]) -> Resu
                 change.row.as_deref().into(),
                 change.old_key.as_deref().into(),
                 change.omitted.as_deref().into(),
-                fault.map(|fault| fault.sqlstate.as_str()).into(),
-                fault.map(|fault| fault.message.as_str()).into(),
-                fault.and_then(|fault| fault.detail.as_deref()).into(),
+                failure.map(|failure| failure.sqlstate.as_str()).into(),
+                failure.map(|failure| failure.message.as_str()).into(),
+                failure.and_then(|failure| failure.detail.as_deref()).into(),
                 change.waits_for.into(),
                 signed(&change.table_digests).into(),
                 signed(&change.row_digests).into(),
@@ -163,16 +163,16 @@ pub(crate) struct PendingChange {
     pub(crate) transaction_id: i64,
     pub(crate) tables: Vec<u64>,
     pub(crate) rows: Vec<u64>,
-    pub(crate) empties: bool,
+    pub(crate) is_truncate: bool,
 }
 
 impl PendingChange {
-    pub(crate) fn waiting(&self) -> Waiting<'_> {
-        Waiting {
+    pub(crate) fn as_quarantined(&self) -> QuarantinedChange<'_> {
+        QuarantinedChange {
             id: self.id,
             tables: &self.tables,
             rows: &self.rows,
-            empties: self.empties,
+            is_truncate: self.is_truncate,
         }
     }
 }
@@ -197,7 +197,7 @@ pub(crate) fn pending_changes(subscription_id: i32, after: i64) -> Result<Vec<Pe
                 transaction_id: row.get(2)?,
                 tables: digests(3)?,
                 rows: digests(4)?,
-                empties: row.get(5)?,
+                is_truncate: row.get(5)?,
             })
         },
     )
@@ -240,8 +240,11 @@ pub(crate) fn oldest_pending() -> Result<Vec<(i32, i64)>, Error> {
 /// The commit timestamps of its catalog rows give the time. VACUUM and ANALYZE update those in place and do not count;
 /// a dropped object leaves no row. A commit gets its timestamp shortly before it becomes visible, hence the margins. An
 /// attempt that ended with a transient error, such as a lock timeout, does not count.
-pub(crate) fn mended_table() -> Result<Option<String>, Error> {
-    let passing: Vec<String> = PASSING.iter().map(|begin| format!("{begin}%")).collect();
+pub(crate) fn altered_table() -> Result<Option<String>, Error> {
+    let transient: Vec<String> = TRANSIENT_SQLSTATES
+        .iter()
+        .map(|begin| format!("{begin}%"))
+        .collect();
     read_one(
         "WITH waiting AS ( \
              SELECT t.transaction_id, \
@@ -271,13 +274,13 @@ pub(crate) fn mended_table() -> Result<Option<String>, Error> {
                 ) d) changed \
           WHERE changed.at > f.tried_at \
           ORDER BY changed.at DESC LIMIT 1",
-        &[passing.into()],
+        &[transient.into()],
         |row| row.get(1),
     )
 }
 
 /// A pending transaction.
-pub(crate) struct Pending {
+pub(crate) struct PendingTransaction {
     pub(crate) id: i64,
     pub(crate) subscription_id: i32,
     pub(crate) subscription: String,
@@ -300,13 +303,13 @@ pub(crate) fn pending(id: Option<i64>) -> Result<Vec<i64>, Error> {
 }
 
 /// Reads a transaction if it is pending.
-pub(crate) fn find(id: i64) -> Result<Option<Pending>, Error> {
+pub(crate) fn find(id: i64) -> Result<Option<PendingTransaction>, Error> {
     read_one(
         "SELECT transaction_id, subscription_id, subscription_name::text, head, spooled, whole \
            FROM ha.exception_transactions WHERE transaction_id = $1 AND state = 'pending'",
         &[id.into()],
         |row| {
-            Ok(Pending {
+            Ok(PendingTransaction {
                 id: row.get(1)?,
                 subscription_id: row.get(2)?,
                 subscription: row.get(3)?,
@@ -351,7 +354,7 @@ pub(crate) fn set_applied(id: i64) -> Result<(), Error> {
 }
 
 /// Another attempt failed, at the change with this number; None: at none of its own.
-pub(crate) fn set_failed(id: i64, number: Option<i32>, fault: &Fault) -> Result<(), Error> {
+pub(crate) fn set_failed(id: i64, number: Option<i32>, failure: &ApplyFailure) -> Result<(), Error> {
     execute(
         "UPDATE ha.exception_transactions SET attempts = attempts + 1, tried_at = pg_catalog.clock_timestamp() \
           WHERE transaction_id = $1 AND state = 'pending'",
@@ -369,9 +372,9 @@ pub(crate) fn set_failed(id: i64, number: Option<i32>, fault: &Fault) -> Result<
         &[
             id.into(),
             number.into(),
-            fault.sqlstate.as_str().into(),
-            fault.message.as_str().into(),
-            fault.detail.as_deref().into(),
+            failure.sqlstate.as_str().into(),
+            failure.message.as_str().into(),
+            failure.detail.as_deref().into(),
         ],
     )?;
     Ok(())
@@ -394,7 +397,7 @@ pub(crate) fn set_blocked(id: i64, message: &str) -> Result<(), Error> {
 }
 
 /// The result of a retry.
-pub(crate) struct Outcome {
+pub(crate) struct RetryOutcome {
     /// The change that failed, or the first one.
     pub(crate) exception_id: i64,
     pub(crate) state: String,
@@ -404,14 +407,14 @@ pub(crate) struct Outcome {
 }
 
 /// The current state of a transaction.
-pub(crate) fn outcome(id: i64) -> Result<Option<Outcome>, Error> {
+pub(crate) fn outcome(id: i64) -> Result<Option<RetryOutcome>, Error> {
     read_one(
         "SELECT c.exception_id, t.state, c.message, t.tried_at \
            FROM ha.exception_transactions t JOIN ha.exception_changes c USING (transaction_id) \
           WHERE t.transaction_id = $1 ORDER BY c.sqlstate IS NULL, c.message IS NULL, c.exception_id LIMIT 1",
         &[id.into()],
         |row| {
-            Ok(Outcome {
+            Ok(RetryOutcome {
                 exception_id: row.get(1)?,
                 state: row.get(2)?,
                 message: row.maybe(3)?,

@@ -157,7 +157,7 @@ pub(crate) unsafe fn is_published(relation: pg_sys::Relation) -> bool {
         let of = |name: &CStr| pg_sys::get_relname_relid(name.as_ptr(), schema);
         let (table, index) = (of(c"replication_set_tables"), of(c"replication_set_tables_pkey"));
         if table != pg_sys::InvalidOid && index != pg_sys::InvalidOid {
-            for holder in std::iter::once(oid).chain(above(relation)) {
+            for holder in std::iter::once(oid).chain(partition_ancestors(relation)) {
                 scan(table, index, Some(holder), |_| found = true);
             }
         }
@@ -172,14 +172,19 @@ pub(crate) unsafe fn is_published(relation: pg_sys::Relation) -> bool {
 /// As [`of`].
 unsafe fn root_of(relation: pg_sys::Relation) -> pg_sys::Oid {
     // SAFETY: the caller's promise.
-    unsafe { above(relation).last().copied().unwrap_or((*relation).rd_id) }
+    unsafe {
+        partition_ancestors(relation)
+            .last()
+            .copied()
+            .unwrap_or((*relation).rd_id)
+    }
 }
 
 /// The tables that this one is a partition of, from the nearest on.
 ///
 /// # Safety
 /// As [`of`].
-unsafe fn above(relation: pg_sys::Relation) -> Vec<pg_sys::Oid> {
+unsafe fn partition_ancestors(relation: pg_sys::Relation) -> Vec<pg_sys::Oid> {
     // SAFETY: the caller's promise; a list of oids.
     unsafe {
         if !(*(*relation).rd_rel).relispartition {
@@ -191,7 +196,7 @@ unsafe fn above(relation: pg_sys::Relation) -> Vec<pg_sys::Oid> {
             return Vec::new();
         }
         (0..(*ancestors).length)
-            .map(|place| pg_sys::list_nth_oid(ancestors, place))
+            .map(|position| pg_sys::list_nth_oid(ancestors, position))
             .collect()
     }
 }

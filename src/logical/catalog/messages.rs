@@ -18,20 +18,20 @@ pub(crate) const RETRIED_MESSAGE: &str = "pg_ha.retried";
 pub(crate) const RELAY_MESSAGE: &core::ffi::CStr = c"pg_ha.relay";
 
 /// The prefix of pre-image messages. Only the output plugin of this server reads them.
-pub(crate) const NOTE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
+pub(crate) const PRE_IMAGE_MESSAGE: &core::ffi::CStr = c"pg_ha.note";
 
 /// The prefix of the GIDs of transactions that are prepared here on behalf of a provider.
 pub(crate) const GID_PREFIX: &str = "pg_ha_";
 
 /// The prefix of the watermark message, which carries [`WatermarkMessage`].
-pub(crate) const MESSAGE: &str = "pg_ha.settled";
+pub(crate) const WATERMARK_MESSAGE: &str = "pg_ha.settled";
 
 /// The prefix of the message by which a node reports that its later writes may depend on a fetched row. The text is
 /// that row's commit time (microseconds since 2000).
 pub(crate) const AHEAD_MESSAGE: &str = "pg_ha.ahead";
 
 /// Writes that message, before the fetched row becomes visible. It is not transactional.
-pub(crate) fn tell_ahead(time: i64) {
+pub(crate) fn emit_ahead(time: i64) {
     origin::log_message(AHEAD_MESSAGE, &time.to_string(), false);
 }
 
@@ -40,13 +40,13 @@ pub(crate) fn tell_ahead(time: i64) {
 pub(crate) const GAP_MESSAGE: &str = "pg_ha.gap";
 
 /// Writes that message, as [`emit_ahead`] does.
-pub(crate) fn tell_gap(time: i64) {
+pub(crate) fn emit_gap(time: i64) {
     origin::log_message(GAP_MESSAGE, &time.to_string(), false);
 }
 
 /// The contents of [`WATERMARK_MESSAGE`]. Times are microseconds since 2000.
 #[derive(Serialize, Deserialize, Debug)]
-pub(crate) struct Settled {
+pub(crate) struct WatermarkMessage {
     /// When it was written: `applied` was true then.
     pub(crate) at: i64,
     /// All commits of the node up to this time come before the message.
@@ -58,11 +58,11 @@ pub(crate) struct Settled {
 }
 
 /// Writes the watermark message. It is not transactional, and the caller does not wait for it to be durable.
-pub(crate) fn tell(settled: &Settled) -> Result<(), Error> {
-    let content = serde_json::to_string(settled).map_err(|error| Error::Content {
+pub(crate) fn emit_watermark(message: &WatermarkMessage) -> Result<(), Error> {
+    let content = serde_json::to_string(message).map_err(|error| Error::Content {
         table: "the watermark message",
         reason: error.to_string(),
     })?;
-    origin::log_message(MESSAGE, &content, false);
+    origin::log_message(WATERMARK_MESSAGE, &content, false);
     Ok(())
 }

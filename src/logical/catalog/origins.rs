@@ -21,44 +21,44 @@ pub(crate) fn node_of_name(name: &str) -> Option<NodeId> {
 }
 
 /// A path over which an origin's transactions reach this node.
-pub(crate) struct Way<'a> {
+pub(crate) struct ReplicationPath<'a> {
     /// The origin.
     pub(crate) node: NodeId,
     /// The provider, and its id for the path; 0: its own transactions.
     pub(crate) provider_uid: &'a str,
-    pub(crate) lane: i32,
+    pub(crate) path_id: i32,
     /// The nodes that forward, in the order in which transactions pass them; the provider is the last. Empty for id 0.
     pub(crate) path: Vec<NodeId>,
 }
 
 /// The path id for a path's retried transactions. They need their own, because they commit out of order.
-pub(crate) fn retries_of(lane: u16) -> i32 {
-    RETRIES + i32::from(lane)
+pub(crate) fn retry_path_id(path_id: u16) -> i32 {
+    FIRST_RETRY_PATH_ID + i32::from(path_id)
 }
 
 /// Providers' path ids are smaller than this.
-const RETRIES: i32 = 1 << 16;
+const FIRST_RETRY_PATH_ID: i32 = 1 << 16;
 
 /// The origin that stands for the own transactions of this very node, made and mapped if this is the first time. In a
 /// transaction.
 pub(crate) fn ensure(node: NodeId, node_uid: &str) -> Result<Option<Origin>, spi::Error> {
-    ensure_way(&Way {
+    ensure_for_path(&ReplicationPath {
         node,
         provider_uid: node_uid,
-        lane: 0,
+        path_id: 0,
         path: Vec::new(),
     })
 }
 
 /// The origin of a path, created and mapped if this is the first time. In a transaction.
-pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
-    let (node, lane) = (i32::from(way.node.get()), way.lane);
+pub(crate) fn ensure_for_path(replication_path: &ReplicationPath<'_>) -> Result<Option<Origin>, spi::Error> {
+    let (node, path_id) = (i32::from(replication_path.node.get()), replication_path.path_id);
     let known = Spi::connect(|client| {
         let rows = client.select(
             "SELECT roident::int FROM ha.origin_ids \
               WHERE node_id = $1 AND node_uid = $2::uuid AND lane = $3 AND ordinal >= 0",
             Some(1),
-            &[node.into(), way.provider_uid.into(), lane.into()],
+            &[node.into(), replication_path.provider_uid.into(), path_id.into()],
         )?;
         if rows.is_empty() {
             Ok(None)
@@ -67,7 +67,7 @@ pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
         }
     })?;
     if let Some(known) = known.map(|known| Origin(known as u16))
-        && stands_for(known, node)
+        && belongs_to(known, node)
     {
         return Ok(Some(known));
     }
@@ -81,7 +81,7 @@ pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
                           WHERE o.node_id = $1 AND o.node_uid = $2::uuid AND o.lane = $3 AND o.ordinal >= 0) \
                    FROM ha.origin_ids WHERE node_id = $1",
                 Some(1),
-                &[node.into(), way.provider_uid.into(), lane.into()],
+                &[node.into(), replication_path.provider_uid.into(), path_id.into()],
             )?
             .first()
             .get_two::<i32, i32>()
@@ -92,11 +92,15 @@ pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
     };
     let name = |ordinal: i32| {
         let number = ordinal.unsigned_abs();
-        let kind = match way.path.is_empty() {
+        let kind = match replication_path.path.is_empty() {
             true => OriginKind::Direct(number),
-            false => OriginKind::Via(way.path.clone(), number),
+            false => OriginKind::Via(replication_path.path.clone(), number),
         };
-        OriginName { node: way.node, kind }.to_string()
+        OriginName {
+            node: replication_path.node,
+            kind,
+        }
+        .to_string()
     };
     // An origin that is not mapped was left by an earlier installation of the extension, with positions in whatever
     // server's WAL that was.
@@ -106,12 +110,18 @@ pub(crate) fn ensure_way(way: &Way<'_>) -> Result<Option<Origin>, spi::Error> {
     let Some(origin) = Origin::create(&name(ordinal)) else {
         return Ok(None);
     };
-    map(origin, way.node, ordinal, way.provider_uid, lane)?;
+    map(
+        origin,
+        replication_path.node,
+        ordinal,
+        replication_path.provider_uid,
+        path_id,
+    )?;
     Ok(Some(origin))
 }
 
 /// Whether the server's origin of this number is still one of that node's.
-fn stands_for(origin: Origin, node_id: i32) -> bool {
+fn belongs_to(origin: Origin, node_id: i32) -> bool {
     let node = origin.name().as_deref().and_then(node_of_name);
     node.is_some_and(|node| i32::from(node.get()) == node_id)
 }
@@ -126,7 +136,7 @@ fn lock_to_map() -> Result<(), spi::Error> {
                 row.get::<i32>(1)?.unwrap_or_default(),
                 row.get::<i32>(2)?.unwrap_or_default(),
             );
-            if !stands_for(Origin(number as u16), node_id) {
+            if !belongs_to(Origin(number as u16), node_id) {
                 pgrx::warning!(
                     "replication origin {number}, which tracked the progress of node {node_id}, was dropped"
                 );
@@ -143,13 +153,13 @@ fn lock_to_map() -> Result<(), spi::Error> {
 
 /// All paths over which an origin's transactions have reached this node: the provider's uid, and the replication origin
 /// that tracks the progress. Excludes the paths for retried transactions, whose positions do not indicate progress.
-pub(crate) fn ways_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error> {
+pub(crate) fn paths_of(node: NodeId) -> Result<Vec<(String, Origin)>, spi::Error> {
     Spi::connect(|client| {
         let rows = client.select(
             "SELECT node_uid::text, roident::int FROM ha.origin_ids \
               WHERE node_id = $1 AND ordinal >= 0 AND lane < $2",
             None,
-            &[i32::from(node.get()).into(), RETRIES.into()],
+            &[i32::from(node.get()).into(), FIRST_RETRY_PATH_ID.into()],
         )?;
         rows.map(|row| {
             Ok((
@@ -179,8 +189,8 @@ pub(crate) fn ensure_for_copies(node: NodeId, node_uid: &str) -> Result<Option<O
 
 /// Rewinds a node's origin to the start of its new slot. If the node was restored to an earlier state, its new commits
 /// have positions that would otherwise count as applied. True if the origin was ahead.
-pub(crate) fn set_back(node_uid: &str, slot_lsn: u64) -> Result<bool, crate::pg::spi::Error> {
-    let set_back = crate::pg::spi::read(
+pub(crate) fn rewind_progress(node_uid: &str, slot_lsn: u64) -> Result<bool, crate::pg::spi::Error> {
+    let rewound = crate::pg::spi::read(
         "SELECT pg_catalog.pg_replication_origin_advance(o.roname, '0/0'::pg_lsn + $2::numeric)::text \
            FROM ha.origin_ids i JOIN pg_catalog.pg_replication_origin o ON o.roident = i.roident \
           WHERE i.node_uid = $1::uuid AND i.lane = 0 AND i.ordinal >= 0 \
@@ -188,7 +198,7 @@ pub(crate) fn set_back(node_uid: &str, slot_lsn: u64) -> Result<bool, crate::pg:
         &[node_uid.into(), slot_lsn.cast_signed().into()],
         |_| Ok(()),
     )?;
-    Ok(!set_back.is_empty())
+    Ok(!rewound.is_empty())
 }
 
 /// How many of the server's replication origins are mapped. Each takes a shared memory entry once it has been used.
@@ -202,7 +212,7 @@ pub(crate) fn count() -> Result<usize, crate::pg::spi::Error> {
 /// The ordinal of the origins of copies.
 const COPIES: i32 = -1;
 
-fn map(origin: Origin, node: NodeId, ordinal: i32, node_uid: &str, lane: i32) -> Result<(), spi::Error> {
+fn map(origin: Origin, node: NodeId, ordinal: i32, node_uid: &str, path_id: i32) -> Result<(), spi::Error> {
     Spi::connect_mut(|client| {
         client.update(
             "INSERT INTO ha.origin_ids (roident, node_id, ordinal, node_uid, lane) \
@@ -213,7 +223,7 @@ fn map(origin: Origin, node: NodeId, ordinal: i32, node_uid: &str, lane: i32) ->
                 i32::from(node.get()).into(),
                 ordinal.into(),
                 node_uid.into(),
-                lane.into(),
+                path_id.into(),
             ],
         )?;
         Ok::<(), spi::Error>(())

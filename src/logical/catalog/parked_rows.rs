@@ -3,11 +3,11 @@
 
 use pgrx::pg_sys::Oid;
 
-use super::tombstones::{LaterLives, time};
+use super::tombstones::{LaterGenerations, time};
 use crate::pg::spi::{Error, execute, read, read_one};
 
 /// A table with parked rows, and the columns of its key.
-pub(crate) struct WaitingTable {
+pub(crate) struct ParkedTable {
     pub(crate) relation: Oid,
     pub(crate) namespace: String,
     pub(crate) name: String,
@@ -40,7 +40,7 @@ pub(crate) fn any() -> Result<bool, Error> {
 }
 
 /// The tables with parked rows, except those that no longer have a key.
-pub(crate) fn tables() -> Result<Vec<WaitingTable>, Error> {
+pub(crate) fn tables() -> Result<Vec<ParkedTable>, Error> {
     let found = read(
         "SELECT c.oid, n.nspname::text, c.relname::text, k.names, k.types, k.modifiers \
            FROM (SELECT DISTINCT relation FROM ha.waiting_row_entries) w \
@@ -61,7 +61,7 @@ pub(crate) fn tables() -> Result<Vec<WaitingTable>, Error> {
             let (names, types): (Vec<String>, Vec<Oid>) = (row.get(4)?, row.get(5)?);
             let modifiers: Vec<i32> = row.get(6)?;
             let columns = names.into_iter().zip(types).zip(modifiers);
-            Ok(WaitingTable {
+            Ok(ParkedTable {
                 relation: row.get(1)?,
                 namespace: row.get(2)?,
                 name: row.get(3)?,
@@ -80,7 +80,7 @@ pub(crate) fn tables() -> Result<Vec<WaitingTable>, Error> {
 
 /// The keys of a table's parked rows, from the newest row to the oldest: the values of the columns, as text in the
 /// server's encoding.
-pub(crate) fn keys(table: &WaitingTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
+pub(crate) fn keys(table: &ParkedTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
     let names: Vec<String> = table.columns.iter().map(|column| column.name.clone()).collect();
     let rows = read(
         "SELECT ARRAY(SELECT pg_catalog.encode(pg_catalog.convert_to( \
@@ -94,7 +94,7 @@ pub(crate) fn keys(table: &WaitingTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
     )?;
     let bytes = |hex: &String| -> Vec<u8> {
         (0..hex.len() / 2)
-            .filter_map(|place| u8::from_str_radix(hex.get(place * 2..place * 2 + 2)?, 16).ok())
+            .filter_map(|index| u8::from_str_radix(hex.get(index * 2..index * 2 + 2)?, 16).ok())
             .collect()
     };
     Ok(rows.iter().map(|row| row.iter().map(bytes).collect()).collect())
@@ -130,7 +130,11 @@ pub(crate) fn number_columns(relation: Oid) -> Result<(), Error> {
 
 /// Removes the parked rows of a table or partition that a TRUNCATE deletes: those up to its time (None: all), except
 /// for those of later generations.
-pub(crate) fn truncated(relation: Oid, up_to: Option<i64>, later: Option<&LaterLives>) -> Result<(), Error> {
+pub(crate) fn truncated(
+    relation: Oid,
+    up_to: Option<i64>,
+    later: Option<&LaterGenerations>,
+) -> Result<(), Error> {
     let (keys, tables) = later.map_or_else(Default::default, |later| {
         (later.keys.clone(), later.tables.clone())
     });
@@ -147,7 +151,7 @@ pub(crate) fn truncated(relation: Oid, up_to: Option<i64>, later: Option<&LaterL
 }
 
 /// Removes all parked rows of a table.
-pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
+pub(crate) fn remove_all(relation: Oid) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.waiting_row_entries WHERE relation = $1",
         &[relation.into()],

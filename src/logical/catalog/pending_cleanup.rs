@@ -15,11 +15,11 @@ use crate::pg::error::Report;
 use crate::pg::server;
 
 /// Above this number the oldest entries are evicted.
-const MAX_NOTES: usize = 256;
+const MAX_ENTRIES: usize = 256;
 
 /// One thing to undo.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Leftover {
+pub(crate) struct CleanupEntry {
     pub(crate) dsn: String,
     pub(crate) slot: String,
     /// The uid of the node that has the slot; absent in entries of earlier versions.
@@ -39,7 +39,7 @@ struct Owner {
     server_started: i64,
 }
 
-impl Leftover {
+impl CleanupEntry {
     /// Whether the transaction that wrote the entry may still be open.
     fn is_owned(&self) -> bool {
         self.owner.is_some_and(|owner| {
@@ -72,7 +72,7 @@ fn path() -> PathBuf {
 
 /// Records what this session's transaction is about to do, replacing an older entry for the same slot.
 pub(crate) fn begin(dsn: &str, slot: &str, provider_uid: &str, forget: &[String]) -> Result<(), Error> {
-    add(Leftover {
+    add(CleanupEntry {
         dsn: dsn.to_owned(),
         slot: slot.to_owned(),
         provider: Some(provider_uid.to_owned()),
@@ -87,28 +87,31 @@ pub(crate) fn begin(dsn: &str, slot: &str, provider_uid: &str, forget: &[String]
 
 /// Records, between [`begin`] and the end of the transaction, whether the slot has been, or is being, created.
 pub(crate) fn set_slot_made(dsn: &str, slot: &str, made: bool) -> Result<(), Error> {
-    change(|notes| {
-        if let Some(note) = notes.iter_mut().find(|note| note.dsn == dsn && note.slot == slot) {
-            note.slot_made = made;
+    change(|entries| {
+        if let Some(entry) = entries
+            .iter_mut()
+            .find(|entry| entry.dsn == dsn && entry.slot == slot)
+        {
+            entry.slot_made = made;
         }
     })
 }
 
 /// The entry for a slot.
-pub(crate) fn find(dsn: &str, slot: &str) -> Option<Leftover> {
+pub(crate) fn find(dsn: &str, slot: &str) -> Option<CleanupEntry> {
     read()
         .into_iter()
-        .find(|note| note.dsn == dsn && note.slot == slot)
+        .find(|entry| entry.dsn == dsn && entry.slot == slot)
 }
 
 /// Records that this entry failed and is to be retried.
-pub(crate) fn try_later(note: Leftover) {
-    log(add(Leftover { owner: None, ..note }));
+pub(crate) fn try_later(entry: CleanupEntry) {
+    log(add(CleanupEntry { owner: None, ..entry }));
 }
 
 /// Records that a slot whose subscription is gone could not be dropped and is to be retried.
 pub(crate) fn try_slot_later(dsn: &str, slot: &str, provider_uid: Option<&str>) {
-    log(add(Leftover {
+    log(add(CleanupEntry {
         dsn: dsn.to_owned(),
         slot: slot.to_owned(),
         provider: provider_uid.map(str::to_owned),
@@ -125,53 +128,53 @@ pub(crate) fn is_empty() -> bool {
 
 /// This has been undone.
 pub(crate) fn done(dsn: &str, slot: &str) {
-    log(change(|notes| {
-        notes.retain(|note| note.dsn != dsn || note.slot != slot)
+    log(change(|entries| {
+        entries.retain(|entry| entry.dsn != dsn || entry.slot != slot)
     }));
 }
 
 /// The entries that may be executed now. Entries for slots that are in use are out of date, or concern another node's
 /// slot: see [`elsewhere`].
-pub(crate) fn due(in_use: &[String]) -> Vec<Leftover> {
-    let mut notes = free();
-    notes.retain(|note| user(in_use, &note.slot).is_none());
-    notes
+pub(crate) fn due(in_use: &[String]) -> Vec<CleanupEntry> {
+    let mut entries = free();
+    entries.retain(|entry| user(in_use, &entry.slot).is_none());
+    entries
 }
 
 /// Entries whose slot name is in use on another node, with the uid of that node. The entry's connection string may
 /// lead to that node by now.
-pub(crate) fn elsewhere(in_use: &[String]) -> Vec<(Leftover, String)> {
-    let with_user = |note: Leftover| {
-        let user = user(in_use, &note.slot)?.to_owned();
-        Some((note, user))
+pub(crate) fn elsewhere(in_use: &[String]) -> Vec<(CleanupEntry, String)> {
+    let with_user = |entry: CleanupEntry| {
+        let user = user(in_use, &entry.slot)?.to_owned();
+        Some((entry, user))
     };
     free().into_iter().filter_map(with_user).collect()
 }
 
 /// All entries except those for slots that an open transaction is creating, which have to wait.
-fn free() -> Vec<Leftover> {
-    let notes = read();
-    let owned: Vec<String> = notes
+fn free() -> Vec<CleanupEntry> {
+    let entries = read();
+    let owned: Vec<String> = entries
         .iter()
-        .filter(|note| note.is_owned())
-        .map(|note| note.slot.clone())
+        .filter(|entry| entry.is_owned())
+        .map(|entry| entry.slot.clone())
         .collect();
-    notes
+    entries
         .into_iter()
-        .filter(|note| !owned.contains(&note.slot))
+        .filter(|entry| !owned.contains(&entry.slot))
         .collect()
 }
 
 /// Removes the entries for slots that are in use, since their subscriptions were committed after all.
-pub(crate) fn forget_used(in_use: &[String]) {
-    if read().iter().any(|note| note.is_outdated(in_use)) {
-        log(change(|notes| {
-            notes.retain(|note| !note.is_outdated(in_use) || note.is_owned())
+pub(crate) fn remove_in_use(in_use: &[String]) {
+    if read().iter().any(|entry| entry.is_outdated(in_use)) {
+        log(change(|entries| {
+            entries.retain(|entry| !entry.is_outdated(in_use) || entry.is_owned())
         }));
     }
 }
 
-fn read() -> Vec<Leftover> {
+fn read() -> Vec<CleanupEntry> {
     read_sealed(&path())
         .ok()
         .flatten()
@@ -179,21 +182,21 @@ fn read() -> Vec<Leftover> {
         .unwrap_or_default()
 }
 
-fn add(note: Leftover) -> Result<(), Error> {
-    change(|notes| {
-        notes.retain(|known| known.dsn != note.dsn || known.slot != note.slot);
-        notes.push(note);
-        let surplus = notes.len().saturating_sub(MAX_NOTES);
-        notes.drain(..surplus);
+fn add(entry: CleanupEntry) -> Result<(), Error> {
+    change(|entries| {
+        entries.retain(|known| known.dsn != entry.dsn || known.slot != entry.slot);
+        entries.push(entry);
+        let surplus = entries.len().saturating_sub(MAX_ENTRIES);
+        entries.drain(..surplus);
     })
 }
 
-fn change(change: impl FnOnce(&mut Vec<Leftover>)) -> Result<(), Error> {
+fn change(change: impl FnOnce(&mut Vec<CleanupEntry>)) -> Result<(), Error> {
     ensure_directory()?;
     let _lock = lock("leftovers.lock", Duration::from_secs(2))?;
-    let mut notes = read();
-    change(&mut notes);
-    let payload = serde_json::to_vec(&notes).map_err(|error| Error::Damaged {
+    let mut entries = read();
+    change(&mut entries);
+    let payload = serde_json::to_vec(&entries).map_err(|error| Error::Damaged {
         path: path(),
         reason: error.to_string(),
     })?;

@@ -7,24 +7,24 @@ use crate::pg::spi::{Error, execute, read, read_one};
 
 /// The local state of a transaction that a provider has prepared.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum PreparedState {
     Nothing,
     /// It is prepared here too.
     Prepared,
     /// Its changes are stored until it commits; these subtransactions of it were rolled back.
-    Kept(Vec<u32>),
+    Deferred(Vec<u32>),
 }
 
 /// Looks it up by its xid on the provider and by its local GID. Another role's transaction with that GID does not
 /// count.
-pub(crate) fn find(subscription_id: i32, xid: u32, local_gid: &str) -> Result<Found, Error> {
-    let kept = read_one(
+pub(crate) fn find(subscription_id: i32, xid: u32, local_gid: &str) -> Result<PreparedState, Error> {
+    let deferred = read_one(
         "SELECT aborted FROM ha.kept_transactions WHERE subscription_id = $1 AND xid = $2",
         &[subscription_id.into(), i64::from(xid).into()],
         |row| row.get::<Vec<i64>>(1),
     )?;
-    if let Some(aborted) = kept {
-        return Ok(Found::Kept(
+    if let Some(aborted) = deferred {
+        return Ok(PreparedState::Deferred(
             aborted.into_iter().map(|subxid| subxid as u32).collect(),
         ));
     }
@@ -34,11 +34,11 @@ pub(crate) fn find(subscription_id: i32, xid: u32, local_gid: &str) -> Result<Fo
         &[local_gid.into()],
         |row| row.get::<bool>(1),
     )?;
-    Ok(prepared.map_or(Found::Nothing, |_| Found::Prepared))
+    Ok(prepared.map_or(PreparedState::Nothing, |_| PreparedState::Prepared))
 }
 
 /// Stores a deferred transaction; its changes follow, by [`store_frame`].
-pub(crate) fn keep(
+pub(crate) fn defer(
     subscription_id: i32,
     xid: u32,
     gid: &str,
@@ -62,7 +62,7 @@ pub(crate) fn keep(
     Ok(())
 }
 
-pub(crate) fn keep_frame(subscription_id: i32, xid: u32, number: i32, frame: &[u8]) -> Result<(), Error> {
+pub(crate) fn store_frame(subscription_id: i32, xid: u32, number: i32, frame: &[u8]) -> Result<(), Error> {
     execute(
         "INSERT INTO ha.kept_changes (subscription_id, xid, number, frame) VALUES ($1, $2, $3, $4)",
         &[
@@ -85,7 +85,7 @@ pub(crate) fn frame(subscription_id: i32, xid: u32, number: i32) -> Result<Optio
 }
 
 /// Removes a transaction and its changes. Foreign keys do not cascade where changes are applied.
-pub(crate) fn forget(subscription_id: i32, xid: u32) -> Result<(), Error> {
+pub(crate) fn remove(subscription_id: i32, xid: u32) -> Result<(), Error> {
     for table in ["ha.kept_changes", "ha.kept_transactions"] {
         execute(
             &format!("DELETE FROM {table} WHERE subscription_id = $1 AND xid = $2"),
@@ -96,7 +96,7 @@ pub(crate) fn forget(subscription_id: i32, xid: u32) -> Result<(), Error> {
 }
 
 /// The provider's GIDs of a subscription's deferred transactions.
-pub(crate) fn kept_gids(subscription_id: i32) -> Result<Vec<String>, Error> {
+pub(crate) fn deferred_gids(subscription_id: i32) -> Result<Vec<String>, Error> {
     read(
         "SELECT gid FROM ha.kept_transactions WHERE subscription_id = $1 ORDER BY prepared_at",
         &[subscription_id.into()],

@@ -99,7 +99,7 @@ pub(crate) fn insert(set_id: i32, member: &Member) -> Result<(), Error> {
         ],
     )?;
     if member.include_partitions || relation_kind(member.relation)? == Some('r') {
-        remember_deletes(member.relation)?;
+        create_delete_trigger(member.relation)?;
     }
     invalidate(member.relation)
 }
@@ -115,7 +115,7 @@ fn relation_kind(relation: Oid) -> Result<Option<char>, Error> {
 
 /// Creates the trigger that records tombstones, unless the table or an ancestor has one. It is dropped with the
 /// extension. (Its name includes the table's oid, since a partition also inherits its ancestors' triggers.)
-fn remember_deletes(relation: Oid) -> Result<(), Error> {
+fn create_delete_trigger(relation: Oid) -> Result<(), Error> {
     let table: Option<String> = read_one(
         "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) \
            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
@@ -141,7 +141,7 @@ fn remember_deletes(relation: Oid) -> Result<(), Error> {
 }
 
 /// Drops that trigger from tables that are no longer in any set. On a table that is in use it stays, and does no harm.
-fn forget_deletes(relations: &[Oid]) -> Result<(), Error> {
+fn drop_delete_triggers(relations: &[Oid]) -> Result<(), Error> {
     let triggers: Vec<(Oid, String)> = read(
         "SELECT t.tgrelid, pg_catalog.format('DROP TRIGGER %I ON %I.%I', t.tgname, n.nspname, c.relname) \
            FROM pg_catalog.pg_trigger t JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid \
@@ -173,7 +173,7 @@ pub(crate) fn delete(set_id: i32, relation: Oid) -> Result<bool, Error> {
     )?;
     if deleted > 0 {
         invalidate(relation)?;
-        forget_deletes(&[relation])?;
+        drop_delete_triggers(&[relation])?;
     }
     Ok(deleted > 0)
 }
@@ -186,7 +186,7 @@ pub(crate) fn delete_set(set_id: i32) -> Result<(), Error> {
         "DELETE FROM ha.replication_set_tables WHERE set_id = $1",
         &[set_id.into()],
     )?;
-    forget_deletes(&tables)
+    drop_delete_triggers(&tables)
 }
 
 /// Makes decoding sessions reload all tables of a set.

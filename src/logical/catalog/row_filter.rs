@@ -12,7 +12,7 @@ use std::ffi::{CStr, CString, c_void};
 use pgrx::pg_sys::{self, errcodes::PgSqlErrorCode as Code};
 use pgrx::prelude::*;
 
-use crate::pg::error::{Answer, Report, explaining};
+use crate::pg::error::{Report, SqlResult, catch_as_report};
 use crate::pg::{compat, datum, server};
 
 /// The operation that a filter is evaluated for, as an index.
@@ -25,7 +25,7 @@ pub(crate) enum Action {
 
 /// The result of filtering a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum FilterResult {
     Drop,
     Send,
     /// An update that brings a row into the filter.
@@ -81,15 +81,15 @@ impl RowFilter {
                 wanted: [None, None, None],
             };
             let mut known: Vec<CString> = Vec::new();
-            for (place, texts) in texts.into_iter().enumerate() {
-                filter.wanted[place] = texts.map(|texts| {
-                    let place_of = |text| {
+            for (position, texts) in texts.into_iter().enumerate() {
+                filter.wanted[position] = texts.map(|texts| {
+                    let position_of = |text| {
                         known.iter().position(|other| *other == text).unwrap_or_else(|| {
                             known.push(text);
                             known.len() - 1
                         })
                     };
-                    texts.into_iter().map(place_of).collect()
+                    texts.into_iter().map(position_of).collect()
                 });
             }
             for text in &known {
@@ -118,17 +118,23 @@ impl RowFilter {
     /// # Safety
     /// The rows belong to the table and have the descriptor `desc`; what evaluation allocates stays in the current
     /// memory context.
-    pub(crate) unsafe fn judge(
+    pub(crate) unsafe fn evaluate(
         &self,
         action: Action,
         desc: pg_sys::TupleDesc,
         old: pg_sys::HeapTuple,
         new: pg_sys::HeapTuple,
-    ) -> Verdict {
+    ) -> FilterResult {
         let Some(conditions) = &self.wanted[action as usize] else {
-            return Verdict::Send;
+            return FilterResult::Send;
         };
-        let send = |passes| if passes { Verdict::Send } else { Verdict::Drop };
+        let send = |passes| {
+            if passes {
+                FilterResult::Send
+            } else {
+                FilterResult::Drop
+            }
+        };
         let none = core::ptr::null_mut();
         // SAFETY: the caller's promise.
         unsafe {
@@ -140,10 +146,10 @@ impl RowFilter {
                     self.passes(conditions, desc, old, none),
                     self.passes(conditions, desc, new, old),
                 ) {
-                    (true, true) => Verdict::Send,
-                    (true, false) => Verdict::SendAsDelete,
-                    (false, true) => Verdict::SendAsInsert,
-                    (false, false) => Verdict::Drop,
+                    (true, true) => FilterResult::Send,
+                    (true, false) => FilterResult::SendAsDelete,
+                    (false, true) => FilterResult::SendAsInsert,
+                    (false, false) => FilterResult::Drop,
                 },
             }
         }
@@ -170,9 +176,9 @@ impl RowFilter {
                 datum::complete_from(desc, (*slot).tts_values, (*slot).tts_isnull, old);
             }
             pg_sys::ExecStoreVirtualTuple(slot);
-            conditions.iter().any(|place| {
+            conditions.iter().any(|position| {
                 let mut null = false;
-                let value = pg_sys::ExecEvalExpr(self.conditions[*place], self.context, &mut null);
+                let value = pg_sys::ExecEvalExpr(self.conditions[*position], self.context, &mut null);
                 !null && value.value() as u8 != 0
             })
         }
@@ -181,24 +187,25 @@ impl RowFilter {
 
 /// The canonical text in which a filter is stored. Its constants keep the values that they have in this session,
 /// whatever TimeZone or DateStyle other sessions use.
-pub(crate) fn write_down(relation: pg_sys::Oid, text: &str) -> Answer<String> {
+pub(crate) fn canonical_text(relation: pg_sys::Oid, text: &str) -> SqlResult<String> {
     examine(relation, text, |relation, source| {
         // SAFETY: the relation is open, and the only one that the condition names; the text is nul-terminated.
         unsafe {
             let condition = parse(relation, source).expression;
             let context = pg_sys::deparse_context_for(c"row_filter".as_ptr(), (*relation).rd_id);
-            let written = as_kept(|| pg_sys::deparse_expression(condition, context, false, false));
+            let written =
+                with_canonical_settings(|| pg_sys::deparse_expression(condition, context, false, false));
             datum::identifier(written)
         }
     })
 }
 
 /// Checks a stored filter against a table, and returns the columns that it reads.
-pub(crate) fn check(relation: pg_sys::Oid, text: &str) -> Answer<Vec<String>> {
+pub(crate) fn check(relation: pg_sys::Oid, text: &str) -> SqlResult<Vec<String>> {
     examine(relation, text, |relation, source| {
         // SAFETY: the relation is open, and has the columns that the parser found in it.
         unsafe {
-            let parsed = as_kept(|| parse(relation, source));
+            let parsed = with_canonical_settings(|| parse(relation, source));
             let name = |index: &usize| {
                 let attribute = compat::attribute((*relation).rd_att, *index);
                 datum::identifier(attribute.attname.data.as_ptr())
@@ -209,7 +216,7 @@ pub(crate) fn check(relation: pg_sys::Oid, text: &str) -> Answer<Vec<String>> {
 }
 
 /// Runs `work` under the settings with which filters are deparsed and parsed again.
-fn as_kept<R>(work: impl FnOnce() -> R) -> R {
+fn with_canonical_settings<R>(work: impl FnOnce() -> R) -> R {
     server::with_canonical(|| server::with_fixed_search_path(work))
 }
 
@@ -219,7 +226,7 @@ fn examine<T>(
     relation: pg_sys::Oid,
     text: &str,
     work: impl FnOnce(pg_sys::Relation, &CStr) -> T,
-) -> Answer<T> {
+) -> SqlResult<T> {
     const HINT: &str =
         "Write a condition on the table's own columns, as after WHERE: 'region = ''eu'' AND amount > 0'.";
     let invalid = |code, detail: String| {
@@ -239,7 +246,7 @@ fn examine<T>(
             "It is empty.".to_owned(),
         ));
     }
-    explaining(invalid, || {
+    catch_as_report(invalid, || {
         // SAFETY: the relation is opened and closed here; it exists, or this raises.
         unsafe {
             let relation = pg_sys::relation_open(relation, pg_sys::AccessShareLock as i32);
@@ -262,7 +269,7 @@ struct Names {
     columns: Vec<usize>,
 }
 
-fn wrong(code: Code, message: impl Into<String>) -> ! {
+fn reject(code: Code, message: impl Into<String>) -> ! {
     Report::new(code, message).raise()
 }
 
@@ -273,7 +280,7 @@ unsafe fn parse(relation: pg_sys::Relation, text: &CStr) -> Parsed {
     unsafe {
         let statements = pg_sys::raw_parser(text.as_ptr(), pg_sys::RawParseMode::RAW_PARSE_PLPGSQL_EXPR);
         let Some(condition) = sole_expression(statements) else {
-            wrong(Code::ERRCODE_SYNTAX_ERROR, "it is not a single expression");
+            reject(Code::ERRCODE_SYNTAX_ERROR, "it is not a single expression");
         };
         let mut names = Names {
             desc: (*relation).rd_att,
@@ -289,12 +296,12 @@ unsafe fn parse(relation: pg_sys::Relation, text: &CStr) -> Parsed {
         let has_query = (*state).p_hasSubLinks;
         pg_sys::free_parsestate(state);
         if has_query {
-            wrong(Code::ERRCODE_FEATURE_NOT_SUPPORTED, "it contains a subquery");
+            reject(Code::ERRCODE_FEATURE_NOT_SUPPORTED, "it contains a subquery");
         }
         let mut problem: Option<&'static str> = None;
-        simple(condition, (&raw mut problem).cast());
+        check_node(condition, (&raw mut problem).cast());
         if let Some(problem) = problem {
-            wrong(Code::ERRCODE_FEATURE_NOT_SUPPORTED, problem);
+            reject(Code::ERRCODE_FEATURE_NOT_SUPPORTED, problem);
         }
         Parsed {
             expression: condition,
@@ -360,14 +367,14 @@ unsafe extern "C-unwind" fn column(
         let names = &mut *(*state).p_ref_hook_state.cast::<Names>();
         let fields = (*reference).fields;
         let count = (*fields).length;
-        let text = |place| {
-            let field: *mut pg_sys::Node = pg_sys::list_nth(fields, place).cast();
+        let text = |position| {
+            let field: *mut pg_sys::Node = pg_sys::list_nth(fields, position).cast();
             ((*field).type_ == pg_sys::NodeTag::T_String)
                 .then(|| (*field.cast::<pg_sys::String>()).sval.cast_const())
         };
         // A partition has another name than the table above it: columns are named alone.
         let (true, Some(name)) = (count == 1, text(0)) else {
-            wrong(
+            reject(
                 Code::ERRCODE_INVALID_COLUMN_REFERENCE,
                 "only unqualified column names are allowed",
             );
@@ -380,7 +387,7 @@ unsafe extern "C-unwind" fn column(
                 continue;
             }
             if attribute.attgenerated != 0 {
-                wrong(
+                reject(
                     Code::ERRCODE_FEATURE_NOT_SUPPORTED,
                     format!("column \"{shown}\" is generated"),
                 );
@@ -400,12 +407,12 @@ unsafe extern "C-unwind" fn column(
             return var.cast();
         }
         if !pg_sys::SystemAttributeByName(name.as_ptr()).is_null() {
-            wrong(
+            reject(
                 Code::ERRCODE_INVALID_COLUMN_REFERENCE,
                 format!("\"{shown}\" is a system column"),
             );
         }
-        wrong(
+        reject(
             Code::ERRCODE_UNDEFINED_COLUMN,
             format!("column \"{shown}\" does not exist"),
         );
@@ -415,7 +422,7 @@ unsafe extern "C-unwind" fn column(
 /// Looks for what a filter may not contain, as check_simple_rowfilter_expr of PostgreSQL does; `problem` points to an
 /// Option of what is wrong.
 #[pg_guard]
-unsafe extern "C-unwind" fn simple(node: *mut pg_sys::Node, problem: *mut c_void) -> bool {
+unsafe extern "C-unwind" fn check_node(node: *mut pg_sys::Node, problem: *mut c_void) -> bool {
     use pg_sys::NodeTag as Tag;
     if node.is_null() {
         return false;
@@ -474,7 +481,7 @@ unsafe extern "C-unwind" fn simple(node: *mut pg_sys::Node, problem: *mut c_void
             *problem.cast::<Option<&'static str>>() = found;
             return true;
         }
-        pg_sys::expression_tree_walker(node, Some(simple), problem)
+        pg_sys::expression_tree_walker(node, Some(check_node), problem)
     }
 }
 

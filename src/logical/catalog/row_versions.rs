@@ -14,7 +14,7 @@ pub(crate) fn table() -> Result<Oid, Error> {
 }
 
 /// Removes all entries of a table.
-pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
+pub(crate) fn remove_all(relation: Oid) -> Result<(), Error> {
     execute(
         "DELETE FROM ha.row_versions WHERE relation = $1",
         &[relation.into()],
@@ -23,22 +23,22 @@ pub(crate) fn forget(relation: Oid) -> Result<(), Error> {
 }
 
 /// How many entries [`purge`] removes at a time.
-pub(crate) const PURGED_AT_ONCE: usize = 50_000;
+pub(crate) const PURGE_BATCH: usize = 50_000;
 
 /// Prunes entries whose version and writing transaction are both not later than the applied `watermark`, since every
 /// change still to arrive is newer than both. Keeps the entries of rows that block a parked row. Never prunes by age
 /// alone: rows would silently count as older than they are. Removes a bounded number at once and returns it.
-pub(crate) fn purge(settled: PgTimestamp) -> Result<usize, Error> {
-    let settled = time(settled.0);
+pub(crate) fn purge(watermark: PgTimestamp) -> Result<usize, Error> {
+    let watermark = time(watermark.0);
     execute(
         &format!(
             "DELETE FROM ha.row_versions WHERE ctid = ANY (ARRAY( \
                  SELECT ctid FROM ha.row_versions \
-                  WHERE committed_at <= {settled} \
-                        AND coalesce(pg_catalog.pg_xact_commit_timestamp(xmin), '-infinity') <= {settled} \
+                  WHERE committed_at <= {watermark} \
+                        AND coalesce(pg_catalog.pg_xact_commit_timestamp(xmin), '-infinity') <= {watermark} \
                         AND NOT EXISTS (SELECT FROM ha.waiting_row_entries w \
                                          WHERE w.relation = row_versions.relation AND row_versions.key = ANY (w.rivals)) \
-                  LIMIT {PURGED_AT_ONCE} FOR UPDATE SKIP LOCKED))"
+                  LIMIT {PURGE_BATCH} FOR UPDATE SKIP LOCKED))"
         ),
         &[],
     )

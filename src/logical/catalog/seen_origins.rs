@@ -28,7 +28,7 @@ pub(crate) fn load(subscription_id: i32) -> Result<(Vec<(NodeId, PgTimestamp)>, 
         &[subscription_id.into()],
         |row| Ok((row.get(1)?, row.get(2)?)),
     )?;
-    let Some((JsonB(known), settled)) = known else {
+    let Some((JsonB(known), watermark)) = known else {
         return Ok((Vec::new(), PgTimestamp::BEGIN));
     };
     let known: BTreeMap<u32, i64> = serde_json::from_value(known).map_err(|error| unreadable(&error))?;
@@ -36,12 +36,12 @@ pub(crate) fn load(subscription_id: i32) -> Result<(Vec<(NodeId, PgTimestamp)>, 
         .into_iter()
         .filter_map(|(node, timestamp)| Some((NodeId::new(node).ok()?, PgTimestamp(timestamp))))
         .collect();
-    Ok((known, PgTimestamp(settled)))
+    Ok((known, PgTimestamp(watermark)))
 }
 
 /// The applied watermark that each provider last reported.
-pub(crate) fn settled() -> Result<Vec<(NodeId, PgTimestamp)>, Error> {
-    let told = read(
+pub(crate) fn reported_watermarks() -> Result<Vec<(NodeId, PgTimestamp)>, Error> {
+    let reported = read(
         "SELECT s.provider_node_id, o.settled FROM ha.seen_origins o JOIN ha.subscription_catalog s USING (subscription_id)",
         &[],
         |row| {
@@ -50,14 +50,14 @@ pub(crate) fn settled() -> Result<Vec<(NodeId, PgTimestamp)>, Error> {
                 .zip(Some(PgTimestamp(row.get(2)?))))
         },
     )?;
-    Ok(told.into_iter().flatten().collect())
+    Ok(reported.into_iter().flatten().collect())
 }
 
 /// Replaces the stored vector and watermark.
 pub(crate) fn save(
     subscription_id: i32,
     known: impl Iterator<Item = (NodeId, PgTimestamp)>,
-    settled: PgTimestamp,
+    watermark: PgTimestamp,
 ) -> Result<(), Error> {
     let known: BTreeMap<u32, i64> = known
         .map(|(node, timestamp)| (u32::from(node.get()), timestamp.0))
@@ -68,7 +68,7 @@ pub(crate) fn save(
         "INSERT INTO ha.seen_origins \
          SELECT subscription_id, $2, $3 FROM ha.subscription_catalog WHERE subscription_id = $1 \
          ON CONFLICT (subscription_id) DO UPDATE SET known = excluded.known, settled = excluded.settled",
-        &[subscription_id.into(), JsonB(known).into(), settled.0.into()],
+        &[subscription_id.into(), JsonB(known).into(), watermark.0.into()],
     )?;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `ha.replication_set_sequences` and `ha.sequence_states`: the sequences in replication sets, and their announced
 //! values.
 
-use pg_ha_replication::sequence::{self, OtherDirection, Shape, Told};
+use pg_ha_replication::sequence::{self, Announcement, DirectionMismatch, SequenceParams};
 use pgrx::pg_sys::Oid;
 
 use crate::guc;
@@ -34,7 +34,7 @@ pub(crate) enum SetError {
     #[error("sequence \"{0}\" does not exist on this node")]
     Missing(String),
     #[error("cannot set sequence \"{name}\": {source}")]
-    Direction { name: String, source: OtherDirection },
+    Direction { name: String, source: DirectionMismatch },
     #[error(transparent)]
     Catalog(#[from] Error),
 }
@@ -97,14 +97,14 @@ pub(crate) fn sets_of(relation: Oid) -> Result<Vec<String>, Error> {
 }
 
 /// A sequence's current state.
-struct Standing {
+struct SequenceState {
     schema: String,
     name: String,
-    shape: Shape,
+    params: SequenceParams,
     last: Option<i64>,
 }
 
-fn standing(relation: Oid) -> Result<Option<Standing>, Error> {
+fn read_state(relation: Oid) -> Result<Option<SequenceState>, Error> {
     read_one(
         "SELECT n.nspname::text, c.relname::text, s.seqincrement, s.seqmin, s.seqmax, \
                 pg_catalog.pg_sequence_last_value(c.oid) \
@@ -112,10 +112,10 @@ fn standing(relation: Oid) -> Result<Option<Standing>, Error> {
            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE s.seqrelid = $1",
         &[relation.into()],
         |row| {
-            Ok(Standing {
+            Ok(SequenceState {
                 schema: row.get(1)?,
                 name: row.get(2)?,
-                shape: Shape {
+                params: SequenceParams {
                     increment: row.get(3)?,
                     min: row.get(4)?,
                     max: row.get(5)?,
@@ -128,24 +128,26 @@ fn standing(relation: Oid) -> Result<Option<Standing>, Error> {
 
 /// Announces a sequence's value to subscribers in the current transaction, if that is due or `now` is set. True if it
 /// was announced.
-pub(crate) fn tell(relation: Oid, now: bool) -> Result<bool, Error> {
-    let Some(standing) = standing(relation)? else {
+pub(crate) fn announce(relation: Oid, now: bool) -> Result<bool, Error> {
+    let Some(current) = read_state(relation)? else {
         return Ok(false);
     };
     let state = read_one(
         "SELECT told_value, buffer, received_value FROM ha.sequence_states WHERE relation = $1::oid::regclass",
         &[relation.into()],
         |row| {
-            let told = match (row.maybe(1)?, row.maybe(2)?) {
-                (Some(value), Some(buffer)) => Some(Told { value, buffer }),
+            let announced = match (row.maybe(1)?, row.maybe(2)?) {
+                (Some(value), Some(buffer)) => Some(Announcement { value, buffer }),
                 _ => None,
             };
-            Ok((told, row.maybe(3)?))
+            Ok((announced, row.maybe(3)?))
         },
     )?;
-    let (told, received) = state.unwrap_or_default();
+    let (announced, received) = state.unwrap_or_default();
     let buffer = guc::sequence_buffer();
-    let Some(next) = sequence::to_tell(standing.shape, standing.last, told, received, buffer, now) else {
+    let Some(next) =
+        sequence::next_announcement(current.params, current.last, announced, received, buffer, now)
+    else {
         return Ok(false);
     };
     execute(
@@ -156,10 +158,10 @@ pub(crate) fn tell(relation: Oid, now: bool) -> Result<bool, Error> {
     let message = SequenceMessage {
         set_names: sets_of(relation)?,
         value: SequenceValue {
-            schema: standing.schema,
-            name: standing.name,
+            schema: current.schema,
+            name: current.name,
             value: next.value,
-            ascending: standing.shape.increment > 0,
+            ascending: current.params.increment > 0,
         },
     };
     let content = serde_json::to_string(&message).map_err(|error| Error::Content {
@@ -172,21 +174,21 @@ pub(crate) fn tell(relation: Oid, now: bool) -> Result<bool, Error> {
 
 /// Sets the local sequence of this name to at least the announced value. (Sequences are not transactional: an abort
 /// does not undo this, and a repeated announcement does no harm.)
-pub(crate) fn set(told: &SequenceValue) -> Result<(), SetError> {
-    let name = pgrx::spi::quote_qualified_identifier(&told.schema, &told.name);
+pub(crate) fn set(announced: &SequenceValue) -> Result<(), SetError> {
+    let name = pgrx::spi::quote_qualified_identifier(&announced.schema, &announced.name);
     let relation = read_one(
         "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
           WHERE n.nspname = $1::text::name AND c.relname = $2::text::name AND c.relkind = 'S'",
-        &[told.schema.as_str().into(), told.name.as_str().into()],
+        &[announced.schema.as_str().into(), announced.name.as_str().into()],
         |row| row.get::<Oid>(1),
     )?;
     let Some(relation) = relation else {
         return Err(SetError::Missing(name));
     };
-    let Some(standing) = standing(relation)? else {
+    let Some(current) = read_state(relation)? else {
         return Err(SetError::Missing(name));
     };
-    let value = sequence::to_set(standing.shape, standing.last, told.ascending, told.value)
+    let value = sequence::value_to_set(current.params, current.last, announced.ascending, announced.value)
         .map_err(|source| SetError::Direction { name, source })?;
     if let Some(value) = value {
         execute(

@@ -94,7 +94,7 @@ pub(crate) fn pending_among(table_ids: &[i32]) -> Result<Vec<PendingTable>, Erro
 
 /// A table whose changes the applier must filter: schema, name, and the position from which it applies them; None
 /// while that is not known.
-pub(crate) struct GatedTable {
+pub(crate) struct SyncingTable {
     pub(crate) table_id: i32,
     pub(crate) schema: String,
     pub(crate) name: String,
@@ -102,31 +102,31 @@ pub(crate) struct GatedTable {
 }
 
 /// The tables of a subscription that are not ready yet.
-pub(crate) fn gated(subscription_id: i32) -> Result<Vec<GatedTable>, Error> {
+pub(crate) fn syncing(subscription_id: i32) -> Result<Vec<SyncingTable>, Error> {
     read(
         "SELECT table_id, nspname::text, relname::text, \
                 CASE WHEN state = 'catchup' THEN sync_lsn - '0/0'::pg_lsn END::bigint \
            FROM ha.subscription_tables WHERE subscription_id = $1 AND state <> 'ready'",
         &[subscription_id.into()],
-        gated_from_row,
+        syncing_from_row,
     )
 }
 
 /// All tables of a subscription whose copy is due or done, and the position that each copy covers. Excludes tables
 /// whose copy was cancelled: the applier has skipped changes to them that this node does not have.
-pub(crate) fn copied_until(subscription_id: i32) -> Result<Vec<GatedTable>, Error> {
+pub(crate) fn copied_until(subscription_id: i32) -> Result<Vec<SyncingTable>, Error> {
     read(
         "SELECT table_id, nspname::text, relname::text, \
                 CASE WHEN state <> 'init' THEN copied_lsn - '0/0'::pg_lsn END::bigint \
            FROM ha.subscription_tables \
           WHERE subscription_id = $1 AND (state = 'init' OR copied_lsn IS NOT NULL)",
         &[subscription_id.into()],
-        gated_from_row,
+        syncing_from_row,
     )
 }
 
-fn gated_from_row(row: &Row<'_>) -> Result<GatedTable, Error> {
-    Ok(GatedTable {
+fn syncing_from_row(row: &Row<'_>) -> Result<SyncingTable, Error> {
+    Ok(SyncingTable {
         table_id: row.get(1)?,
         schema: row.get(2)?,
         name: row.get(3)?,
@@ -190,7 +190,7 @@ pub(crate) struct CopyMessage {
 }
 
 /// Asks subscribers, in the current transaction, to copy a table of this node.
-pub(crate) fn tell_to_copy(relation: Oid, set_name: &str) -> Result<(), Error> {
+pub(crate) fn emit_copy_request(relation: Oid, set_name: &str) -> Result<(), Error> {
     let message = read_one(
         "SELECT n.nspname::text, c.relname::text, \
                 CASE WHEN c.reltuples > 0 THEN c.reltuples::bigint ELSE 0 END, \
@@ -252,7 +252,7 @@ pub(crate) struct CopiedMessage {
 
 /// Announces that the current transaction copied a table which other nodes may receive from here. A partition is
 /// announced under the names of its ancestors too.
-pub(crate) fn tell_of_copy(table: &PendingTable) -> Result<(), Error> {
+pub(crate) fn emit_copied(table: &PendingTable) -> Result<(), Error> {
     let messages = read(
         "SELECT n.nspname::text, c.relname::text, pg_catalog.array_agg(s.set_name::text) \
            FROM ha.replication_set_tables t JOIN ha.replication_sets s USING (set_id) \
@@ -291,7 +291,7 @@ pub(crate) struct NewTable {
 /// Requests the copy of a table, for the first time or again. The time of the last copy is kept, since its rows are
 /// still here. With `since`: only if no copy was made since this position of the provider and none is due. True if
 /// requested.
-pub(crate) fn ask(
+pub(crate) fn request_copy(
     subscription_id: i32,
     table: &NewTable,
     existing: ExistingRows,
@@ -373,7 +373,7 @@ pub(crate) fn named(subscription_id: i32, name: &str) -> Result<Vec<(i32, String
 
 /// Cancels a table's copy: after this position of the provider its changes are applied normally. None if the copy is
 /// done; else whether the table may hold rows, which now lack the changes skipped during the copy.
-pub(crate) fn give_up(table_id: i32, lsn: u64) -> Result<Option<bool>, Error> {
+pub(crate) fn cancel_copy(table_id: i32, lsn: u64) -> Result<Option<bool>, Error> {
     let given_up = write(
         "UPDATE ha.subscription_tables \
             SET state = 'catchup', sync_lsn = '0/0'::pg_lsn + $2::numeric, failed = false, last_error = NULL \
@@ -462,7 +462,7 @@ pub(crate) fn oid_of(qualified_name: &str) -> Result<Option<Oid>, Error> {
 }
 
 /// The partitioned tables above a local table, all by schema and name; none above one that is missing.
-pub(crate) fn tables_above(schema: &str, name: &str) -> Result<Vec<(String, String)>, Error> {
+pub(crate) fn partition_ancestors(schema: &str, name: &str) -> Result<Vec<(String, String)>, Error> {
     read(
         "SELECT n.nspname::text, c.relname::text \
            FROM pg_catalog.pg_class t JOIN pg_catalog.pg_namespace s ON s.oid = t.relnamespace \

@@ -101,7 +101,7 @@ pub(crate) fn insert(subscription: &Subscription, slot_lsn: u64) -> Result<i32, 
 
 /// Removes a subscription.
 pub(crate) fn delete(id: i32) -> Result<(), Error> {
-    super::copied_progress::outlive(id)?;
+    super::copied_progress::detach_from_subscription(id)?;
     execute(
         "DELETE FROM ha.subscription_tables WHERE subscription_id = $1",
         &[id.into()],
@@ -123,25 +123,29 @@ pub(crate) fn set_dsn(id: i32, dsn: &str, present: Option<String>) -> Result<(),
 }
 
 /// The member from which a subscription currently receives changes.
-pub(crate) struct Present {
+pub(crate) struct CurrentProvider {
     pub(crate) node: String,
     /// None: the string that it was made with leads there.
     pub(crate) dsn: Option<String>,
-    pub(crate) reign: Epoch,
+    pub(crate) epoch: Epoch,
     /// [`pg_ha_replication::apply::timeline_history::TimelineHistory`] of the WAL there.
-    pub(crate) lineage: String,
+    pub(crate) timeline_history: String,
 }
 
 /// Records the current provider; false if it is unchanged. Its connection string is not stored if the subscription's is
 /// no longer `given_dsn`, because it has the old password.
-pub(crate) fn set_present(id: i32, given_dsn: &str, present: &Present) -> Result<bool, Error> {
+pub(crate) fn set_current_provider(
+    id: i32,
+    given_dsn: &str,
+    present: &CurrentProvider,
+) -> Result<bool, Error> {
     let arguments = [
         id.into(),
         present.node.as_str().into(),
         present.dsn.clone().into(),
-        present.reign.generation.cast_signed().into(),
-        present.reign.number.cast_signed().into(),
-        present.lineage.as_str().into(),
+        present.epoch.generation.cast_signed().into(),
+        present.epoch.number.cast_signed().into(),
+        present.timeline_history.as_str().into(),
         given_dsn.into(),
     ];
     // Without a transaction number where nothing is new.
@@ -248,7 +252,7 @@ pub(crate) fn set_skip(id: i32, lsn: Option<u64>) -> Result<bool, Error> {
 }
 
 /// Clears this skip LSN, unless another one has been set meanwhile.
-pub(crate) fn forget_skip(id: i32, lsn: u64) -> Result<(), Error> {
+pub(crate) fn clear_skip(id: i32, lsn: u64) -> Result<(), Error> {
     execute(
         "UPDATE ha.subscription_catalog SET skip_lsn = NULL \
           WHERE subscription_id = $1 AND skip_lsn = '0/0'::pg_lsn + $2::numeric",

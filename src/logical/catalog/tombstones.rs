@@ -16,12 +16,12 @@ pub(crate) struct Purged {
     /// How many tombstones were pruned.
     pub(crate) count: usize,
     /// For each origin, the newest tombstone that was pruned although older changes may still arrive.
-    pub(crate) too_early: Vec<Forgotten>,
+    pub(crate) force_pruned: Vec<ForcePruned>,
 }
 
 /// An origin's tombstones were pruned early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Forgotten {
+pub(crate) struct ForcePruned {
     /// The origin; 0 if it is no longer known.
     pub(crate) node: u16,
     /// Up to when (TimestampTz).
@@ -58,9 +58,9 @@ pub(crate) fn micros(expression: &str) -> String {
 /// oldest if there are more than `max_rows`. Examines `batch` entries, roughly the oldest ones.
 pub(crate) fn purge(
     here: NodeId,
-    (settled, kept): (i64, i64),
+    (watermark, keep_after): (i64, i64),
     expired: i64,
-    most: i64,
+    max_rows: i64,
     batch: usize,
 ) -> Result<Purged, Error> {
     let batch = i64::try_from(batch).unwrap_or(i64::MAX);
@@ -68,14 +68,14 @@ pub(crate) fn purge(
         // Count only if the table is large enough to hold that many rows.
         "SELECT CASE WHEN pg_catalog.pg_relation_size('ha.dead_row_entries') / 80 <= $1 THEN 0 \
                      ELSE (SELECT count(*) FROM ha.dead_row_entries) END",
-        &[most.into()],
+        &[max_rows.into()],
         |row| row.get(1),
     )?
     .unwrap_or_default();
-    let (settled_text, expired_text) = (time(settled), time(expired));
-    let forgettable = time(settled.min(kept));
+    let (watermark_text, expired_text) = (time(watermark), time(expired));
+    let prunable = time(watermark.min(keep_after));
     // If there are too many, the watermark is not enough: also prune the oldest of the examined entries.
-    let crowded = if count > most {
+    let crowded = if count > max_rows {
         format!("OR o.place <= greatest({count} - $2, {batch} / 10)")
     } else {
         "AND $2 IS NOT NULL".to_owned()
@@ -87,25 +87,25 @@ pub(crate) fn purge(
             "SELECT o.ctid::text \
                FROM (SELECT n.ctid, n.at, row_number() OVER (ORDER BY n.at) AS place \
                        FROM (SELECT d.ctid, {AT} AS at FROM ha.dead_row_entries d LIMIT $1) n) o \
-              WHERE o.at <= {forgettable} OR o.at <= {expired_text} {crowded}"
+              WHERE o.at <= {prunable} OR o.at <= {expired_text} {crowded}"
         ),
-        &[batch.into(), most.into()],
+        &[batch.into(), max_rows.into()],
         |row| row.get(1),
     )?;
     if chosen.is_empty() {
         return Ok(Purged {
             count: 0,
-            too_early: Vec::new(),
+            force_pruned: Vec::new(),
         });
     }
-    let gone: Vec<Option<Forgotten>> = crate::pg::spi::write(
+    let gone: Vec<Option<ForcePruned>> = crate::pg::spi::write(
         &format!(
             "DELETE FROM ha.dead_row_entries d \
               WHERE d.ctid = ANY (ARRAY( \
                         SELECT f.ctid FROM ha.dead_row_entries f WHERE f.ctid = ANY ($1::text[]::tid[]) FOR UPDATE SKIP LOCKED)) \
-             RETURNING CASE WHEN {AT} > {settled_text} THEN {} END, \
-                       CASE WHEN {AT} > {settled_text} AND d.origin IS NOT NULL THEN d.origin \
-                            WHEN {AT} > {settled_text} THEN ( \
+             RETURNING CASE WHEN {AT} > {watermark_text} THEN {} END, \
+                       CASE WHEN {AT} > {watermark_text} AND d.origin IS NOT NULL THEN d.origin \
+                            WHEN {AT} > {watermark_text} THEN ( \
                                 SELECT CASE written.roident WHEN 0 THEN {here} \
                                             ELSE (SELECT node_id FROM ha.origin_ids i WHERE i.roident = written.roident) END \
                                   FROM pg_catalog.pg_xact_commit_timestamp_origin(d.xmin) written) END",
@@ -114,7 +114,7 @@ pub(crate) fn purge(
         &[chosen.into()],
         |row| {
             let node: Option<i32> = row.maybe(2)?;
-            Ok(row.maybe(1)?.map(|up_to| Forgotten {
+            Ok(row.maybe(1)?.map(|up_to| ForcePruned {
                 node: node.unwrap_or_default() as u16,
                 up_to,
             }))
@@ -122,14 +122,16 @@ pub(crate) fn purge(
     )?;
     let count = gone.len();
     let mut newest = BTreeMap::new();
-    for forgotten in gone.into_iter().flatten() {
-        let known = newest.entry(forgotten.node).or_insert(forgotten.up_to);
-        *known = forgotten.up_to.max(*known);
+    for pruned in gone.into_iter().flatten() {
+        let known = newest.entry(pruned.node).or_insert(pruned.up_to);
+        *known = pruned.up_to.max(*known);
     }
-    let too_early = newest.into_iter().map(|(node, up_to)| Forgotten { node, up_to });
+    let force_pruned = newest
+        .into_iter()
+        .map(|(node, up_to)| ForcePruned { node, up_to });
     Ok(Purged {
         count,
-        too_early: too_early.collect(),
+        force_pruned: force_pruned.collect(),
     })
 }
 
@@ -157,8 +159,8 @@ pub(crate) fn counts() -> Result<Option<tombstone_hints::Counts>, Error> {
 }
 
 /// Stores the times of force-pruned tombstones durably.
-pub(crate) fn note_forgotten(forgotten: &[Forgotten]) -> Result<(), Error> {
-    for Forgotten { node, up_to } in forgotten {
+pub(crate) fn save_force_pruned(pruned: &[ForcePruned]) -> Result<(), Error> {
+    for ForcePruned { node, up_to } in pruned {
         execute(
             &format!(
                 "INSERT INTO ha.forgotten_deletes AS f (node_id, up_to) VALUES ($1, {}) \
@@ -172,19 +174,19 @@ pub(crate) fn note_forgotten(forgotten: &[Forgotten]) -> Result<(), Error> {
 }
 
 /// Publishes them in shared memory, where conflict resolution reads them.
-pub(crate) fn heed_forgotten(forgotten: &[Forgotten]) {
-    for Forgotten { node, up_to } in forgotten {
-        watermarks::forget(*node, PgTimestamp(*up_to));
+pub(crate) fn publish_force_pruned(pruned: &[ForcePruned]) {
+    for ForcePruned { node, up_to } in pruned {
+        watermarks::set_force_pruned(*node, PgTimestamp(*up_to));
     }
 }
 
 /// The stored times of force-pruned tombstones; empty if that never happened.
-pub(crate) fn forgotten() -> Result<Vec<Forgotten>, Error> {
+pub(crate) fn load_force_pruned() -> Result<Vec<ForcePruned>, Error> {
     read(
         &format!("SELECT node_id, {} FROM ha.forgotten_deletes", micros("up_to")),
         &[],
         |row| {
-            Ok(Forgotten {
+            Ok(ForcePruned {
                 node: row.get::<i32>(1)? as u16,
                 up_to: row.get(2)?,
             })
@@ -193,21 +195,21 @@ pub(crate) fn forgotten() -> Result<Vec<Forgotten>, Error> {
 }
 
 /// The parts of a table that belong to a later generation than the one that a given delete ended.
-pub(crate) struct LaterLives {
+pub(crate) struct LaterGenerations {
     /// The keys (digests) of rows that were deleted later.
     pub(crate) keys: Vec<Vec<u8>>,
     /// The table or its partitions, where they were truncated later.
     pub(crate) tables: Vec<Oid>,
 }
 
-impl LaterLives {
+impl LaterGenerations {
     pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.tables.is_empty()
     }
 }
 
 /// Finds the keys and partitions of the table `root` that have tombstones at or after this version and step.
-pub(crate) fn later_lives(root: Oid, version: Version, step: u32) -> Result<LaterLives, Error> {
+pub(crate) fn later_generations(root: Oid, version: Version, step: u32) -> Result<LaterGenerations, Error> {
     let at = time(version.timestamp.0);
     let later = format!("{AT} >= {at} AND ({AT} > {at} OR (coalesce(d.origin, $2), d.step) >= ($2, {step}))");
     let origin = i32::from(version.origin.get());
@@ -228,11 +230,11 @@ pub(crate) fn later_lives(root: Oid, version: Version, step: u32) -> Result<Late
         &[root.into(), origin.into()],
         |row| row.get(1),
     )?;
-    Ok(LaterLives { keys, tables })
+    Ok(LaterGenerations { keys, tables })
 }
 
 /// Initializes the tombstone hints from the metadata that existed before the server started.
-pub(crate) fn count() -> Result<(), Error> {
+pub(crate) fn init_hints() -> Result<(), Error> {
     // The server has no way to skip to the next distinct key of an index but this.
     let of = |table: &str| {
         format!(
@@ -245,7 +247,7 @@ pub(crate) fn count() -> Result<(), Error> {
         )
     };
     let number = |row: &crate::pg::spi::Row<'_>| Ok(row.get::<pgrx::pg_sys::Oid>(1)?.to_u32());
-    let deaths = read(&of("ha.dead_row_entries"), &[], number)?;
+    let tombstones = read(&of("ha.dead_row_entries"), &[], number)?;
     let versions = read(
         &format!(
             "WITH named AS ({}) SELECT relation FROM named \
@@ -255,8 +257,8 @@ pub(crate) fn count() -> Result<(), Error> {
         &[],
         number,
     )?;
-    let waiting = read(&of("ha.waiting_row_entries"), &[], number)?;
-    tombstone_hints::counted(&deaths, &versions, &waiting);
+    let parked = read(&of("ha.waiting_row_entries"), &[], number)?;
+    tombstone_hints::init_counts(&tombstones, &versions, &parked);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pg_ha_model::{Epoch, NodeId};
-use pg_ha_replication::origin::forwarding::{Sources, Wanted};
+use pg_ha_replication::origin::forwarding::{ForwardOrigins, SubscriptionOrigins};
 use pg_ha_replication::subscription_options::SubscriptionOptions;
 use pgrx::JsonB;
 use pgrx::datum::TimestampWithTimeZone;
@@ -41,9 +41,9 @@ pub(crate) struct PlannedSubscription {
     pub(crate) given_dsn: String,
     pub(crate) present_node: Option<String>,
     /// The newest epoch of the provider's group from which changes were received.
-    pub(crate) reign: Epoch,
+    pub(crate) epoch: Epoch,
     /// The timeline history of its WAL; None before the first stream.
-    pub(crate) lineage: Option<String>,
+    pub(crate) timeline_history: Option<String>,
     pub(crate) slot_name: String,
     pub(crate) enabled: bool,
     pub(crate) replication_sets: Vec<String>,
@@ -67,7 +67,7 @@ impl PlannedSubscription {
     }
 
     /// The origins that it delivers.
-    pub(crate) fn sources(&self, nodes: &[KnownNode]) -> Option<Sources> {
+    pub(crate) fn sources(&self, nodes: &[KnownNode]) -> Option<SubscriptionOrigins> {
         let id_of = |name: &str| {
             let node = nodes.iter().find(|node| node.node_name == name)?;
             // Any member stands for its group.
@@ -76,16 +76,16 @@ impl PlannedSubscription {
                 .find(|other| other.group_name == node.group_name && other.is_origin());
             NodeId::new(origin.unwrap_or(node).node_id.cast_unsigned()).ok()
         };
-        Some(Sources {
+        Some(SubscriptionOrigins {
             provider: NodeId::new(self.provider_node.cast_unsigned()).ok()?,
             // A name that is unknown here may be known to the provider: better to assume a path that does not exist.
-            wanted: Wanted::from_names(&self.forward_origins, id_of).unwrap_or(Wanted::All),
+            wanted: ForwardOrigins::from_names(&self.forward_origins, id_of).unwrap_or(ForwardOrigins::All),
         })
     }
 }
 
 /// The subscriptions among `all` that can deliver the same origins as the one with this id.
-pub(crate) fn beside(id: i32, all: &[PlannedSubscription], nodes: &[KnownNode]) -> Vec<i32> {
+pub(crate) fn overlapping(id: i32, all: &[PlannedSubscription], nodes: &[KnownNode]) -> Vec<i32> {
     let own = all.iter().find(|subscription| subscription.id == id);
     let Some(own) = own.and_then(|own| own.sources(nodes)) else {
         return Vec::new();
@@ -146,11 +146,11 @@ pub(crate) fn subscriptions(id: Option<i32>) -> Result<Vec<PlannedSubscription>,
                 skip_lsn: row.maybe::<i64>(15)?.map(i64::cast_unsigned),
                 given_dsn: row.maybe::<String>(16)?.unwrap_or_default(),
                 present_node: row.maybe::<String>(17)?,
-                reign: Epoch {
+                epoch: Epoch {
                     generation: row.maybe::<i32>(18)?.unwrap_or_default().unsigned_abs(),
                     number: row.maybe::<i64>(19)?.unwrap_or_default().unsigned_abs(),
                 },
-                lineage: row.maybe::<String>(20)?,
+                timeline_history: row.maybe::<String>(20)?,
                 slot_lsn: row.maybe::<i64>(14)?.unwrap_or_default().cast_unsigned(),
             })
         },

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
 use crate::pg::error::Report;
-use crate::pg::run_as::Actor;
+use crate::pg::run_as::ApplyUser;
 
 static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::needs_fmgr_hook_type)> = OnceLock::new();
 
@@ -50,10 +50,10 @@ unsafe extern "C-unwind" fn plan(
         if text.is_null() || !CStr::from_ptr(text).to_bytes().starts_with(b"COPY ") {
             return next();
         }
-        let acting = Actor::NOBODY.begin();
+        let acting = ApplyUser::NOBODY.begin();
         let planned = next();
         acting.end();
-        refuse_code(&*planned);
+        reject_user_code(&*planned);
         planned
     }
 }
@@ -63,15 +63,15 @@ unsafe extern "C-unwind" fn plan(
 ///
 /// # Safety
 /// In the transaction that made the plan.
-unsafe fn refuse_code(plan: &pg_sys::PlannedStmt) {
+unsafe fn reject_user_code(plan: &pg_sys::PlannedStmt) {
     // SAFETY: one list holds oids, the other what else the plan depends on that is not built in.
     let has_code = unsafe {
-        let places = |list: *mut pg_sys::List| 0..list.as_ref().map_or(0, |list| list.length);
-        places(plan.relationOids).any(|place| {
-            pg_sys::get_rel_relkind(pg_sys::list_nth_oid(plan.relationOids, place)) as u8
+        let positions = |list: *mut pg_sys::List| 0..list.as_ref().map_or(0, |list| list.length);
+        positions(plan.relationOids).any(|position| {
+            pg_sys::get_rel_relkind(pg_sys::list_nth_oid(plan.relationOids, position)) as u8
                 == pg_sys::RELKIND_VIEW
-        }) || places(plan.invalItems).any(|place| {
-            let item: *mut pg_sys::PlanInvalItem = pg_sys::list_nth(plan.invalItems, place).cast();
+        }) || positions(plan.invalItems).any(|position| {
+            let item: *mut pg_sys::PlanInvalItem = pg_sys::list_nth(plan.invalItems, position).cast();
             (*item).cacheId == pg_sys::SysCacheIdentifier::PROCOID as c_int
         })
     };
@@ -90,7 +90,7 @@ unsafe fn refuse_code(plan: &pg_sys::PlannedStmt) {
 /// see.
 #[pg_guard]
 unsafe extern "C-unwind" fn is_opaque(function: pg_sys::Oid) -> bool {
-    function.to_u32() >= pg_sys::FirstNormalObjectId && Actor::NOBODY.acts()
+    function.to_u32() >= pg_sys::FirstNormalObjectId && ApplyUser::NOBODY.is_current()
         || PREVIOUS.get().and_then(|hooks| hooks.1).is_some_and(|previous| {
             // SAFETY: the hook that was there before, with the argument meant for it.
             unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(function)) }

@@ -15,12 +15,12 @@ use std::cell::Cell;
 use pgrx::pg_sys;
 
 /// So many bytes are enough for one write.
-const ENOUGH: usize = 8 * 1024;
+const FLUSH_BYTES: usize = 8 * 1024;
 /// No transaction waits for longer than it takes to decode so much WAL.
-const STRETCH: u64 = 32 * 1024;
+const MAX_WAL_DELAY: u64 = 32 * 1024;
 
 #[derive(Clone, Copy)]
-struct Gathered {
+struct Corked {
     bytes: usize,
     /// The position in the WAL at which it is sent at the latest.
     until: u64,
@@ -29,16 +29,16 @@ struct Gathered {
 }
 
 thread_local! {
-    static GATHERED: Cell<Option<Gathered>> = const { Cell::new(None) };
+    static CORKED: Cell<Option<Corked>> = const { Cell::new(None) };
 }
 
 /// Corks the transaction that ends at `end`. Called before its last message.
-pub(crate) fn gather(bytes: usize, end: u64) {
-    let (before, until) = GATHERED
+pub(crate) fn add_transaction(bytes: usize, end: u64) {
+    let (before, until) = CORKED
         .get()
-        .map_or((0, end + STRETCH), |so_far| (so_far.bytes, so_far.until));
-    let waits = before + bytes < ENOUGH;
-    GATHERED.set(waits.then_some(Gathered {
+        .map_or((0, end + MAX_WAL_DELAY), |so_far| (so_far.bytes, so_far.until));
+    let waits = before + bytes < FLUSH_BYTES;
+    CORKED.set(waits.then_some(Corked {
         bytes: before + bytes,
         until,
         attempt: None,
@@ -47,24 +47,24 @@ pub(crate) fn gather(bytes: usize, end: u64) {
 
 /// Allows the next flush. Returns whether any data was corked.
 pub(crate) fn release() -> bool {
-    GATHERED.take().is_some()
+    CORKED.take().is_some()
 }
 
-pub(super) fn is_gathering() -> bool {
-    GATHERED.get().is_some()
+pub(super) fn is_corked() -> bool {
+    CORKED.get().is_some()
 }
 
 /// Whether the walsender's flush attempt is deferred.
 pub(crate) fn defers() -> bool {
-    let Some(gathered) = GATHERED.get() else {
+    let Some(corked) = CORKED.get() else {
         return false;
     };
     // SAFETY: the entry of this walsender, whose position nobody else writes.
     let decoded = unsafe { pg_sys::MyWalSnd.as_ref() }.map_or(u64::MAX, |sender| sender.sentPtr);
-    let defers = decoded < gathered.until && gathered.attempt != Some(decoded);
-    GATHERED.set(defers.then_some(Gathered {
+    let defers = decoded < corked.until && corked.attempt != Some(decoded);
+    CORKED.set(defers.then_some(Corked {
         attempt: Some(decoded),
-        ..gathered
+        ..corked
     }));
     defers
 }

@@ -10,7 +10,7 @@ use crate::pg::spi::{Error, read_one};
 
 /// A row fetched by its key. All fields are empty if there is no such row.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AskedRow {
+pub(crate) struct FetchedRow {
     /// Its columns as text, in the database's encoding.
     pub(crate) values: Vec<Option<Vec<u8>>>,
     /// The transaction that wrote it.
@@ -21,7 +21,7 @@ pub(crate) struct AskedRow {
 }
 
 /// The table to fetch from.
-pub(crate) struct Asked {
+pub(crate) struct FetchTable {
     relation: Oid,
     /// The topmost partitioned table above it, or itself.
     pub(crate) root: Oid,
@@ -31,7 +31,7 @@ pub(crate) struct Asked {
 }
 
 /// The table of this (quoted) name; raises if there is none.
-pub(crate) fn table(name: &str) -> Result<Option<Asked>, Error> {
+pub(crate) fn table(name: &str) -> Result<Option<FetchTable>, Error> {
     read_one(
         "SELECT t.oid, coalesce(pg_catalog.pg_partition_root(t.oid)::oid, t.oid), \
                 EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = t.oid) \
@@ -39,7 +39,7 @@ pub(crate) fn table(name: &str) -> Result<Option<Asked>, Error> {
            FROM (SELECT $1::pg_catalog.regclass::oid) t (oid)",
         &[name.into()],
         |row| {
-            Ok(Asked {
+            Ok(FetchTable {
                 relation: row.get(1)?,
                 root: row.get(2)?,
                 may_be_read: row.get(3)?,
@@ -81,19 +81,19 @@ const CONDITIONS: &str = "SELECT pg_catalog.string_agg(CASE WHEN o.oid IS NULL \
 /// # Errors
 /// The table's owner may not read it. What PostgreSQL raises is raised.
 pub(crate) fn find(
-    asked: &Asked,
+    source: &FetchTable,
     columns: &[String],
     key: Vec<String>,
     values: Vec<String>,
-) -> Result<AskedRow, AskedError> {
+) -> Result<FetchedRow, FetchRowError> {
     let conditions: Option<String> = read_one(
         CONDITIONS,
-        &[asked.relation.into(), key.into(), values.into()],
+        &[source.relation.into(), key.into(), values.into()],
         |row| row.maybe(1),
     )?
     .flatten();
     let Some(conditions) = conditions else {
-        return Ok(AskedRow::default());
+        return Ok(FetchedRow::default());
     };
     let wanted: String = columns
         .iter()
@@ -105,7 +105,7 @@ pub(crate) fn find(
             )
         })
         .collect();
-    let (table, oid) = (&asked.name, asked.relation.to_u32());
+    let (table, oid) = (&source.name, source.relation.to_u32());
     let statement = format!(
         "SELECT {wanted} xmin::text, pg_catalog.pg_xact_commit_timestamp(xmin), \
                 (pg_catalog.pg_xact_commit_timestamp_origin(xmin)).roident \
@@ -113,9 +113,9 @@ pub(crate) fn find(
             AND (tableoid = {oid} OR tableoid IN (SELECT relid FROM pg_catalog.pg_partition_tree({oid})))"
     );
     let after = columns.len();
-    let found = run_as::as_owner_of(asked.relation, table, Operation::Read, || {
+    let found = run_as::as_owner_of(source.relation, table, Operation::Read, || {
         read_one(&statement, &[], |row| {
-            Ok(AskedRow {
+            Ok(FetchedRow {
                 values: (1..=after)
                     .map(|column| row.maybe(column))
                     .collect::<Result<_, _>>()?,
@@ -125,12 +125,12 @@ pub(crate) fn find(
             })
         })
     })??;
-    let mut found: AskedRow = found.unwrap_or_default();
+    let mut found: FetchedRow = found.unwrap_or_default();
     // The commit of a rewrite is not the row's version. The subscriber looks up entries of single rows itself.
     let rewritten = read_one(
         "SELECT 1 FROM ha.row_versions WHERE key = '' AND holds_for::text = $2 \
             AND relation IN (SELECT $1 UNION ALL SELECT relid::oid FROM pg_catalog.pg_partition_tree($1))",
-        &[asked.relation.into(), found.writer.as_deref().into()],
+        &[source.relation.into(), found.writer.as_deref().into()],
         |row| row.get::<i32>(1),
     )?;
     if rewritten.is_some() {
@@ -141,7 +141,7 @@ pub(crate) fn find(
 
 /// Why a row could not be read.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskedError {
+pub(crate) enum FetchRowError {
     #[error(transparent)]
     Table(#[from] run_as::Error),
     #[error(transparent)]

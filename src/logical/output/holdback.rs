@@ -26,7 +26,7 @@ use crate::shmem::holdback::{self, Released};
 /// PQcommMethods of libpq.h.
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Methods {
+struct CommMethods {
     comm_reset: unsafe extern "C-unwind" fn(),
     flush: unsafe extern "C-unwind" fn() -> c_int,
     flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
@@ -39,14 +39,14 @@ type AuthenticationHook = Option<unsafe extern "C-unwind" fn(*mut pg_sys::Port, 
 
 unsafe extern "C" {
     #[link_name = "PqCommMethods"]
-    static mut METHODS: *const Methods;
+    static mut METHODS: *const CommMethods;
     #[link_name = "ClientAuthentication_hook"]
     static mut AUTHENTICATION_HOOK: AuthenticationHook;
 }
 
 static PREVIOUS_HOOK: OnceLock<AuthenticationHook> = OnceLock::new();
-static SERVERS_METHODS: OnceLock<Methods> = OnceLock::new();
-static OWN_METHODS: OnceLock<Methods> = OnceLock::new();
+static SERVERS_METHODS: OnceLock<CommMethods> = OnceLock::new();
+static OWN_METHODS: OnceLock<CommMethods> = OnceLock::new();
 /// The last released position; earlier positions need no check.
 static RELEASED: AtomicU64 = AtomicU64::new(0);
 
@@ -56,11 +56,11 @@ thread_local! {
 }
 
 /// Poll interval: standbys usually have a commit within a millisecond.
-const SHORT: Duration = Duration::from_millis(1);
-const LONG: Duration = Duration::from_millis(20);
-const IMPATIENCE: Duration = Duration::from_millis(100);
+const FAST_POLL: Duration = Duration::from_millis(1);
+const SLOW_POLL: Duration = Duration::from_millis(20);
+const FAST_POLL_PERIOD: Duration = Duration::from_millis(100);
 /// Keepalive interval during a wait, so that the subscriber does not time out.
-const SIGNS: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Only the controller drops lost standbys. If it is missing this long, the server is shutting down or has a fault.
 const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
 
@@ -89,7 +89,7 @@ unsafe extern "C-unwind" fn on_authentication(port: *mut pg_sys::Port, status: c
             pg_sys::ffi::pg_guard_ffi_boundary(|| previous(port, status));
         }
         if pg_sys::am_db_walsender && SERVERS_METHODS.set(*METHODS).is_ok() {
-            METHODS = OWN_METHODS.get_or_init(|| Methods {
+            METHODS = OWN_METHODS.get_or_init(|| CommMethods {
                 flush_if_writable,
                 is_send_pending,
                 put_message_noblock,
@@ -111,7 +111,7 @@ unsafe extern "C-unwind" fn flush_if_writable() -> c_int {
 /// As [`flush_if_writable`].
 unsafe extern "C-unwind" fn is_send_pending() -> bool {
     // SAFETY: the server's own function, in its place.
-    !cork::is_gathering()
+    !cork::is_corked()
         && SERVERS_METHODS
             .get()
             .is_some_and(|methods| unsafe { (methods.is_send_pending)() })
@@ -124,7 +124,7 @@ pub(super) fn is_congested() -> bool {
 }
 
 /// Flushes corked data before a long operation. A lost connection is detected with the next message.
-pub(super) fn send_gathered() {
+pub(super) fn flush_corked() {
     if cork::release() {
         // SAFETY: between two messages.
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| flush_if_writable()) };
@@ -206,16 +206,20 @@ fn wait_for(position: u64) {
     if released(position) >= position {
         return;
     }
-    send_gathered();
+    flush_corked();
     let since = Instant::now();
-    let mut spoken = since;
-    let _shown = Shown::new(position);
+    let mut last_keepalive = since;
+    let _entry = HeldSenderGuard::new(position);
     while released(position) < position {
-        latch::wait(if since.elapsed() < IMPATIENCE { SHORT } else { LONG });
+        latch::wait(if since.elapsed() < FAST_POLL_PERIOD {
+            FAST_POLL
+        } else {
+            SLOW_POLL
+        });
         end_if_abandoned();
-        if spoken.elapsed() >= SIGNS {
-            spoken = Instant::now();
-            show_life();
+        if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL {
+            last_keepalive = Instant::now();
+            send_keepalive();
         }
     }
     // The wait may have consumed a wake-up that was meant for the caller.
@@ -247,7 +251,7 @@ fn end_if_abandoned() {
 }
 
 /// Sends a keepalive to the subscriber. Replies are read after the wait.
-fn show_life() {
+fn send_keepalive() {
     let Some(methods) = SERVERS_METHODS.get() else {
         return;
     };
@@ -274,30 +278,30 @@ fn show_life() {
 }
 
 /// This process's entry in the list of held-back senders, for `ha.status_slots`.
-struct Shown(Option<&'static crate::shmem::layout::HeldSender>);
+struct HeldSenderGuard(Option<&'static crate::shmem::layout::HeldSender>);
 
-impl Shown {
-    fn new(position: u64) -> Shown {
+impl HeldSenderGuard {
+    fn new(position: u64) -> HeldSenderGuard {
         let pid = server::process_id();
-        let place = shmem::area().and_then(|area| {
-            area.held_senders.iter().find(|place| {
-                let other = place.pid.load(Acquire);
+        let entry = shmem::area().and_then(|area| {
+            area.held_senders.iter().find(|entry| {
+                let other = entry.pid.load(Acquire);
                 (other == pid || other == 0 || !server::is_backend(other))
-                    && place.pid.compare_exchange(other, pid, Release, Relaxed).is_ok()
+                    && entry.pid.compare_exchange(other, pid, Release, Relaxed).is_ok()
             })
         });
-        if let Some(place) = place {
-            place.position.store(position, Release);
+        if let Some(entry) = entry {
+            entry.position.store(position, Release);
         }
-        Shown(place)
+        HeldSenderGuard(entry)
     }
 }
 
-impl Drop for Shown {
+impl Drop for HeldSenderGuard {
     fn drop(&mut self) {
-        if let Some(place) = self.0 {
-            place.position.store(0, Release);
-            place.pid.store(0, Release);
+        if let Some(entry) = self.0 {
+            entry.position.store(0, Release);
+            entry.pid.store(0, Release);
         }
     }
 }

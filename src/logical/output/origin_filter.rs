@@ -9,43 +9,43 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::NodeId;
-use pg_ha_replication::origin::forwarding::{self, Route, Wanted};
+use pg_ha_replication::origin::forwarding::{self, ForwardOrigins, Route};
 use pg_ha_replication::origin::name::OriginName;
 
 /// PostgreSQL's mark for what is never to be replicated (DoNotReplicateId): rows of a copy under way.
 const UNSENT: u16 = u16::MAX;
 
 /// Minimum interval between empty forwarded transactions, which report the provider's progress on other origins.
-const SIGN_PAUSE: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Forward {
-    wanted: Wanted,
+pub(super) struct OriginFilter {
+    wanted: ForwardOrigins,
     subscriber: NodeId,
     /// Of origins made by pg_ha, whose numbers are never used again.
     routes: HashMap<u16, Rc<Route>>,
-    last_sign: Option<Instant>,
+    last_progress: Option<Instant>,
 }
 
-impl Forward {
-    pub(super) fn new(wanted: Wanted, subscriber: NodeId) -> Forward {
-        Forward {
+impl OriginFilter {
+    pub(super) fn new(wanted: ForwardOrigins, subscriber: NodeId) -> OriginFilter {
+        OriginFilter {
             wanted,
             subscriber,
             routes: HashMap::new(),
-            last_sign: None,
+            last_progress: None,
         }
     }
 
     /// Whether everything that the provider has is wanted.
     pub(super) fn wants_all(&self) -> bool {
-        self.wanted == Wanted::All
+        self.wanted == ForwardOrigins::All
     }
 
     /// Whether a record with this origin is filtered during decoding.
     pub(super) fn withholds(&self, origin: u16) -> bool {
         origin == UNSENT
             || origin != 0
-                && (self.wanted.is_nothing()
+                && (self.wanted.is_empty()
                     || self
                         .routes
                         .get(&origin)
@@ -67,10 +67,12 @@ impl Forward {
     }
 
     /// Whether a forwarded transaction without selected changes should be sent to report progress.
-    pub(super) fn is_sign_due(&mut self) -> bool {
-        let due = self.last_sign.is_none_or(|at| at.elapsed() >= SIGN_PAUSE);
+    pub(super) fn is_progress_due(&mut self) -> bool {
+        let due = self
+            .last_progress
+            .is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL);
         if due {
-            self.last_sign = Some(Instant::now());
+            self.last_progress = Some(Instant::now());
         }
         due
     }

@@ -10,7 +10,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::plugin;
-use crate::pg::error::{Answer, Report, sentence};
+use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{server, wal};
 
 // Declared here to be handed on as they are: pgrx makes other functions of them.
@@ -32,7 +32,7 @@ unsafe extern "C-unwind" {
 
 /// The origin and origin LSN of each remote transaction that committed here after `start`, in order. Reads all WAL from
 /// there, so `start` should be recent.
-pub(crate) fn all(start: u64) -> Answer<Vec<(u16, u64)>> {
+pub(crate) fn all(start: u64) -> SqlResult<Vec<(u16, u64)>> {
     let end = wal::end_of_records();
     server::flush_wal(end);
     let mut found = Vec::new();

@@ -16,19 +16,19 @@ use std::collections::{HashMap, HashSet};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
-use pg_ha_replication::protocol::codec::{EncodeError, Note, Relay, Truncate};
+use pg_ha_replication::protocol::codec::{EncodeError, PreImageMessage, Relay, Truncate};
 
 use super::relation::Published;
 use super::session::{Change, MESSAGE_PREFIX, Session, Transaction};
 use super::{cork, holdback, publication};
-use crate::logical::catalog::messages::NOTE_MESSAGE;
+use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
-use crate::logical::catalog::row_filter::{self, RowFilter, Verdict};
+use crate::logical::catalog::row_filter::{self, FilterResult, RowFilter};
 use crate::pg::error::Report;
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
 use crate::pg::{bgworker, compat, pinned_settings};
-use preimage::Notes;
+use preimage::PendingPreImages;
 use tuple::write_row;
 
 /// What a decoding context owns: the session, and what this file caches for it.
@@ -41,9 +41,9 @@ struct Plugin {
     below: HashMap<pg_sys::Oid, HashSet<pg_sys::Oid>>,
     datums: Vec<pg_sys::Datum>,
     nulls: Vec<bool>,
-    notes: Notes,
+    pre_images: PendingPreImages,
     /// Changes skipped since the last progress update.
-    silent: u32,
+    skipped: u32,
 }
 
 #[pg_guard]
@@ -91,7 +91,7 @@ unsafe extern "C-unwind" fn startup(
         };
         // The callbacks are always registered; the subscriber decides whether they are used.
         (*ctx).streaming &= session.streaming();
-        two_phase::agree(ctx, session.two_phase());
+        two_phase::configure(ctx, session.two_phase());
         // Override the settings of the role, the database and the server.
         for (name, value) in pinned_settings::CANONICAL {
             bgworker::set(name, value);
@@ -115,8 +115,8 @@ unsafe extern "C-unwind" fn startup(
             below: HashMap::new(),
             datums: Vec::new(),
             nulls: Vec::new(),
-            notes: Notes::default(),
-            silent: 0,
+            pre_images: PendingPreImages::default(),
+            skipped: 0,
         };
         (*ctx).output_plugin_private = pgrx::PgMemoryContexts::For((*ctx).context)
             .leak_and_drop_on_delete(plugin)
@@ -132,8 +132,8 @@ unsafe extern "C-unwind" fn begin(
     // SAFETY: a live context and transaction; origins are looked up under the historic snapshot that is set up here.
     unsafe {
         let plugin = plugin(ctx);
-        send_waiting(ctx, plugin);
-        plugin.session.learn_origins(|origin| Origin(origin).name());
+        send_buffered(ctx, plugin);
+        plugin.session.resolve_origins(|origin| Origin(origin).name());
         plugin
             .session
             .begin(transaction(txn), |origin| Origin(origin).name());
@@ -195,12 +195,12 @@ unsafe fn row_change(
         let plugin = plugin(ctx);
         let oid = (*relation).rd_id;
         if !plugin.session.wants_transaction()
-            || kind == Change::Delete && plugin.notes.is_emptying(xid, oid.to_u32())
+            || kind == Change::Delete && plugin.pre_images.is_truncating(xid, oid.to_u32())
         {
-            plugin.passed_over(ctx);
+            plugin.count_skipped(ctx);
             return;
         }
-        plugin.forget_invalidated();
+        plugin.remove_invalidated();
         let previous = pg_sys::MemoryContextSwitchTo(plugin.scratch);
         if !plugin.relations.contains_key(&oid) {
             let published = publication::describe(relation, &plugin.session);
@@ -214,13 +214,13 @@ unsafe fn row_change(
             relations,
             datums,
             nulls,
-            notes,
+            pre_images,
             ..
         } = plugin;
         let mut sent = false;
         if let Some(published) = relations.get_mut(&oid) {
             let desc = (*relation).rd_att;
-            let note = notes.take(xid, oid.to_u32(), kind);
+            let pre_image = pre_images.take(xid, oid.to_u32(), kind);
             let kind = if !published.lets_through(kind, !old.is_null()) {
                 published.warn_of_lost_identity(kind);
                 None
@@ -230,17 +230,17 @@ unsafe fn row_change(
                 Some(kind)
             };
             if let Some(kind) = kind {
-                if let Some(note) = note {
+                if let Some(pre_image) = pre_image {
                     let key_changes = !old.is_null() && !published.full;
                     preimage::write(
                         session,
                         published,
                         desc,
-                        &note,
+                        &pre_image,
                         kind == Change::Update && !key_changes,
                     );
                 }
-                written(session.start_change(kind, published, !old.is_null()));
+                encode_or_raise(session.start_change(kind, published, !old.is_null()));
                 if !old.is_null() && kind != Change::Insert {
                     let none = core::ptr::null_mut();
                     write_row(
@@ -266,7 +266,7 @@ unsafe fn row_change(
                     };
                     write_row(session, published, desc, new, complete, false, datums, nulls);
                 }
-                written(session.finish_change());
+                encode_or_raise(session.finish_change());
                 sent = true;
             }
         }
@@ -276,9 +276,9 @@ unsafe fn row_change(
             send(ctx, &mut plugin.session, false);
         }
         if sent {
-            plugin.silent = 0;
+            plugin.skipped = 0;
         } else {
-            plugin.passed_over(ctx);
+            plugin.count_skipped(ctx);
         }
     }
 }
@@ -310,7 +310,7 @@ unsafe extern "C-unwind" fn truncate(
 unsafe fn truncated(plugin: &mut Plugin, relations: &[pg_sys::Relation], flags: u8) {
     // SAFETY: the caller's promise; memory is the plugin's own scratch context.
     unsafe {
-        plugin.forget_invalidated();
+        plugin.remove_invalidated();
         let previous = pg_sys::MemoryContextSwitchTo(plugin.scratch);
         let oids: HashSet<u32> = relations
             .iter()
@@ -322,7 +322,7 @@ unsafe fn truncated(plugin: &mut Plugin, relations: &[pg_sys::Relation], flags: 
             // Skip a partition that is truncated together with the ancestor under whose name it is sent.
             .filter(|known| !known.above.iter().any(|above| oids.contains(above)))
             .collect();
-        written(plugin.session.truncate(published.iter_mut(), flags));
+        encode_or_raise(plugin.session.truncate(published.iter_mut(), flags));
         pg_sys::MemoryContextSwitchTo(previous);
         pg_sys::MemoryContextReset(plugin.scratch);
     }
@@ -337,18 +337,18 @@ unsafe extern "C-unwind" fn commit(
     // SAFETY: a live context in which a write is allowed; the entry of this walsender, if it is one.
     unsafe {
         let plugin = plugin(ctx);
-        plugin.notes.forget((*txn).xid.into());
-        let committed = written(plugin.session.commit());
+        plugin.pre_images.reset((*txn).xid.into());
+        let committed = encode_or_raise(plugin.session.commit());
         let synchronous = pg_sys::MyWalSnd
             .as_ref()
             .is_some_and(|sender| sender.sync_standby_priority > 0);
-        let told = written(plugin.session.tell_synchronous(synchronous, (*txn).end_lsn));
-        if committed || told {
+        let reported = encode_or_raise(plugin.session.report_synchronous(synchronous, (*txn).end_lsn));
+        if committed || reported {
             pg_sys::OutputPluginUpdateProgress(ctx, !committed);
             if synchronous || holdback::is_congested() {
                 cork::release();
             } else {
-                cork::gather(plugin.session.frame().len(), (*txn).end_lsn);
+                cork::add_transaction(plugin.session.frame().len(), (*txn).end_lsn);
             }
             write_frame(ctx, &mut plugin.session, true);
         } else {
@@ -375,7 +375,7 @@ unsafe extern "C-unwind" fn message(
         }
         // A non-transactional message has a `txn` if its writer had an xid, but is still sent at once.
         if !transactional {
-            send_waiting(ctx, plugin);
+            send_buffered(ctx, plugin);
         }
         let content = if size == 0 {
             &[]
@@ -383,10 +383,10 @@ unsafe extern "C-unwind" fn message(
             core::slice::from_raw_parts(content.cast::<u8>(), size)
         };
         let prefix = core::ffi::CStr::from_ptr(prefix);
-        if prefix == NOTE_MESSAGE {
+        if prefix == PRE_IMAGE_MESSAGE {
             // An unreadable message was not written by the trigger.
-            if transactional && let Ok(note) = Note::read(content) {
-                plugin.notes.keep((*txn).xid.into(), note, false);
+            if transactional && let Ok(pre_image) = PreImageMessage::read(content) {
+                plugin.pre_images.store((*txn).xid.into(), pre_image, false);
             }
             return;
         }
@@ -397,7 +397,7 @@ unsafe extern "C-unwind" fn message(
             return;
         }
         let prefix = prefix.to_string_lossy();
-        if written(plugin.session.message(transactional, lsn, &prefix, content)) && !transactional {
+        if encode_or_raise(plugin.session.message(transactional, lsn, &prefix, content)) && !transactional {
             send(ctx, &mut plugin.session, true);
         }
     }
@@ -427,7 +427,7 @@ unsafe extern "C-unwind" fn filter_by_origin(
             return false;
         }
         if let Some(position) = applied_origin_position((*ctx).reader) {
-            plugin(ctx).session.saw(origin, position);
+            plugin(ctx).session.record_applied(origin, position);
         }
         true
     }
@@ -503,18 +503,18 @@ impl Plugin {
     ///
     /// # Safety
     /// In a callback of `ctx` that may write.
-    unsafe fn passed_over(&mut self, ctx: *mut pg_sys::LogicalDecodingContext) {
-        self.silent += 1;
-        if self.silent >= 100 {
-            self.silent = 0;
-            holdback::send_gathered();
+    unsafe fn count_skipped(&mut self, ctx: *mut pg_sys::LogicalDecodingContext) {
+        self.skipped += 1;
+        if self.skipped >= 100 {
+            self.skipped = 0;
+            holdback::flush_corked();
             // SAFETY: the caller's promise.
             unsafe { pg_sys::OutputPluginUpdateProgress(ctx, false) };
         }
     }
 
     /// Drops what the relation cache said has changed, so that it is described and announced again.
-    fn forget_invalidated(&mut self) {
+    fn remove_invalidated(&mut self) {
         match inval::take() {
             Invalidated::Nothing => {}
             Invalidated::All => {
@@ -535,7 +535,7 @@ impl Plugin {
 
 /// Raises an error for a change that the codec cannot encode (a row beyond a gigabyte, more columns than PostgreSQL
 /// allows). Ending the stream is better than omitting a change.
-fn written<T>(result: Result<T, EncodeError>) -> T {
+fn encode_or_raise<T>(result: Result<T, EncodeError>) -> T {
     match result {
         Ok(value) => value,
         Err(error) => Report::new(
@@ -578,7 +578,7 @@ unsafe fn write_frame(ctx: *mut pg_sys::LogicalDecodingContext, session: &mut Se
 ///
 /// # Safety
 /// As [`send`].
-unsafe fn send_waiting(ctx: *mut pg_sys::LogicalDecodingContext, plugin: &mut Plugin) {
+unsafe fn send_buffered(ctx: *mut pg_sys::LogicalDecodingContext, plugin: &mut Plugin) {
     if plugin.session.has_frame() {
         // SAFETY: the caller's promise.
         unsafe { send(ctx, &mut plugin.session, false) };
@@ -602,11 +602,11 @@ unsafe fn filtered(
         Change::Delete => row_filter::Action::Delete,
     };
     // SAFETY: the caller's promise.
-    match unsafe { filter.judge(action, desc, old, new) } {
-        Verdict::Drop => None,
-        Verdict::Send => Some(kind),
-        Verdict::SendAsInsert => Some(Change::Insert),
-        Verdict::SendAsDelete => Some(Change::Delete),
+    match unsafe { filter.evaluate(action, desc, old, new) } {
+        FilterResult::Drop => None,
+        FilterResult::Send => Some(kind),
+        FilterResult::SendAsInsert => Some(Change::Insert),
+        FilterResult::SendAsDelete => Some(Change::Delete),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::pg::{compat, datum};
 pub(crate) unsafe fn describe(relation: pg_sys::Relation, session: &Session) -> Published {
     // SAFETY: the caller's promise; the table above exists as of the snapshot, and is closed again.
     unsafe {
-        let found = Found::look_up(relation, session.replication_sets());
+        let found = SetMatches::look_up(relation, session.replication_sets());
         let root = if found.sent_as == (*relation).rd_id {
             core::ptr::null_mut()
         } else {
@@ -45,7 +45,7 @@ pub(crate) unsafe fn describe(relation: pg_sys::Relation, session: &Session) -> 
 pub(super) unsafe fn describe_alone(relation: pg_sys::Relation, session: &Session) -> Published {
     // SAFETY: the caller's promise.
     unsafe {
-        let mut found = Found::look_up(relation, session.replication_sets());
+        let mut found = SetMatches::look_up(relation, session.replication_sets());
         if found.sent_as == (*relation).rd_id {
             found.above.clear();
         }
@@ -54,15 +54,15 @@ pub(super) unsafe fn describe_alone(relation: pg_sys::Relation, session: &Sessio
 }
 
 /// The replication set entries that apply to a table.
-struct Found {
+struct SetMatches {
     sent_as: pg_sys::Oid,
     /// The tables above, from the nearest to the one that it is sent as.
     above: Vec<pg_sys::Oid>,
-    entries: Vec<Entry>,
+    entries: Vec<SetEntry>,
 }
 
 /// A table's entry in a subscribed set.
-struct Entry {
+struct SetEntry {
     actions: Membership,
     include_partitions: bool,
     /// None: all columns.
@@ -70,20 +70,20 @@ struct Entry {
     filter: Option<CString>,
 }
 
-impl Found {
+impl SetMatches {
     /// # Safety
     /// As [`describe`].
-    unsafe fn look_up(relation: pg_sys::Relation, wanted: &[String]) -> Found {
+    unsafe fn look_up(relation: pg_sys::Relation, wanted: &[String]) -> SetMatches {
         // SAFETY: catalog look-ups under the historic snapshot.
         unsafe {
             let oid = (*relation).rd_id;
             let form = &*(*relation).rd_rel;
-            let mut found = Found {
+            let mut found = SetMatches {
                 sent_as: oid,
                 above: Vec::new(),
                 entries: Vec::new(),
             };
-            let Some(catalog) = Catalog::find() else {
+            let Some(catalog) = SetCatalog::find() else {
                 return found;
             };
             let partitioned = form.relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE;
@@ -95,8 +95,8 @@ impl Found {
             if form.relispartition {
                 let list = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors(oid));
                 let count = if list.is_null() { 0 } else { (*list).length };
-                for place in 0..count {
-                    let ancestor = pg_sys::list_nth_oid(list, place);
+                for position in 0..count {
+                    let ancestor = pg_sys::list_nth_oid(list, position);
                     found.above.push(ancestor);
                     let before = found.entries.len();
                     let entries = catalog.entries(ancestor, wanted).into_iter();
@@ -120,7 +120,7 @@ impl Found {
 unsafe fn published(
     relation: pg_sys::Relation,
     named: pg_sys::Relation,
-    found: Found,
+    found: SetMatches,
     session: &Session,
 ) -> Published {
     // SAFETY: the relations' own descriptors and catalogs, read with the server's functions.
@@ -148,13 +148,13 @@ unsafe fn published(
         // Without its key a row would not be found: a column that became part of it is sent though no list has it.
         let needs_key = membership.update || membership.delete;
         let mut columns = Vec::with_capacity((*order).natts as usize);
-        for place in 0..(*order).natts as usize {
-            let wanted = compat::attribute(order, place);
+        for position in 0..(*order).natts as usize {
+            let wanted = compat::attribute(order, position);
             if wanted.attisdropped || wanted.attgenerated != 0 {
                 continue;
             }
             let index = if named == relation {
-                place
+                position
             } else {
                 let name = CStr::from_ptr(wanted.attname.data.as_ptr());
                 match column_named(desc, name) {
@@ -248,7 +248,7 @@ fn shape(table: &Published) -> u64 {
 }
 
 /// Per insert, update and delete: the filters of the sets that send it; None where one of them has no filter.
-fn filters(entries: &[Entry]) -> [Option<Vec<CString>>; 3] {
+fn filters(entries: &[SetEntry]) -> [Option<Vec<CString>>; 3] {
     let of = |action: fn(&Membership) -> bool| -> Option<Vec<CString>> {
         let mut sending = entries.iter().filter(|entry| action(&entry.actions)).peekable();
         sending.peek()?;
@@ -324,23 +324,23 @@ unsafe fn type_name(type_oid: pg_sys::Oid) -> (String, String) {
 }
 
 /// The tables that hold the replication sets; declared as user catalogs, so that they can be read here.
-struct Catalog {
+struct SetCatalog {
     sets: pg_sys::Oid,
     members: pg_sys::Oid,
     members_index: pg_sys::Oid,
 }
 
-impl Catalog {
+impl SetCatalog {
     /// None: the extension does not exist as of this position.
     ///
     /// # Safety
     /// In a decoding callback.
-    unsafe fn find() -> Option<Catalog> {
+    unsafe fn find() -> Option<SetCatalog> {
         // SAFETY: catalog look-ups.
         unsafe {
             let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
             let of = |name: &CStr| pg_sys::get_relname_relid(name.as_ptr(), schema);
-            let catalog = Catalog {
+            let catalog = SetCatalog {
                 sets: of(c"replication_sets"),
                 members: of(c"replication_set_tables"),
                 members_index: of(c"replication_set_tables_pkey"),
@@ -354,13 +354,13 @@ impl Catalog {
     ///
     /// # Safety
     /// In a decoding callback.
-    unsafe fn entries(&self, relation: pg_sys::Oid, wanted: &[String]) -> Vec<Entry> {
+    unsafe fn entries(&self, relation: pg_sys::Oid, wanted: &[String]) -> Vec<SetEntry> {
         let mut members = Vec::new();
         let mut entries = Vec::new();
         // SAFETY: catalog scans with the server's functions; every scan is ended and every relation closed.
         unsafe {
             scan(self.members, self.members_index, Some(relation), |row| {
-                let entry = Entry {
+                let entry = SetEntry {
                     actions: Membership::default(),
                     include_partitions: row.boolean(c"include_partitions"),
                     columns: row.names(c"columns"),
@@ -373,12 +373,12 @@ impl Catalog {
             }
             scan(self.sets, pg_sys::InvalidOid, None, |row| {
                 let id = row.integer(c"set_id");
-                let Some(place) = members.iter().position(|(set, _)| *set == id) else {
+                let Some(position) = members.iter().position(|(set, _)| *set == id) else {
                     return;
                 };
                 let name = row.name(c"set_name");
                 if wanted.contains(&name) {
-                    let (_, mut entry) = members.swap_remove(place);
+                    let (_, mut entry) = members.swap_remove(position);
                     entry.actions = Membership {
                         insert: row.boolean(c"replicate_insert"),
                         update: row.boolean(c"replicate_update"),

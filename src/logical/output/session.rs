@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::Death;
-use pg_ha_replication::origin::forwarding::{Route, Wanted};
+use pg_ha_replication::origin::forwarding::{ForwardOrigins, Route};
 use pg_ha_replication::protocol::codec::{
     self, EncodeError, Encoder, List, Mark, OldKind, RelationColumn, ReplicaIdentity, Seen,
 };
@@ -19,7 +19,7 @@ use pgrx::PgSqlErrorCode;
 
 pub(crate) use super::relation::ColumnForm;
 
-use super::origin_filter::Forward;
+use super::origin_filter::OriginFilter;
 use super::relation::Published;
 use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
 use crate::pg::error::Report;
@@ -55,18 +55,18 @@ pub(crate) struct Transaction {
 /// One START_REPLICATION.
 pub(crate) struct Session {
     options: PluginOptions,
-    agreed: negotiate::Agreed,
+    negotiated: negotiate::Negotiated,
     node_id: NodeId,
     node_name: String,
     converts_text: bool,
     encoder: Encoder,
-    said_hello: bool,
-    forward: Forward,
+    hello_sent: bool,
+    forward: OriginFilter,
     current: Option<(Transaction, Rc<Route>)>,
     began: bool,
     /// Positions of filtered transactions by origin number, collected since the last name lookup. Names can be read
     /// only inside a transaction, which a filtered one does not open.
-    met: HashMap<u16, (u64, i64)>,
+    unresolved: HashMap<u16, (u64, i64)>,
     names: HashMap<u16, NodeId>,
     seen: HashMap<NodeId, (u64, i64)>,
     /// Entries of `seen` that changed since they were last sent.
@@ -135,7 +135,7 @@ impl Session {
             .hint("Re-create the subscription."));
         }
         let nodes = shmem::nodes();
-        let wanted = Wanted::from_names(&options.forward_origins, |name| {
+        let wanted = ForwardOrigins::from_names(&options.forward_origins, |name| {
             let known = nodes.iter().find(|node| node.node_name.as_str() == name)?;
             // Any member stands for its group.
             let origin = nodes.iter().find(|node| {
@@ -156,7 +156,7 @@ impl Session {
                      nodes are listed in ha.nodes on the provider.",
                 )
         })?;
-        let forward = Forward::new(wanted, options.node_id);
+        let forward = OriginFilter::new(wanted, options.node_id);
         // From an older position the server would go on silently where the slot is.
         let confirmed = Lsn(slot::own_confirmed().unwrap_or_default());
         if options.applied_lsn < confirmed {
@@ -173,7 +173,7 @@ impl Session {
             ))
             .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table()."));
         }
-        let agreed = negotiate::negotiate(
+        let negotiated = negotiate::negotiate(
             &options,
             &ProviderVersions::of_this_build(server::version_number()),
         )
@@ -186,16 +186,16 @@ impl Session {
         })?;
         Ok(Session {
             options,
-            agreed,
+            negotiated,
             node_id,
             node_name: local.node_name.as_str().to_owned(),
             converts_text,
             encoder: Encoder::new(),
-            said_hello: false,
+            hello_sent: false,
             forward,
             current: None,
             began: false,
-            met: HashMap::new(),
+            unresolved: HashMap::new(),
             names: HashMap::new(),
             seen: HashMap::new(),
             unsent: Vec::new(),
@@ -222,7 +222,7 @@ impl Session {
 
     /// Values may take PostgreSQL's binary form.
     pub(crate) fn binary(&self) -> bool {
-        self.agreed.binary
+        self.negotiated.binary
     }
 
     /// Text has to be converted from the server's to the session's encoding.
@@ -241,16 +241,16 @@ impl Session {
     }
 
     /// Records that the local node has applied a transaction of another origin.
-    pub(crate) fn saw(&mut self, origin: u16, position: (u64, i64)) {
-        let newest = self.met.entry(origin).or_default();
+    pub(crate) fn record_applied(&mut self, origin: u16, position: (u64, i64)) {
+        let newest = self.unresolved.entry(origin).or_default();
         *newest = position.max(*newest);
     }
 
     /// Turns what was seen since the last call into node ids; `name` reads an origin's name from the catalog.
-    pub(crate) fn learn_origins(&mut self, name: impl Fn(u16) -> Option<String>) {
+    pub(crate) fn resolve_origins(&mut self, name: impl Fn(u16) -> Option<String>) {
         // An origin may be too new for the transaction under whose snapshot names are read here: ask again later.
         let (names, seen, unsent) = (&mut self.names, &mut self.seen, &mut self.unsent);
-        self.met.retain(|origin, position| {
+        self.unresolved.retain(|origin, position| {
             let known = names.get(origin).copied().or_else(|| {
                 name(*origin)
                     .as_deref()
@@ -278,18 +278,18 @@ impl Session {
         self.began = false;
         self.current = match *route {
             Route::Withheld => {
-                self.saw_commit(&transaction);
+                self.record_commit(&transaction);
                 None
             }
             _ => Some((transaction, route)),
         };
     }
 
-    fn saw_commit(&mut self, transaction: &Transaction) {
+    fn record_commit(&mut self, transaction: &Transaction) {
         // Copies have no position.
         if transaction.origin_lsn != 0 {
             let position = (transaction.origin_lsn, transaction.commit_ts);
-            self.saw(transaction.origin, position);
+            self.record_applied(transaction.origin, position);
         }
     }
 
@@ -311,7 +311,7 @@ impl Session {
     ) -> Result<(), EncodeError> {
         self.ensure_begun()?;
         self.announce(table)?;
-        self.note_unfinished();
+        self.mark_unfinished();
         let (old_kind, old_columns) = if table.full {
             (OldKind::Full, table.columns.len())
         } else {
@@ -328,7 +328,7 @@ impl Session {
 
     /// Starts the pre-image of a change, see [`codec::Prior`]. If there are old values, the caller then writes all
     /// columns.
-    pub(crate) fn start_prior(
+    pub(crate) fn start_pre_image(
         &mut self,
         table: &mut Published,
         after: Option<Death>,
@@ -336,19 +336,19 @@ impl Session {
     ) -> Result<(), EncodeError> {
         self.ensure_begun()?;
         self.announce(table)?;
-        self.note_unfinished();
+        self.mark_unfinished();
         let columns = has_old.then_some(table.columns.len() as u16);
         self.encoder.start_prior(table.id, after, columns);
         Ok(())
     }
 
     /// The change follows.
-    pub(crate) fn finish_prior(&mut self) -> Result<(), EncodeError> {
+    pub(crate) fn finish_pre_image(&mut self) -> Result<(), EncodeError> {
         self.encoder.finish_message()
     }
 
     /// Marks the frame position to return to if the change is not completed.
-    fn note_unfinished(&mut self) {
+    fn mark_unfinished(&mut self) {
         if self.streams.in_chunk() && self.unfinished.is_none() {
             self.unfinished = Some(self.encoder.mark());
         }
@@ -366,7 +366,7 @@ impl Session {
 
     /// Removes a change that an error left incomplete. A streamed transaction may abort while its rows are being read,
     /// and decoding continues with other transactions.
-    fn take_back_unfinished(&mut self) {
+    fn discard_unfinished(&mut self) {
         if let Some(mark) = self.unfinished.take() {
             self.encoder.truncate_to(mark);
         }
@@ -400,12 +400,12 @@ impl Session {
             return Ok(false);
         };
         let forwarded = matches!(*route, Route::Forwarded { .. });
-        if !self.began && forwarded && self.forward.is_sign_due() {
+        if !self.began && forwarded && self.forward.is_progress_due() {
             self.ensure_begun()?;
         }
         self.current = None;
         if forwarded {
-            self.saw_commit(&transaction);
+            self.record_commit(&transaction);
         }
         if !self.began {
             return Ok(false);
@@ -446,7 +446,7 @@ impl Session {
 
     /// Reports to the subscriber whether commits wait for it, if that has changed. Returns whether a message was
     /// written. Called between transactions.
-    pub(crate) fn tell_synchronous(&mut self, synchronous: bool, lsn: u64) -> Result<bool, EncodeError> {
+    pub(crate) fn report_synchronous(&mut self, synchronous: bool, lsn: u64) -> Result<bool, EncodeError> {
         if self.synchronous == synchronous {
             return Ok(false);
         }
@@ -470,12 +470,12 @@ impl Session {
     }
 
     fn ensure_hello(&mut self) -> Result<(), EncodeError> {
-        if self.said_hello {
+        if self.hello_sent {
             return Ok(());
         }
-        self.said_hello = true;
+        self.hello_sent = true;
         self.encoder.hello(&codec::Hello {
-            protocol: self.agreed.protocol,
+            protocol: self.negotiated.protocol,
             server_version_num: server::version_number(),
             extension_version: env!("CARGO_PKG_VERSION"),
             node_id: self.node_id,

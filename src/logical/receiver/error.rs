@@ -10,7 +10,7 @@ use crate::shmem::{Status, layout};
 
 /// The reason why a stream ended.
 #[derive(Debug)]
-pub(super) enum Ended {
+pub(super) enum StreamEnd {
     Unreachable(Report),
     Refused(Report),
     SlotMissing(String),
@@ -22,7 +22,7 @@ pub(super) enum Ended {
     Moved,
     NoPrimary(String),
     /// The new primary's timeline forked before the position applied here.
-    Parted {
+    Forked {
         node: String,
         applied: Lsn,
         timeline: u32,
@@ -36,7 +36,7 @@ pub(super) enum Ended {
     Catalog(Report),
 }
 
-impl Ended {
+impl StreamEnd {
     /// The reason as users see it.
     pub(super) fn into_report(self) -> Report {
         const RECREATE: &str = "Drop the subscription, create it again with ha.sub_create(), and resynchronize its \
@@ -46,31 +46,31 @@ impl Ended {
             Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message).hint(RECREATE)
         };
         match self {
-            Ended::Unreachable(error) => error.prefixed("could not connect to the provider"),
-            Ended::Refused(error) => error.prefixed("could not start streaming from the provider"),
-            Ended::Lost(error) => error.prefixed("lost the connection to the provider"),
-            Ended::Catalog(error) => error.prefixed("could not read the subscription"),
-            Ended::SlotMissing(slot) => broken(format!("replication slot \"{slot}\" does not exist on the provider"))
+            StreamEnd::Unreachable(error) => error.prefixed("could not connect to the provider"),
+            StreamEnd::Refused(error) => error.prefixed("could not start streaming from the provider"),
+            StreamEnd::Lost(error) => error.prefixed("lost the connection to the provider"),
+            StreamEnd::Catalog(error) => error.prefixed("could not read the subscription"),
+            StreamEnd::SlotMissing(slot) => broken(format!("replication slot \"{slot}\" does not exist on the provider"))
                 .detail("The changes that it retained can no longer be sent."),
-            Ended::LostSlot(slot) => broken(format!("replication slot \"{slot}\" was invalidated on the provider"))
+            StreamEnd::LostSlot(slot) => broken(format!("replication slot \"{slot}\" was invalidated on the provider"))
                 .detail("It retained more WAL than \"ha.max_slot_retained\" or \"max_slot_wal_keep_size\" allows."),
-            Ended::Parted { node, applied, timeline, fork } => {
+            StreamEnd::Forked { node, applied, timeline, fork } => {
                 broken(format!("gap in the stream from new primary \"{node}\"")).detail(format!(
                     "The changes applied here end at {applied} on timeline {timeline}, but the new primary's WAL \
                      forked at {fork}. Its later changes cannot be distinguished from the lost ones."
                 ))
             }
-            Ended::Closed => down("provider ended the stream"),
-            Ended::Moved => down("provider's group has a new primary"),
-            Ended::NoPrimary(reason) => down(&reason).prefixed("could not find the primary of the provider's group"),
-            Ended::Silent(seconds) => down("provider timed out")
+            StreamEnd::Closed => down("provider ended the stream"),
+            StreamEnd::Moved => down("provider's group has a new primary"),
+            StreamEnd::NoPrimary(reason) => down(&reason).prefixed("could not find the primary of the provider's group"),
+            StreamEnd::Silent(seconds) => down("provider timed out")
                 .detail(format!("No message has arrived for {seconds} s (\"wal_receiver_timeout\").")),
-            Ended::ProviderStopping => down("disconnected because the provider is shutting down").detail(
+            StreamEnd::ProviderStopping => down("disconnected because the provider is shutting down").detail(
                 "The provider waits until all its changes are applied, but they are held up here by \"apply_delay\" \
                  or by a lock.",
             ),
-            Ended::ApplierGone => Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "the applier ended"),
-            Ended::NoWorker => Report::new(
+            StreamEnd::ApplierGone => Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "the applier ended"),
+            StreamEnd::NoWorker => Report::new(
                 PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
                 "could not start the applier: out of background worker slots",
             )
@@ -79,23 +79,23 @@ impl Ended {
     }
 
     /// The subscription's new status; None leaves it unchanged.
-    pub(super) fn status(&self, place: &layout::Subscription) -> Option<Status> {
+    pub(super) fn status(&self, shared: &layout::Subscription) -> Option<Status> {
         match self {
-            Ended::Unreachable(_)
-            | Ended::Lost(_)
-            | Ended::Closed
-            | Ended::Silent(_)
-            | Ended::ProviderStopping
-            | Ended::NoPrimary(_)
-            | Ended::Moved
-            | Ended::NoWorker => Some(Status::Down),
-            Ended::Refused(_)
-            | Ended::SlotMissing(_)
-            | Ended::LostSlot(_)
-            | Ended::Parted { .. }
-            | Ended::Catalog(_) => Some(Status::Failed),
+            StreamEnd::Unreachable(_)
+            | StreamEnd::Lost(_)
+            | StreamEnd::Closed
+            | StreamEnd::Silent(_)
+            | StreamEnd::ProviderStopping
+            | StreamEnd::NoPrimary(_)
+            | StreamEnd::Moved
+            | StreamEnd::NoWorker => Some(Status::Down),
+            StreamEnd::Refused(_)
+            | StreamEnd::SlotMissing(_)
+            | StreamEnd::LostSlot(_)
+            | StreamEnd::Forked { .. }
+            | StreamEnd::Catalog(_) => Some(Status::Failed),
             // An applier that failed has set the status itself.
-            Ended::ApplierGone => (place.failed_in_applier.load(Acquire) == 0).then_some(Status::Down),
+            StreamEnd::ApplierGone => (shared.failed_in_applier.load(Acquire) == 0).then_some(Status::Down),
         }
     }
 }

@@ -9,57 +9,57 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{Conninfo, Lsn};
-use pg_ha_replication::apply::timeline_history::Lineage;
+use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::prelude::*;
 
-use super::{Ended, hide};
+use super::{StreamEnd, mask_secrets};
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::{subscription_tables, subscriptions};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity;
-use crate::node::peer::find_primary::{self, NotFound};
+use crate::node::peer::find_primary::{self, FindPrimaryError};
 use crate::node::peer::handshake::{self, Response};
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
-use crate::pg::libpq::Patience;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::walreceiver::Connection;
 use crate::pg::{bgworker, latch};
 use crate::shmem::{self, layout};
 
 /// How long one member may take to answer while others may be primary.
-const MEMBER: Duration = Duration::from_secs(2);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to keep searching a group without a primary, which is probably electing one.
-const CHANGE: Duration = Duration::from_secs(10);
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
 /// The pause between searches.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Connects to the primary of the provider's group, for a stream that starts at `start`.
 pub(super) fn connect(
-    place: &layout::Subscription,
+    shared: &layout::Subscription,
     subscription: &PlannedSubscription,
     start: u64,
-) -> Result<Connection, Ended> {
-    let members = read(|| members(subscription)).map_err(Ended::Catalog)?;
-    let (dsn, told) = match members.len() {
+) -> Result<Connection, StreamEnd> {
+    let members = read(|| members(subscription)).map_err(StreamEnd::Catalog)?;
+    let (dsn, response) = match members.len() {
         0 | 1 => (subscription.dsn.clone(), None),
         _ => find(subscription, &members).map(|(dsn, answer)| (dsn, Some(answer)))?,
     };
     // As native logical replication does: it is what synchronous_standby_names knows the subscription by, unless the
     // connection string says otherwise.
-    let mut connection =
-        Connection::open(&dsn, &subscription.name).map_err(|error| Ended::Unreachable(hide(&dsn, &error)))?;
-    let answer = match told {
+    let mut connection = Connection::open(&dsn, &subscription.name)
+        .map_err(|error| StreamEnd::Unreachable(mask_secrets(&dsn, &error)))?;
+    let answer = match response {
         Some(answer) => answer,
-        None => ask(&dsn, &mut connection)?,
+        None => identify(&dsn, &mut connection)?,
     };
     check(subscription, &answer, start)?;
-    if read(|| note(subscription, &dsn, &answer)).map_err(Ended::Catalog)? {
+    if read(|| record_provider(subscription, &dsn, &answer)).map_err(StreamEnd::Catalog)? {
         // Tablesync and retry workers read the provider's address when they start.
         shmem::catalog_changed();
     }
     if let Some(node) = &answer.node {
-        place
+        shared
             .provider_node
             .store(node.node_id.unsigned_abs(), Ordering::Relaxed);
     }
@@ -84,59 +84,67 @@ pub(super) fn has_moved(subscription: &PlannedSubscription) -> bool {
     ) else {
         return false;
     };
-    let search = || find_primary::primary(&now.dsn, &members, now.reign, Patience::Interruptible, MEMBER);
+    let search = || {
+        find_primary::primary(
+            &now.dsn,
+            &members,
+            now.epoch,
+            InterruptMode::Interruptible,
+            MEMBER_TIMEOUT,
+        )
+    };
     let found = bgworker::catch(search).ok().and_then(Result::ok);
     let name = found
-        .and_then(|found| found.answer.node)
+        .and_then(|found| found.response.node)
         .map(|node| node.node_name);
     name.is_some() && name != now.present_node
 }
 
-fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String, Response), Ended> {
+fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String, Response), StreamEnd> {
     let since = Instant::now();
     loop {
         let search = || {
-            let (first, past) = (&subscription.dsn, subscription.reign);
-            find_primary::primary(first, members, past, Patience::Interruptible, MEMBER)
+            let (first, past) = (&subscription.dsn, subscription.epoch);
+            find_primary::primary(first, members, past, InterruptMode::Interruptible, MEMBER_TIMEOUT)
         };
-        match bgworker::catch(search).map_err(|caught| Ended::Lost(caught.into()))? {
-            Ok(found) => return Ok((found.dsn, found.answer)),
-            Err(error @ NotFound::NoPrimary(_)) if since.elapsed() >= CHANGE => {
-                return Err(Ended::NoPrimary(error.to_string()));
+        match bgworker::catch(search).map_err(|caught| StreamEnd::Lost(caught.into()))? {
+            Ok(found) => return Ok((found.dsn, found.response)),
+            Err(error @ FindPrimaryError::NoPrimary(_)) if since.elapsed() >= ELECTION_WAIT => {
+                return Err(StreamEnd::NoPrimary(error.to_string()));
             }
-            Err(NotFound::Unreachable(error)) => {
-                return Err(Ended::Unreachable(Report::new(
+            Err(FindPrimaryError::Unreachable(error)) => {
+                return Err(StreamEnd::Unreachable(Report::new(
                     PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
                     error,
                 )));
             }
-            Err(NotFound::NoPrimary(_)) => latch::wait(PAUSE),
+            Err(FindPrimaryError::NoPrimary(_)) => latch::wait(PAUSE),
         }
-        bgworker::heed_signals(0);
+        bgworker::handle_interrupts(0);
     }
 }
 
 /// Asks the server at the other end of a replication connection for its identity and state.
-fn ask(dsn: &str, connection: &mut Connection) -> Result<Response, Ended> {
-    let question = handshake::question();
+fn identify(dsn: &str, connection: &mut Connection) -> Result<Response, StreamEnd> {
+    let question = handshake::probe_sql();
     let rows = bgworker::in_transaction(|| connection.query(&question, 1))
-        .map_err(|caught| Ended::Lost(caught.into()))?
-        .map_err(|error| Ended::Refused(hide(dsn, &error)))?;
+        .map_err(|caught| StreamEnd::Lost(caught.into()))?
+        .map_err(|error| StreamEnd::Refused(mask_secrets(dsn, &error)))?;
     let text = rows.into_iter().flatten().flatten().next().unwrap_or_default();
-    handshake::read_answer(&text).map_err(Ended::Refused)
+    handshake::parse_response(&text).map_err(StreamEnd::Refused)
 }
 
 /// Rejects a server that is not primary, or whose WAL lacks changes that are applied here.
-fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> Result<(), Ended> {
+fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> Result<(), StreamEnd> {
     let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
         return Ok(());
     };
     if !standing.accepts_writes {
         let refused = format!("node \"{}\" does not accept writes", node.node_name);
-        return Err(Ended::NoPrimary(refused));
+        return Err(StreamEnd::NoPrimary(refused));
     }
-    match parting(subscription, &standing.lineage) {
-        Some((known, fork)) if Lsn(start) > fork => Err(Ended::Parted {
+    match fork_point(subscription, &standing.lineage) {
+        Some((known, fork)) if Lsn(start) > fork => Err(StreamEnd::Forked {
             node: node.node_name.clone(),
             applied: Lsn(start),
             timeline: known.current().0,
@@ -147,16 +155,16 @@ fn check(subscription: &PlannedSubscription, answer: &Response, start: u64) -> R
 }
 
 /// The timeline history of the WAL applied here, and the LSN at which `theirs` forked from it.
-fn parting(subscription: &PlannedSubscription, theirs: &str) -> Option<(Lineage, Lsn)> {
-    let parse = |text: &str| text.parse::<Lineage>().ok();
-    let known = subscription.lineage.as_deref().and_then(parse)?;
+fn fork_point(subscription: &PlannedSubscription, theirs: &str) -> Option<(TimelineHistory, Lsn)> {
+    let parse = |text: &str| text.parse::<TimelineHistory>().ok();
+    let known = subscription.timeline_history.as_deref().and_then(parse)?;
     let fork = known.fork(&parse(theirs)?)?;
     Some((known, fork))
 }
 
 /// Records the current provider and its group's members, before the first change is applied. Returns true if other
 /// workers must reload the catalogs.
-fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Result<bool, Report> {
+fn record_provider(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Result<bool, Report> {
     let (Some(node), Some(standing)) = (&answer.node, &answer.standing) else {
         return Ok(false);
     };
@@ -176,17 +184,17 @@ fn note(subscription: &PlannedSubscription, dsn: &str, answer: &Response) -> Res
         // Two groups may have given one number to new standbys: that must not end the stream.
         report.log();
     }
-    let present = subscriptions::Present {
+    let present = subscriptions::CurrentProvider {
         node: node.node_name.clone(),
         dsn: (!same_server(dsn, &subscription.given_dsn)).then(|| dsn.to_owned()),
-        reign: standing.reign(),
-        lineage: standing.lineage.clone(),
+        epoch: standing.current_epoch(),
+        timeline_history: standing.lineage.clone(),
     };
-    if !subscriptions::set_present(subscription.id, &subscription.given_dsn, &present)? {
+    if !subscriptions::set_current_provider(subscription.id, &subscription.given_dsn, &present)? {
         return Ok(false);
     }
     let mut changes = false;
-    if let Some((_, fork)) = parting(subscription, &standing.lineage) {
+    if let Some((_, fork)) = fork_point(subscription, &standing.lineage) {
         let copied = subscription_tables::copy_again_beyond(subscription.id, fork.0)?;
         changes = !copied.is_empty();
         let names = |again: bool| {

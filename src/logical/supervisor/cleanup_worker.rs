@@ -12,7 +12,7 @@ use crate::logical::catalog::{pending_cleanup, worker_config};
 use crate::node::catalog::{self, Node};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::handshake::{self, Request};
-use crate::pg::libpq::Patience;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{bgworker, latch};
 use crate::shmem;
 
@@ -21,33 +21,33 @@ pub(crate) fn run() {
         bgworker::exit(0)
     };
     if area
-        .cleaner_pid
+        .cleanup_worker_pid
         .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
         .is_err()
     {
         bgworker::exit(0);
     }
-    bgworker::at_exit(forget, 0);
+    bgworker::at_exit(clear_pid, 0);
     let Some(local) = shmem::local_node() else {
         bgworker::exit(0)
     };
     bgworker::connect(local.database_oid);
     if let Some(in_use) = slots_in_use() {
         remote_cleanup::clean_up(&in_use, members_of);
-        for (note, user) in pending_cleanup::elsewhere(&in_use) {
-            match founder_at(&note.dsn) {
+        for (entry, user) in pending_cleanup::elsewhere(&in_use) {
+            match group_uid_at(&entry.dsn) {
                 // Another connection string of the node whose slot is in use.
-                Some(uid) if uid == user => pending_cleanup::done(&note.dsn, &note.slot),
+                Some(uid) if uid == user => pending_cleanup::done(&entry.dsn, &entry.slot),
                 // Asking others takes time: the subscription may be this provider's again.
                 Some(_)
                     if slots_in_use().is_some_and(|now| {
                         pending_cleanup::elsewhere(&now)
                             .iter()
-                            .any(|(other, _)| other.slot == note.slot && other.dsn == note.dsn)
+                            .any(|(other, _)| other.slot == entry.slot && other.dsn == entry.dsn)
                     }) =>
                 {
                     // An entry that fails stays pending.
-                    let _ = remote_cleanup::undo(&note, &members_of(&note));
+                    let _ = remote_cleanup::undo(&entry, &members_of(&entry));
                 }
                 _ => {}
             }
@@ -66,22 +66,22 @@ fn slots_in_use() -> Option<Vec<String>> {
 }
 
 /// The members of the entry's group, any of which may have the slot now.
-fn members_of(note: &pending_cleanup::Leftover) -> Vec<Node> {
-    bgworker::read(|| catalog::group_of(|node| Some(&node.node_uid) == note.provider.as_ref()))
+fn members_of(entry: &pending_cleanup::CleanupEntry) -> Vec<Node> {
+    bgworker::read(|| catalog::group_of(|node| Some(&node.node_uid) == entry.provider.as_ref()))
         .unwrap_or_default()
 }
 
 /// The uid that identifies the group to which a connection string leads; None if it cannot be determined.
-fn founder_at(dsn: &str) -> Option<String> {
-    let mut peer = Peer::connect(dsn, Purpose::Sql, Patience::Held).ok()?;
-    let answer = handshake::ask(&mut peer, &Request::default()).ok()?;
-    let node = answer.founder().or(answer.node.as_ref())?;
+fn group_uid_at(dsn: &str) -> Option<String> {
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Held).ok()?;
+    let response = handshake::ask(&mut peer, &Request::default()).ok()?;
+    let node = response.bootstrap_node().or(response.node.as_ref())?;
     Some(node.node_uid.clone())
 }
 
-fn forget(_: usize) {
+fn clear_pid(_: usize) {
     if let Some(area) = shmem::area() {
-        area.cleaner_pid.store(0, Release);
+        area.cleanup_worker_pid.store(0, Release);
         latch::wake(area.supervisor_pid.load(Acquire));
     }
 }

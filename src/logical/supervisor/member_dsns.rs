@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::node::catalog::{self, Node};
-use crate::pg::error::Answer;
+use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, spi};
 use crate::shmem::mailbox::request;
 use crate::shmem::{self, fence};
@@ -42,7 +42,7 @@ impl MemberDsns {
     }
 }
 
-fn update() -> Answer<bool> {
+fn update() -> SqlResult<bool> {
     if outdated()?.is_empty() {
         return Ok(false);
     }
@@ -61,7 +61,7 @@ fn update() -> Answer<bool> {
 }
 
 /// The members whose DSN differs, with that of the group.
-fn outdated() -> Answer<Vec<Node>> {
+fn outdated() -> SqlResult<Vec<Node>> {
     let members = request::members()?;
     let with_group_dsn = |node: Node| {
         let member = members.iter().find(|member| member.name == node.node_name)?;

@@ -6,46 +6,47 @@ use pg_ha_model::{Epoch, conninfo};
 use serde_json::json;
 
 use crate::guc;
-use crate::logical::catalog::pending_cleanup::{self, Leftover};
+use crate::logical::catalog::pending_cleanup::{self, CleanupEntry};
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, PeerError, Purpose};
-use crate::node::peer::find_primary::{self, NotFound};
-use crate::pg::libpq::Patience;
+use crate::node::peer::find_primary::{self, FindPrimaryError};
+use crate::pg::libpq::InterruptMode;
 
 /// Processes the entries of [`pending_cleanup`]; `slots_in_use` are the slots of the subscriptions that exist. Returns
 /// how many entries remain for a later attempt. For the cleanup worker, outside of a transaction: each entry takes a
 /// few times `ha.connect_timeout` at worst.
-pub(crate) fn clean_up(slots_in_use: &[String], members_of: impl Fn(&Leftover) -> Vec<Node>) -> usize {
-    pending_cleanup::forget_used(slots_in_use);
+pub(crate) fn clean_up(slots_in_use: &[String], members_of: impl Fn(&CleanupEntry) -> Vec<Node>) -> usize {
+    pending_cleanup::remove_in_use(slots_in_use);
     let due = pending_cleanup::due(slots_in_use);
     let total = due.len();
     let undone = due
         .into_iter()
-        .filter(|note| undo(note, &members_of(note)).is_ok())
+        .filter(|entry| undo(entry, &members_of(entry)).is_ok())
         .count();
     total - undone
 }
 
 /// Executes one entry and removes it. Raises nothing, so it is also safe at the end of a transaction. `members`: the
 /// known members of the entry's group.
-pub(crate) fn undo(note: &Leftover, members: &[Node]) -> Result<(), PeerError> {
-    if note.slot_made {
-        drop_slot(&note.dsn, members, &note.slot)?;
+pub(crate) fn undo(entry: &CleanupEntry, members: &[Node]) -> Result<(), PeerError> {
+    if entry.slot_made {
+        drop_slot(&entry.dsn, members, &entry.slot)?;
     }
-    if !note.forget.is_empty() {
-        let request = json!({"format": 1, "forget": note.forget}).to_string();
-        connect(&note.dsn)?.query("SELECT ha.node_exchange($1::jsonb)", &[&request])?;
+    if !entry.forget.is_empty() {
+        let request = json!({"format": 1, "forget": entry.forget}).to_string();
+        connect(&entry.dsn)?.query("SELECT ha.node_exchange($1::jsonb)", &[&request])?;
     }
-    pending_cleanup::done(&note.dsn, &note.slot);
+    pending_cleanup::done(&entry.dsn, &entry.slot);
     Ok(())
 }
 
 /// Drops a pg_ha slot if it exists, terminating its reader. It connects to the group's current primary, which may be
 /// one of `members` that the connection string does not name. Raises nothing.
 pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), PeerError> {
-    let mut peer = match find_primary::primary(dsn, members, Epoch::default(), Patience::Held, timeout()) {
+    let mut peer = match find_primary::primary(dsn, members, Epoch::default(), InterruptMode::Held, timeout())
+    {
         Ok(found) => found.peer,
-        Err(error @ NotFound::NoPrimary(_)) => {
+        Err(error @ FindPrimaryError::NoPrimary(_)) => {
             return Err(PeerError::Connect {
                 peer: format!("\"{}\"", conninfo::mask(dsn)),
                 sqlstate: None,
@@ -53,7 +54,7 @@ pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), P
             });
         }
         // Even if the handshake fails, try to drop the slot.
-        Err(NotFound::Unreachable(_)) => connect(dsn)?,
+        Err(FindPrimaryError::Unreachable(_)) => connect(dsn)?,
     };
     let deadline = Instant::now() + timeout();
     loop {
@@ -75,7 +76,7 @@ pub(crate) fn drop_slot(dsn: &str, members: &[Node], slot: &str) -> Result<(), P
 }
 
 fn connect(dsn: &str) -> Result<Peer, PeerError> {
-    Peer::connect_within(dsn, Purpose::Sql, Patience::Held, timeout())
+    Peer::connect_within(dsn, Purpose::Sql, InterruptMode::Held, timeout())
 }
 
 fn timeout() -> Duration {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_replication::retention::{self, Slot, Verdict};
+use pg_ha_replication::retention::{self, RetentionAction, SlotUsage};
 use pgrx::prelude::*;
 
 use crate::guc;
@@ -15,55 +15,55 @@ use crate::pg::slot::view::{self, Retaining};
 use crate::pg::slot::{self};
 
 /// Time between two checks while there is a limit, and while a reader is terminating.
-const LOOK: Duration = Duration::from_secs(1);
-const ENDING: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TERMINATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The supervisor's state for slot retention.
 #[derive(Default)]
-pub(super) struct Retention {
-    looked: Option<Instant>,
-    complained: String,
+pub(super) struct SlotRetention {
+    checked_at: Option<Instant>,
+    last_logged: String,
 }
 
-impl Retention {
+impl SlotRetention {
     /// Checks the slots if that is due, and invalidates those over the limit. Returns the time until the next check, or
     /// None if there is no limit.
-    pub(super) fn tend(&mut self) -> Option<Duration> {
+    pub(super) fn maintain(&mut self) -> Option<Duration> {
         let limit = guc::max_slot_retained()?;
-        let since = self.looked.map_or(LOOK, |at| at.elapsed());
-        if since < LOOK {
-            return Some(LOOK - since);
+        let since = self.checked_at.map_or(POLL_INTERVAL, |at| at.elapsed());
+        if since < POLL_INTERVAL {
+            return Some(POLL_INTERVAL - since);
         }
         let slots = match bgworker::read(view::retaining) {
             Ok(slots) => slots,
             Err(error) => {
-                self.complain(format!("pg_ha could not read the replication slots: {error}"));
-                self.looked = Some(Instant::now());
-                return Some(LOOK);
+                self.log_once(format!("pg_ha could not read the replication slots: {error}"));
+                self.checked_at = Some(Instant::now());
+                return Some(POLL_INTERVAL);
             }
         };
         let mut ending = false;
         for slot in &slots {
-            let seen = Slot {
+            let usage = SlotUsage {
                 retained: slot.retained,
                 reader: slot.reader,
                 temporary: slot.temporary,
             };
-            match retention::judge(seen, Some(limit)) {
-                Verdict::Keep => {}
-                Verdict::EndReader(process) => {
+            match retention::decide(usage, Some(limit)) {
+                RetentionAction::Keep => {}
+                RetentionAction::TerminateReader(process) => {
                     latch::terminate(process);
                     if slot.temporary {
-                        tell(slot, limit);
+                        report_invalidated(slot, limit);
                     } else {
                         ending = true;
                     }
                 }
-                Verdict::End => match slot::end(&slot.name) {
-                    Ok(()) => tell(slot, limit),
+                RetentionAction::Invalidate => match slot::invalidate(&slot.name) {
+                    Ok(()) => report_invalidated(slot, limit),
                     // Its reader has reconnected, or the slot was dropped: the next check shows which.
                     Err(error) => {
-                        self.complain(format!(
+                        self.log_once(format!(
                             "pg_ha could not invalidate replication slot \"{}\": {error}",
                             slot.name
                         ));
@@ -72,19 +72,23 @@ impl Retention {
                 },
             }
         }
-        self.looked = if ending { None } else { Some(Instant::now()) };
-        Some(if ending { ENDING } else { LOOK })
+        self.checked_at = if ending { None } else { Some(Instant::now()) };
+        Some(if ending {
+            TERMINATE_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        })
     }
 
-    fn complain(&mut self, what: String) {
-        if self.complained != what {
+    fn log_once(&mut self, what: String) {
+        if self.last_logged != what {
             log!("{what}");
-            self.complained = what;
+            self.last_logged = what;
         }
     }
 }
 
-fn tell(slot: &Retaining, limit: u64) {
+fn report_invalidated(slot: &Retaining, limit: u64) {
     let what = format!(
         "replication slot \"{}\" was invalidated because it retained {} bytes of WAL",
         slot.name, slot.retained

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::{Backoff, Millis};
 
-use super::LOOK;
+use super::POLL_INTERVAL;
 use crate::guc;
 use crate::logical::catalog::subscription_tables::PendingTable;
 use crate::logical::catalog::worker_config::PlannedSubscription;
@@ -18,21 +18,21 @@ use crate::pg::bgworker;
 use crate::shmem::{subscription, tablesync};
 
 /// A worker that has not registered after this long never will: the server could not start it.
-const START: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A table is small up to this many bytes.
-const SMALL: i64 = 1 << 20;
+const SMALL_TABLE_BYTES: i64 = 1 << 20;
 
 /// Most tables that one worker copies together.
-const TOGETHER: usize = 100;
+const MAX_BATCH_TABLES: usize = 100;
 
 /// The retry state of the tables whose copy is due, by their id.
 #[derive(Default)]
-pub(super) struct Copies {
-    tables: HashMap<i32, Tended>,
+pub(super) struct TablesyncLauncher {
+    tables: HashMap<i32, TableState>,
 }
 
-struct Tended {
+struct TableState {
     backoff: Backoff,
     /// While its worker is believed to run: the tables that the worker copies together.
     running: Option<Vec<i32>>,
@@ -41,17 +41,17 @@ struct Tended {
     alone: bool,
 }
 
-impl Copies {
+impl TablesyncLauncher {
     /// Starts the workers that can be started; returns the time until the next check.
-    pub(super) fn tend(&mut self, pending: &[PendingTable], planned: &[PlannedSubscription]) -> Duration {
+    pub(super) fn maintain(&mut self, pending: &[PendingTable], planned: &[PlannedSubscription]) -> Duration {
         if pending.is_empty() && self.tables.is_empty() && tablesync::all().next().is_none() {
-            return LOOK;
+            return POLL_INTERVAL;
         }
         let by_id: HashMap<i32, &PendingTable> =
             pending.iter().map(|table| (table.table_id, table)).collect();
         self.tables.retain(|id, _| by_id.contains_key(id));
         // Includes the workers of tables whose copy is no longer wanted.
-        let newest = crate::pg::now() - START.as_micros() as i64;
+        let newest = crate::pg::now() - START_TIMEOUT.as_micros() as i64;
         let mut running = HashSet::new();
         for copy in tablesync::all() {
             if copy.pid.load(Acquire) == 0 && copy.started_at.load(Relaxed) < newest {
@@ -61,11 +61,11 @@ impl Copies {
             }
         }
         let now = Instant::now();
-        let mut next = LOOK;
+        let mut next = POLL_INTERVAL;
         // Tables that could be started now, by subscription.
         let mut due: HashMap<i32, Vec<&PendingTable>> = HashMap::new();
         for table in pending {
-            let tended = self.tables.entry(table.table_id).or_insert_with(|| Tended {
+            let state = self.tables.entry(table.table_id).or_insert_with(|| TableState {
                 backoff: Backoff::new(
                     Millis(guc::retry_min().as_millis() as u64),
                     Millis(guc::retry_max().as_millis() as u64),
@@ -75,17 +75,17 @@ impl Copies {
                 alone: false,
             });
             if running.contains(&(table.subscription_id, table.table_id)) {
-                tended.running.get_or_insert_default();
+                state.running.get_or_insert_default();
                 continue;
             }
-            if let Some(together) = tended.running.take() {
-                tended.next_start = now + Duration::from_millis(tended.backoff.next().0);
-                tended.alone |= together
+            if let Some(batch) = state.running.take() {
+                state.next_start = now + Duration::from_millis(state.backoff.next().0);
+                state.alone |= batch
                     .iter()
                     .any(|id| by_id.get(id).is_some_and(|table| table.failed));
             }
-            if now < tended.next_start {
-                next = next.min(tended.next_start - now);
+            if now < state.next_start {
+                next = next.min(state.next_start - now);
             } else {
                 due.entry(table.subscription_id).or_default().push(table);
             }
@@ -103,8 +103,8 @@ impl Copies {
 
     /// Starts workers for a subscription's tables, so that up to `limit` run.
     fn start(&mut self, subscription_id: i32, limit: usize, due: &[&PendingTable], now: Instant) -> Duration {
-        if !subscription::find(subscription_id).is_some_and(|place| place.is_wanted()) {
-            return LOOK;
+        if !subscription::find(subscription_id).is_some_and(|shared| shared.is_wanted()) {
+            return POLL_INTERVAL;
         }
         let busy = tablesync::of(subscription_id).filter(|copy| copy.leads()).count();
         // The end of one of those that run wakes this process.
@@ -112,34 +112,31 @@ impl Copies {
         let mut left: Vec<&PendingTable> = due.to_vec();
         for remaining in (1..=free).rev() {
             let Some(first) = left.first().copied() else { break };
-            let mut together = vec![first];
+            let mut batch = vec![first];
             if self.may_share(first) {
                 // Spread the small tables over the free workers.
                 let sharing = left.iter().filter(|table| self.may_share(table)).count();
-                let most = sharing.div_ceil(remaining).min(TOGETHER);
+                let most = sharing.div_ceil(remaining).min(MAX_BATCH_TABLES);
                 let others = left.iter().skip(1).filter(|table| self.may_share(table));
-                together.extend(others.take(most.saturating_sub(1)).copied());
+                batch.extend(others.take(most.saturating_sub(1)).copied());
             }
-            let taken: HashSet<i32> = together.iter().map(|table| table.table_id).collect();
+            let taken: HashSet<i32> = batch.iter().map(|table| table.table_id).collect();
             left.retain(|table| !taken.contains(&table.table_id));
-            if let Some(pause) = self.start_one(&together, now) {
+            if let Some(pause) = self.start_one(&batch, now) {
                 return pause;
             }
         }
-        LOOK
+        POLL_INTERVAL
     }
 
     fn may_share(&self, table: &PendingTable) -> bool {
-        let alone = self
-            .tables
-            .get(&table.table_id)
-            .is_some_and(|tended| tended.alone);
-        table.expected_bytes <= SMALL && !table.failed && !alone
+        let alone = self.tables.get(&table.table_id).is_some_and(|state| state.alone);
+        table.expected_bytes <= SMALL_TABLE_BYTES && !table.failed && !alone
     }
 
     /// Starts one worker; returns how long to wait if the server has no free worker slot.
-    fn start_one(&mut self, together: &[&PendingTable], now: Instant) -> Option<Duration> {
-        let (first, others) = together.split_first()?;
+    fn start_one(&mut self, batch: &[&PendingTable], now: Instant) -> Option<Duration> {
+        let (first, others) = batch.split_first()?;
         let leader = tablesync::claim(first.subscription_id, first.table_id, None)?;
         let mut ids = vec![first.table_id];
         for other in others {
@@ -148,10 +145,10 @@ impl Copies {
             }
             ids.push(other.table_id);
         }
-        if bgworker::start_copier(leader).is_some() {
+        if bgworker::start_tablesync_worker(leader).is_some() {
             for id in &ids {
-                if let Some(tended) = self.tables.get_mut(id) {
-                    tended.running = Some(ids.clone());
+                if let Some(state) = self.tables.get_mut(id) {
+                    state.running = Some(ids.clone());
                 }
             }
             return None;
@@ -163,11 +160,11 @@ impl Copies {
             "pg_ha could not start copying table \"{}\": all max_worker_processes are in use",
             first.qualified_name()
         );
-        let mut pause = LOOK;
+        let mut pause = POLL_INTERVAL;
         for id in &ids {
-            if let Some(tended) = self.tables.get_mut(id) {
-                tended.next_start = now + Duration::from_millis(tended.backoff.next().0);
-                pause = pause.min(tended.next_start - now);
+            if let Some(state) = self.tables.get_mut(id) {
+                state.next_start = now + Duration::from_millis(state.backoff.next().0);
+                pause = pause.min(state.next_start - now);
             }
         }
         Some(pause)

@@ -7,7 +7,7 @@ use pg_ha_model::{NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
 use crate::guc;
-use crate::logical::catalog::messages::{self, Settled};
+use crate::logical::catalog::messages::{self, WatermarkMessage};
 use crate::logical::catalog::seen_origins;
 use crate::logical::catalog::tombstones::{self, Purged};
 use crate::logical::catalog::worker_config::{KnownNode, PlannedSubscription};
@@ -15,28 +15,28 @@ use crate::logical::clock::{self, file};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report};
 use crate::pg::{self, bgworker, server};
-use crate::shmem::tombstone_hints::{self, Wanted};
+use crate::shmem::tombstone_hints::{self, TombstoneScope};
 use crate::shmem::watermarks;
 
 /// An idle node sends its watermark message at least this often.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_SEND_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between two checks for tombstones to prune,
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// and while more than one batch is left.
-const MORE: Duration = Duration::from_millis(100);
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many entries are examined as long as none is pruned,
-const GLANCE: usize = 200;
+const PROBE_BATCH: usize = 200;
 /// and once one was.
 const BATCH: usize = 20_000;
 
 /// The supervisor's state for watermarks and pruning.
-pub(super) struct Memory {
-    told: Option<Instant>,
+pub(super) struct TombstoneGc {
+    sent: Option<Instant>,
     /// The WAL position after the last watermark message.
-    told_at: u64,
+    wal_after_send: u64,
     /// The applied watermark that was last sent.
-    told_settled: i64,
+    sent_watermark: i64,
     /// The clock floor that was last persisted.
     floor: i64,
     purge_next: Instant,
@@ -46,7 +46,7 @@ pub(super) struct Memory {
     /// When this process began, as a TimestampTz.
     since: i64,
     /// The times of force-pruned tombstones have been loaded.
-    knows_forgotten: bool,
+    force_pruned_loaded: bool,
     /// Up to here all commits of this node are in the WAL, as was found last.
     last_floor: i64,
     /// A time, and the hint counters that cover all metadata up to it.
@@ -54,27 +54,27 @@ pub(super) struct Memory {
     /// The groups that are known here.
     origins: Vec<i32>,
     /// One of these groups sends no watermark to this node: it only subscribes, or is joining.
-    any_unheard: bool,
-    complained: LastLogged,
+    any_without_watermark: bool,
+    last_logged: LastLogged,
 }
 
-impl Memory {
-    pub(super) fn new() -> Memory {
-        Memory {
-            told: None,
-            told_at: 0,
-            told_settled: 0,
+impl TombstoneGc {
+    pub(super) fn new() -> TombstoneGc {
+        TombstoneGc {
+            sent: None,
+            wal_after_send: 0,
+            sent_watermark: 0,
             floor: 0,
             purge_next: Instant::now(),
-            batch: GLANCE,
+            batch: PROBE_BATCH,
             counted: false,
             since: pg::now(),
-            knows_forgotten: false,
+            force_pruned_loaded: false,
             last_floor: 0,
             counts: None,
             origins: Vec::new(),
-            any_unheard: true,
-            complained: LastLogged::default(),
+            any_without_watermark: true,
+            last_logged: LastLogged::default(),
         }
     }
 
@@ -86,28 +86,28 @@ impl Memory {
             .filter(|node| node.is_origin())
             .map(|node| node.node_id)
             .collect();
-        tombstone_hints::want(if subscriptions.is_empty() {
-            Wanted::Nothing
+        tombstone_hints::set_scope(if subscriptions.is_empty() {
+            TombstoneScope::Nothing
         } else if self.origins.len() <= 2 {
-            Wanted::Local
+            TombstoneScope::Local
         } else {
-            Wanted::All
+            TombstoneScope::All
         });
     }
 
     /// Updates and sends the watermarks and prunes, as far as due; returns the time until the next check.
-    pub(super) fn tend(&mut self, here: NodeId, subscriptions: &[PlannedSubscription]) -> Duration {
-        let next = match self.tell_in() {
+    pub(super) fn maintain(&mut self, here: NodeId, subscriptions: &[PlannedSubscription]) -> Duration {
+        let next = match self.next_send_in() {
             Duration::ZERO => {
                 // If slow commits keep a new floor from being found, the last one is still true.
                 let floor = server::finished_commits();
                 self.last_floor = self.last_floor.max(floor);
-                let settled = self.look(here, subscriptions, self.last_floor);
-                self.tell(&settled);
-                guc::settle_interval()
+                let message = self.update_watermarks(here, subscriptions, self.last_floor);
+                self.send_watermark(&message);
+                guc::watermark_interval()
             }
             later => {
-                self.look(here, subscriptions, pg::now());
+                self.update_watermarks(here, subscriptions, pg::now());
                 later
             }
         };
@@ -116,18 +116,23 @@ impl Memory {
             bgworker::with_setting(c"synchronous_commit", c"off", || self.purge(here))
         });
         match done {
-            Ok(()) => self.complained.clear(),
+            Ok(()) => self.last_logged.clear(),
             Err(error) => self
-                .complained
+                .last_logged
                 .log("pg_ha could not prune ha.dead_row_entries", error),
         }
         next.min(self.purge_next.saturating_duration_since(Instant::now()))
     }
 
     /// Computes and publishes the watermarks. `floor`: all commits of this node up to then are in the WAL.
-    fn look(&mut self, here: NodeId, subscriptions: &[PlannedSubscription], floor: i64) -> Settled {
+    fn update_watermarks(
+        &mut self,
+        here: NodeId,
+        subscriptions: &[PlannedSubscription],
+        floor: i64,
+    ) -> WatermarkMessage {
         let mut applied = std::collections::BTreeMap::new();
-        let (mut settled, mut acknowledged) = (PgTimestamp(floor), PgTimestamp(floor));
+        let (mut applied_watermark, mut cluster_watermark) = (PgTimestamp(floor), PgTimestamp(floor));
         for subscription in subscriptions {
             let Ok(provider) = NodeId::new(subscription.provider_node.cast_unsigned()) else {
                 continue;
@@ -143,102 +148,104 @@ impl Memory {
             for node in of {
                 let reached = watermarks::reached(node);
                 // A provider's report about other origins is already as exact as it can be.
-                settled = settled.min(if node == provider {
-                    watermarks::settled_of(node)
+                applied_watermark = applied_watermark.min(if node == provider {
+                    watermarks::applied_watermark_of(node)
                 } else {
                     reached
                 });
                 let known = (reached != PgTimestamp::BEGIN).then_some(reached.0);
                 applied.insert(node.get(), known);
             }
-            acknowledged = acknowledged.min(watermarks::told_settled(provider));
+            cluster_watermark = cluster_watermark.min(watermarks::reported_watermark(provider));
         }
         // Until other nodes know that this node has a delete, its changes must keep mentioning that delete.
-        acknowledged = acknowledged.min(settled).min(PgTimestamp(self.told_settled));
+        cluster_watermark = cluster_watermark
+            .min(applied_watermark)
+            .min(PgTimestamp(self.sent_watermark));
         // A quarantined change is still to be applied, and its writer knew only what it had reported by then. Checked
         // last, because an applier publishes its hold before it reads on.
         if watermarks::any_held().is_some() {
-            acknowledged = acknowledged.min(watermarks::acknowledged());
+            cluster_watermark = cluster_watermark.min(watermarks::cluster_watermark());
         }
-        watermarks::settle(settled, acknowledged);
+        watermarks::publish(applied_watermark, cluster_watermark);
         let heard = || applied.keys().copied().chain([here.get()]).map(i32::from);
-        self.any_unheard = self
+        self.any_without_watermark = self
             .origins
             .iter()
             .any(|origin| !heard().any(|node| node == *origin));
-        Settled {
+        WatermarkMessage {
             at: pg::now(),
             floor,
-            settled: settled.0.max(0),
+            settled: applied_watermark.0.max(0),
             applied,
         }
     }
 
     /// The time until the next watermark message: it is due after the interval if WAL was written, or after the idle
     /// time.
-    fn tell_in(&self) -> Duration {
-        let interval = guc::settle_interval();
-        let Some(since) = self.told.map(|told| told.elapsed()) else {
+    fn next_send_in(&self) -> Duration {
+        let interval = guc::watermark_interval();
+        let Some(since) = self.sent.map(|sent| sent.elapsed()) else {
             return Duration::ZERO;
         };
-        if since >= IDLE || since >= interval && pg::current_wal() != self.told_at {
+        if since >= IDLE_SEND_INTERVAL || since >= interval && pg::current_wal() != self.wal_after_send {
             return Duration::ZERO;
         }
         interval.checked_sub(since).unwrap_or(interval)
     }
 
-    fn tell(&mut self, settled: &Settled) {
-        self.told = Some(Instant::now());
+    fn send_watermark(&mut self, message: &WatermarkMessage) {
+        self.sent = Some(Instant::now());
         // No later commit may fall below the announced floor, whatever the clock does, even after a restart.
-        clock::raise(settled.floor);
+        clock::raise(message.floor);
         let floor = clock::floor();
         if floor != self.floor {
             if let Err(error) = file::save(floor) {
-                self.complained
+                self.last_logged
                     .log("pg_ha could not save the clock floor", error.into());
                 return;
             }
             self.floor = floor;
         }
-        let told = bgworker::read(|| {
+        let sent = bgworker::read(|| {
             // Once more, for subscribers that have started since.
             if let Some(held) = watermarks::any_held() {
-                messages::tell_gap(held.0);
+                messages::emit_gap(held.0);
             }
-            messages::tell(settled)
+            messages::emit_watermark(message)
         });
-        match told {
-            Ok(()) => self.told_settled = self.told_settled.max(settled.settled),
+        match sent {
+            Ok(()) => self.sent_watermark = self.sent_watermark.max(message.settled),
             Err(error) => error.log_as("pg_ha could not send the applied watermark to subscribers"),
         }
-        self.told_at = pg::current_wal();
+        self.wal_after_send = pg::current_wal();
     }
 
     /// Loads, once, the times of force-pruned tombstones and the providers' last reported watermarks.
-    pub(super) fn learn_forgotten(&mut self) -> Result<(), Report> {
-        if !self.knows_forgotten {
-            tombstones::heed_forgotten(&bgworker::read(tombstones::forgotten)?);
-            for (provider, settled) in bgworker::read(seen_origins::settled)? {
-                watermarks::tell_settled(provider, settled);
+    pub(super) fn load_force_pruned(&mut self) -> Result<(), Report> {
+        if !self.force_pruned_loaded {
+            tombstones::publish_force_pruned(&bgworker::read(tombstones::load_force_pruned)?);
+            for (provider, applied_watermark) in bgworker::read(seen_origins::reported_watermarks)? {
+                watermarks::set_reported_watermark(provider, applied_watermark);
             }
-            self.knows_forgotten = true;
+            self.force_pruned_loaded = true;
         }
         Ok(())
     }
 
     /// Clears the hints of tables whose metadata no longer matters, so that changes can skip the lookup.
-    fn count(&mut self) -> Result<(), Report> {
+    fn update_hints(&mut self) -> Result<(), Report> {
         if !self.counted {
             // Deletes of transactions that were prepared before can be neither seen nor counted.
             let since = self.since;
             if bgworker::read(|| tombstones::any_prepared(since))? {
                 return Ok(());
             }
-            bgworker::read(tombstones::count)?;
+            bgworker::read(tombstones::init_hints)?;
             self.counted = true;
         }
-        let mut known = watermarks::acknowledged().0;
-        if self.any_unheard {
+        let mut known = watermarks::cluster_watermark().0;
+        if self.any_without_watermark {
             // That group may lack deletes that all others have, so changes must keep mentioning them.
             known = known.min(pg::now().saturating_sub(micros(guc::conflict_horizon())));
         }
@@ -264,31 +271,31 @@ impl Memory {
         if Instant::now() < self.purge_next {
             return Ok(());
         }
-        self.purge_next = Instant::now() + LOOK.min(guc::settle_interval());
-        self.count()?;
-        let expired = pg::now().saturating_sub(micros(guc::dead_row_retention()));
-        let (acknowledged, batch) = (watermarks::acknowledged().0, self.batch);
+        self.purge_next = Instant::now() + POLL_INTERVAL.min(guc::watermark_interval());
+        self.update_hints()?;
+        let expired = pg::now().saturating_sub(micros(guc::tombstone_retention()));
+        let (cluster_watermark, batch) = (watermarks::cluster_watermark().0, self.batch);
         // A node that is not known here yet may copy from here, and its streams from other nodes may begin earlier.
-        let kept = pg::now().saturating_sub(micros(guc::conflict_horizon()));
+        let keep_after = pg::now().saturating_sub(micros(guc::conflict_horizon()));
         let purged = bgworker::read(|| {
-            let most = guc::max_dead_rows();
-            let purged = tombstones::purge(here, (acknowledged, kept), expired, most, batch)?;
-            tombstones::note_forgotten(&purged.too_early)?;
+            let max_rows = guc::max_tombstones();
+            let purged = tombstones::purge(here, (cluster_watermark, keep_after), expired, max_rows, batch)?;
+            tombstones::save_force_pruned(&purged.force_pruned)?;
             // Publish before the commit, so before any process can miss the tombstones.
-            tombstones::heed_forgotten(&purged.too_early);
+            tombstones::publish_force_pruned(&purged.force_pruned);
             Ok::<Purged, crate::pg::spi::Error>(purged)
         })?;
-        if let Some(up_to) = purged.too_early.iter().map(|forgotten| forgotten.up_to).max() {
-            Self::complain(up_to);
+        if let Some(up_to) = purged.force_pruned.iter().map(|pruned| pruned.up_to).max() {
+            Self::report_force_pruned(up_to);
         }
-        self.batch = if purged.count == 0 { GLANCE } else { BATCH };
+        self.batch = if purged.count == 0 { PROBE_BATCH } else { BATCH };
         if purged.count > 0 {
-            self.purge_next = Instant::now() + MORE;
+            self.purge_next = Instant::now() + BATCH_INTERVAL;
         }
         Ok(())
     }
 
-    fn complain(at: i64) {
+    fn report_force_pruned(at: i64) {
         let what = format!(
             "pruned tombstones up to {} early because of ha.dead_row_retention or ha.max_dead_rows; older changes that \
              would create a row will be rejected",

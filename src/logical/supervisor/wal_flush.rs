@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_replication::conflict::clock_floor::Setback;
+use pg_ha_replication::conflict::clock_floor::RegressionDetector;
 use pgrx::prelude::*;
 
 use crate::logical::clock;
@@ -17,24 +17,24 @@ use crate::pg::{now, server, wal};
 const DELAY: Duration = Duration::from_millis(200);
 
 /// The supervisor's state for detecting clock regressions.
-pub(super) struct Flush {
-    clock: Setback,
+pub(super) struct WalFlusher {
+    clock: RegressionDetector,
     read_at: Instant,
 }
 
-impl Flush {
-    pub(super) fn new() -> Flush {
-        Flush {
+impl WalFlusher {
+    pub(super) fn new() -> WalFlusher {
+        WalFlusher {
             // The clock may have stepped backwards before this process began.
-            clock: Setback::new(PgTimestamp(now()), PgTimestamp(clock::floor())),
+            clock: RegressionDetector::new(PgTimestamp(now()), PgTimestamp(clock::floor())),
             read_at: Instant::now(),
         }
     }
 
     /// Flushes where the WAL writer does not; returns when to do so again.
-    pub(super) fn tend(&mut self) -> Option<Duration> {
-        let passed = self.read_at.elapsed();
-        if let Some(lost) = self.clock.read(PgTimestamp(now()), passed) {
+    pub(super) fn maintain(&mut self) -> Option<Duration> {
+        let elapsed = self.read_at.elapsed();
+        if let Some(lost) = self.clock.read(PgTimestamp(now()), elapsed) {
             log!(
                 "pg_ha detected that the system clock moved backwards by {} ms",
                 lost.as_millis()

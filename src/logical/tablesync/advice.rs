@@ -20,12 +20,12 @@ pub(super) fn add(failure: &Failure, report: Report) -> Report {
                 "Check ha.status_subscriptions on the provider. If that node is permanently lost, drop subscription \
                  \"{subscription}\"."
             )),
-        Failure::DueThere { .. } => report
+        Failure::ProviderCopyPending { .. } => report
             .detail("The provider lacks that node's changes to the table until its own copy is done.")
             .hint("Wait for that copy, or cancel it on the provider with ha.sub_cancel_copy()."),
         Failure::NotEmpty => report.hint("Empty the table, or replace its rows with ha.sub_resync_table()."),
         Failure::Duplicate { values, .. } => report.detail(format!("Key {values} is duplicated.")),
-        Failure::InTheWay | Failure::Rewritten | Failure::PartlyEmptied(_) | Failure::Undecided => {
+        Failure::BlocksApplier | Failure::Rewritten | Failure::PartlyTruncated(_) | Failure::NeedsQuarantine => {
             report.detail("The copy will be restarted.")
         }
         _ => report,

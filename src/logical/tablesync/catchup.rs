@@ -13,42 +13,42 @@ use pg_ha_replication::protocol::codec::{Decoder, Message, PROTOCOL_MAX, PROTOCO
 use pg_ha_replication::protocol::negotiate::PluginOptions;
 use pg_ha_replication::protocol::validate::StreamCheck;
 
-use super::provider::Moment;
-use super::worker::{Failure, Piece, Work};
+use super::provider::SnapshotInfo;
+use super::worker::{Failure, SyncJob, SyncTable};
 use crate::logical::apply::conflict::sync_versions;
-use crate::logical::apply::exec::table::{Look, RowChange};
+use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::apply::exec::truncate::delete_rows;
 use crate::logical::apply::exec::unique_conflict;
-use crate::logical::apply::preimage::Kept;
+use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::relation_map::Tables;
-use crate::logical::apply::resolve::{Judging, Origins, Witness};
-use crate::logical::apply::toast_fetch::Completer;
+use crate::logical::apply::resolve::{CausalContext, OriginNodes, StreamResolver};
+use crate::logical::apply::toast_fetch::ToastFetcher;
 use crate::logical::catalog::copied_progress::NodeProgress;
 use crate::logical::catalog::{parked_rows, subscription_tables as catalog};
 use crate::logical::clock;
 use crate::pg::walreceiver::{Connection, Received, StatusSender};
 use crate::pg::{bgworker, server};
-use crate::shmem::tablesync::Phase;
+use crate::shmem::tablesync::SyncPhase;
 use crate::shmem::{self, tombstone_hints};
 
 /// The longest wait between two checks of the shared state.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time between two reports to the provider.
-const REPORT: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The interval between checks whether the applier is blocked by a lock of this process.
-const LOOK_FOR_LOCKS: Duration = Duration::from_secs(2);
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state of the catch-up for all tables of one worker.
 pub(super) struct CatchUp<'w> {
-    work: &'w Work,
+    work: &'w SyncJob,
     tables: Tables,
-    completer: Completer,
+    toast_fetcher: ToastFetcher,
     check: StreamCheck,
     /// The pre-image of the next change.
-    prior: Option<Kept>,
-    origins: Origins,
+    prior: Option<OwnedPreImage>,
+    origins: OriginNodes,
     /// Maps the stream's relation ids to indexes into the job's tables, once the provider has described them.
     relations: HashMap<u32, usize>,
     /// The same indexes by schema and name.
@@ -71,22 +71,26 @@ pub(super) struct CatchUp<'w> {
 }
 
 impl<'w> CatchUp<'w> {
-    pub(super) fn new(work: &'w Work, moment: &Moment, progress: &'w mut [NodeProgress]) -> CatchUp<'w> {
-        let (start, others) = (moment.start, moment.others);
-        let waits = tombstone_hints::any_waiting();
-        sync_versions::begin((others || waits).then_some(moment.horizon));
-        unique_conflict::look(waits);
-        let mut completer = Completer::new(&work.subscription.dsn, work.provider);
+    pub(super) fn new(
+        work: &'w SyncJob,
+        snapshot: &SnapshotInfo,
+        progress: &'w mut [NodeProgress],
+    ) -> CatchUp<'w> {
+        let (start, others) = (snapshot.start, snapshot.others);
+        let waits = tombstone_hints::any_parked();
+        sync_versions::begin((others || waits).then_some(snapshot.horizon));
+        unique_conflict::set_precheck(waits);
+        let mut toast_fetcher = ToastFetcher::new(&work.subscription.dsn, work.provider);
         if others {
-            completer.learn(PgTimestamp(moment.now));
+            toast_fetcher.record_fetched(PgTimestamp(snapshot.now));
         }
         CatchUp {
             work,
             tables: Tables::new(work.subscription.id),
-            completer,
+            toast_fetcher,
             check: StreamCheck::new(),
             prior: None,
-            origins: Origins::new(work.here),
+            origins: OriginNodes::new(work.here),
             relations: HashMap::new(),
             pieces: work
                 .pieces
@@ -111,45 +115,45 @@ impl<'w> CatchUp<'w> {
         connection
             .start(slot, self.start, &options.to_pairs())
             .map_err(Failure::Refused)?;
-        let mut reporter = Reporter::new(connection.status_sender());
-        let mut looked_for_locks = Instant::now();
-        let mut heard = Instant::now();
+        let mut reporter = StatusReporter::new(connection.status_sender());
+        let mut last_lock_check = Instant::now();
+        let mut last_received = Instant::now();
         loop {
             server::check_for_interrupts();
-            if !self.work.place.is_wanted() {
-                return Err(Failure::Unwanted);
+            if !self.work.entry.is_wanted() {
+                return Err(Failure::Canceled);
             }
-            if let Some(end) = self.meet_applier() {
+            if let Some(end) = self.sync_with_applier() {
                 self.tables.close();
-                let gone = |piece: &Piece| !piece.rewritten.borrow().is_empty();
+                let gone = |piece: &SyncTable| !piece.rewritten.borrow().is_empty();
                 if let Some(number) = self.work.pieces.iter().position(gone) {
                     self.work.at.set(Some(number));
                     return Err(Failure::Rewritten);
                 }
-                bgworker::with_latest_snapshot(sync_versions::write_gathered);
-                self.completer.tell_learned()?;
+                bgworker::with_latest_snapshot(sync_versions::flush);
+                self.toast_fetcher.publish_fetched()?;
                 return Ok(end);
             }
             let lost = |error: crate::pg::walreceiver::StreamError| Failure::Lost(error.to_string());
             match connection.receive().map_err(lost)? {
                 Received::Nothing => {
                     reporter.report(self.position, false)?;
-                    if heard.elapsed() > server::replication_timeout() {
+                    if last_received.elapsed() > server::replication_timeout() {
                         return Err(Failure::Lost(
                             "no response within wal_receiver_timeout".to_owned(),
                         ));
                     }
-                    if self.work.meeting().phase() == Phase::Waiting
-                        && looked_for_locks.elapsed() >= LOOK_FOR_LOCKS
+                    if self.work.rendezvous().phase() == SyncPhase::Waiting
+                        && last_lock_check.elapsed() >= LOCK_CHECK_INTERVAL
                     {
-                        looked_for_locks = Instant::now();
-                        self.look_for_locks()?;
+                        last_lock_check = Instant::now();
+                        self.check_applier_blocked()?;
                     }
-                    connection.wait(LOOK);
+                    connection.wait(POLL_INTERVAL);
                 }
                 Received::End => return Err(Failure::Lost("the provider ended the stream".to_owned())),
                 Received::Data { payload, .. } => {
-                    heard = Instant::now();
+                    last_received = Instant::now();
                     self.frame(payload)?;
                     reporter.report(self.position, false)?;
                 }
@@ -158,7 +162,7 @@ impl<'w> CatchUp<'w> {
                     reply_requested,
                     ..
                 } => {
-                    heard = Instant::now();
+                    last_received = Instant::now();
                     if self.open.is_none() {
                         self.position = self.position.max(wal_end);
                     }
@@ -170,26 +174,26 @@ impl<'w> CatchUp<'w> {
 
     /// Between transactions, requests the applier's position when it is time. Returns the end LSN once that position is
     /// reached.
-    fn meet_applier(&self) -> Option<u64> {
+    fn sync_with_applier(&self) -> Option<u64> {
         if self.open.is_some() {
             return None;
         }
-        match self.work.meeting().phase() {
-            Phase::CatchingUp => {
+        match self.work.rendezvous().phase() {
+            SyncPhase::CatchingUp => {
                 // The applier may be far behind (apply_delay). Do not stop before the TRUNCATE that explains a
                 // rewritten table.
-                let awaits_truncate = |piece: &Piece| {
+                let awaits_truncate = |piece: &SyncTable| {
                     self.position < piece.rewritten_before.get() && !piece.rewritten.borrow().is_empty()
                 };
-                if self.position >= self.work.place.applied_lsn.load(Acquire)
+                if self.position >= self.work.entry.applied_lsn.load(Acquire)
                     && !self.work.pieces.iter().any(awaits_truncate)
                 {
                     self.work.ask_for_position();
                 }
                 None
             }
-            Phase::Handing => {
-                let target = self.work.meeting().target.load(Acquire);
+            SyncPhase::Finishing => {
+                let target = self.work.rendezvous().target.load(Acquire);
                 (self.position >= target).then(|| target.max(self.last))
             }
             _ => None,
@@ -198,14 +202,18 @@ impl<'w> CatchUp<'w> {
 
     /// Fails if the applier waits for a lock of ours, for example for a TRUNCATE that reaches our table through a
     /// foreign key. It would never respond, and the server cannot detect this deadlock.
-    fn look_for_locks(&self) -> Result<(), Failure> {
-        let applier = self.work.place.applier_pid.load(Acquire);
+    fn check_applier_blocked(&self) -> Result<(), Failure> {
+        let applier = self.work.entry.applier_pid.load(Acquire);
         let blocked = applier != 0 && bgworker::with_latest_snapshot(|| catalog::waits_for_us(applier))?;
-        if blocked { Err(Failure::InTheWay) } else { Ok(()) }
+        if blocked {
+            Err(Failure::BlocksApplier)
+        } else {
+            Ok(())
+        }
     }
 
     fn options(&self) -> Result<PluginOptions, Failure> {
-        let local = shmem::local_node().ok_or(Failure::Unwanted)?;
+        let local = shmem::local_node().ok_or(Failure::Canceled)?;
         Ok(PluginOptions {
             proto_min: PROTOCOL_MIN,
             proto_max: PROTOCOL_MAX,
@@ -236,20 +244,20 @@ impl<'w> CatchUp<'w> {
     fn message(&mut self, message: &Message<'_>) -> Result<(), Failure> {
         match message {
             Message::Hello(hello) if hello.node_id != self.work.provider => {
-                return Err(Failure::Answer(format!(
+                return Err(Failure::InvalidResponse(format!(
                     "the provider is node {}, but the subscription was created for node {}",
                     hello.node_id, self.work.provider
                 )));
             }
             Message::Begin(begin) => {
                 clock::raise(begin.commit_ts.0);
-                self.completer.begin(begin.xid);
+                self.toast_fetcher.begin(begin.xid);
                 if self.others {
-                    self.completer.learn(begin.commit_ts);
+                    self.toast_fetcher.record_fetched(begin.commit_ts);
                     if begin.origin != self.work.provider || begin.seen.iter().next().is_some() {
                         self.complete = false;
                         // A value may be free there and not here.
-                        unique_conflict::look(true);
+                        unique_conflict::set_precheck(true);
                     }
                 }
                 let origin = i32::from(begin.origin.get());
@@ -264,7 +272,7 @@ impl<'w> CatchUp<'w> {
             Message::Commit(commit) => {
                 self.open = None;
                 self.truncated.clear();
-                self.completer.rest();
+                self.toast_fetcher.disconnect();
                 self.last = commit.end_lsn.0;
                 self.position = self.position.max(self.last);
             }
@@ -284,7 +292,10 @@ impl<'w> CatchUp<'w> {
                 }
             }
             Message::Insert(insert) => {
-                self.row(insert.relation, &RowChange::Insert(&insert.new, Look::First))?;
+                self.row(
+                    insert.relation,
+                    &RowChange::Insert(&insert.new, InsertMode::LookupFirst),
+                )?;
             }
             Message::Update(update) => {
                 let old = update.old.as_ref().map(|(kind, tuple)| (*kind, tuple));
@@ -300,7 +311,7 @@ impl<'w> CatchUp<'w> {
                     self.truncate(id, truncate.flags & Truncate::PARTIAL != 0)?;
                 }
             }
-            Message::Prior(prior) => self.prior = Some(Kept::keep(prior)?),
+            Message::Prior(prior) => self.prior = Some(OwnedPreImage::new(prior)?),
             Message::Hello(_) | Message::Logical(_) => {}
             // The stream check has rejected these: they were not requested.
             Message::StreamStart(_)
@@ -329,8 +340,9 @@ impl<'w> CatchUp<'w> {
                 piece.rewritten.borrow_mut().remove(&name);
             }
             let table = self.tables.described(id)?.1;
-            let above =
-                bgworker::with_latest_snapshot(|| catalog::tables_above(&table.namespace, &table.name))?;
+            let above = bgworker::with_latest_snapshot(|| {
+                catalog::partition_ancestors(&table.namespace, &table.name)
+            })?;
             let ours = |(schema, name): &(String, String)| {
                 self.pieces.contains_key(&(schema.as_str(), name.as_str()))
             };
@@ -341,14 +353,14 @@ impl<'w> CatchUp<'w> {
         };
         if partial {
             // Until a copy is committed, its rows do not show which of them survived on the provider.
-            return Err(Failure::PartlyEmptied(name));
+            return Err(Failure::PartlyTruncated(name));
         }
-        bgworker::with_latest_snapshot(|| delete_rows::empty(&name))?;
+        bgworker::with_latest_snapshot(|| delete_rows::delete_all(&name))?;
         if let (Some(oid), Some(version)) = (
             bgworker::with_latest_snapshot(|| catalog::oid_of(&name))?,
             self.open,
         ) {
-            sync_versions::remember_truncate(oid, (version.timestamp.0, version.origin.get()), |table| {
+            sync_versions::record_truncate(oid, (version.timestamp.0, version.origin.get()), |table| {
                 let step = Death::step_of_truncate(self.truncated.get(&table).copied());
                 self.truncated.insert(table, step);
                 step
@@ -359,27 +371,27 @@ impl<'w> CatchUp<'w> {
     }
 
     fn row(&mut self, relation: u32, change: &RowChange<'_, '_>) -> Result<(), Failure> {
-        let told = self.prior.take();
+        let pre_image = self.prior.take();
         let (Some(remote), Some(number)) = (self.open, self.relations.get(&relation).copied()) else {
             return Ok(());
         };
         self.work.at.set(Some(number));
         let (target, table, _) = self.tables.open(relation)?;
-        let mut judging = Judging::new(
+        let mut resolver = StreamResolver::new(
             remote,
-            dedup::Verdict::Apply,
+            dedup::DedupAction::Apply,
             target,
-            Witness::Copy {
+            CausalContext::Copy {
                 complete: self.complete,
             },
             &mut self.origins,
         )
-        .knowing(told.as_ref().and_then(Kept::prior));
+        .with_pre_image(pre_image.as_ref().and_then(OwnedPreImage::pre_image));
         let outcome = self
-            .completer
-            .apply(target, table, relation, change, &mut judging)?;
-        if !matches!(outcome, Outcome::Do(_)) {
-            return Err(Failure::Undecided);
+            .toast_fetcher
+            .apply(target, table, relation, change, &mut resolver)?;
+        if !matches!(outcome, Outcome::Execute(_)) {
+            return Err(Failure::NeedsQuarantine);
         }
         self.work.at.set(None);
         Ok(())
@@ -387,21 +399,21 @@ impl<'w> CatchUp<'w> {
 }
 
 /// Sends periodic status updates to the provider.
-struct Reporter {
+struct StatusReporter {
     sender: StatusSender,
     at: Instant,
 }
 
-impl Reporter {
-    fn new(sender: StatusSender) -> Reporter {
-        Reporter {
+impl StatusReporter {
+    fn new(sender: StatusSender) -> StatusReporter {
+        StatusReporter {
             sender,
             at: Instant::now(),
         }
     }
 
     fn report(&mut self, position: u64, now: bool) -> Result<(), Failure> {
-        if now || self.at.elapsed() >= REPORT {
+        if now || self.at.elapsed() >= STATUS_INTERVAL {
             self.at = Instant::now();
             // The slot is temporary, so the provider need not retain anything for it. Requesting a reply distinguishes
             // an idle provider from a lost one.

@@ -37,7 +37,7 @@ struct Source<'a> {
     /// The unread part of the last chunk.
     rest: (*const u8, usize),
     /// Called with the size of each chunk: a row, or the trailer of a binary copy.
-    arrived: &'a mut dyn FnMut(usize),
+    on_chunk: &'a mut dyn FnMut(usize),
 }
 
 thread_local! {
@@ -57,28 +57,28 @@ pub(crate) fn take_error_context() -> Option<String> {
 }
 
 /// Keeps [`save_error_context`] on the server's error context stack until it is dropped, including by unwinding.
-struct ContextNoted {
+struct ErrorContextGuard {
     // The server keeps its address.
     callback: Box<pg_sys::ErrorContextCallback>,
 }
 
-impl ContextNoted {
-    fn new() -> ContextNoted {
+impl ErrorContextGuard {
+    fn new() -> ErrorContextGuard {
         CONTEXT.take();
         // SAFETY: the callback stays where it is until `drop` takes it off the stack.
         unsafe {
             let mut callback = Box::new(pg_sys::ErrorContextCallback {
                 previous: pg_sys::error_context_stack,
-                callback: Some(note_context),
+                callback: Some(save_error_context),
                 arg: core::ptr::null_mut(),
             });
             pg_sys::error_context_stack = &raw mut *callback;
-            ContextNoted { callback }
+            ErrorContextGuard { callback }
         }
     }
 }
 
-impl Drop for ContextNoted {
+impl Drop for ErrorContextGuard {
     fn drop(&mut self) {
         // SAFETY: nothing that was pushed later is in use any more.
         unsafe { pg_sys::error_context_stack = self.callback.previous };
@@ -87,7 +87,7 @@ impl Drop for ContextNoted {
 
 /// Saves the innermost context, which is COPY's, while an error or notice is being built.
 #[pg_guard]
-unsafe extern "C-unwind" fn note_context(_argument: *mut core::ffi::c_void) {
+unsafe extern "C-unwind" fn save_error_context(_argument: *mut core::ffi::c_void) {
     if READING_CONTEXT.replace(true) {
         return;
     }
@@ -112,14 +112,14 @@ pub(crate) fn into(
     target: &Target,
     format: Format,
     connection: &mut Connection,
-    arrived: &mut dyn FnMut(usize),
+    on_chunk: &mut dyn FnMut(usize),
 ) -> Result<u64, ApplyError> {
     target.check(Operation::Insert)?;
     let columns: Vec<usize> = target.columns.iter().map(|column| column.index).collect();
     // The table's own code runs as its owner.
-    let acting = target.act();
-    let rows = into_columns(target.oid, &columns, format, connection, arrived);
-    acting.end();
+    let saved_user = target.switch_user();
+    let rows = into_columns(target.oid, &columns, format, connection, on_chunk);
+    saved_user.end();
     Ok(rows)
 }
 
@@ -132,12 +132,12 @@ pub(crate) fn into_columns(
     columns: &[usize],
     format: Format,
     connection: &mut Connection,
-    arrived: &mut dyn FnMut(usize),
+    on_chunk: &mut dyn FnMut(usize),
 ) -> u64 {
     let mut source = Source {
         connection,
         rest: (core::ptr::null(), 0),
-        arrived,
+        on_chunk,
     };
     // On an error the pointer stays behind, but the callback that would use it runs within this function only.
     SOURCE.set((&raw mut source).cast());
@@ -182,7 +182,7 @@ pub(crate) fn into_columns(
             names,
             list,
         );
-        let noted = ContextNoted::new();
+        let noted = ErrorContextGuard::new();
         let rows = pg_sys::CopyFrom(copy);
         drop(noted);
         pg_sys::EndCopyFrom(copy);
@@ -208,25 +208,25 @@ unsafe fn string_node(text: &str) -> *mut pg_sys::String {
 
 /// Fills COPY FROM's buffer with at least `min_bytes` bytes, fewer only at the end.
 #[pg_guard]
-unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, least: i32, most: i32) -> i32 {
+unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, min_bytes: i32, max_bytes: i32) -> i32 {
     // SAFETY: set by `into`, whose frame is still there while the server calls this.
     let Some(source) = (unsafe { SOURCE.get().as_mut() }) else {
         return 0;
     };
-    let (least, most) = (least.max(0) as usize, most.max(0) as usize);
+    let (min_bytes, max_bytes) = (min_bytes.max(0) as usize, max_bytes.max(0) as usize);
     let mut filled = 0;
-    while filled < least {
+    while filled < min_bytes {
         if source.rest.1 == 0 {
-            match source.connection.copied() {
+            match source.connection.next_copy_chunk() {
                 Ok(Some(piece)) => {
-                    (source.arrived)(piece.1);
+                    (source.on_chunk)(piece.1);
                     source.rest = piece;
                 }
                 Ok(None) => break,
                 Err(error) => raise(&error),
             }
         }
-        let take = source.rest.1.min(most - filled);
+        let take = source.rest.1.min(max_bytes - filled);
         // SAFETY: the buffer holds `max_bytes` bytes; the chunk is valid until the next one is requested.
         unsafe {
             core::ptr::copy_nonoverlapping(source.rest.0, buffer.cast::<u8>().add(filled), take);

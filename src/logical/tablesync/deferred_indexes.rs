@@ -7,7 +7,7 @@
 
 use pgrx::pg_sys::Oid;
 
-use crate::logical::apply::exec::truncate::delete_rows::EmptyError;
+use crate::logical::apply::exec::truncate::delete_rows::DeleteRowsError;
 use crate::pg::bgworker::with_latest_snapshot;
 use crate::pg::relation::with_partitions;
 use crate::pg::run_as::{self, Operation};
@@ -77,7 +77,7 @@ pub(crate) fn unchecked(table: Oid) -> Result<Vec<(Oid, bool)>, Error> {
 
 /// Finds a violation of a deferrable unique constraint, and returns the constraint's name and the duplicate values.
 /// Unlike an index build, this does not block readers.
-pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, EmptyError> {
+pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, DeleteRowsError> {
     let found = read_one(
         // Such a constraint has only plain columns with their types' default operator classes.
         "SELECT i.indrelid, pg_catalog.format('%I.%I', n.nspname, t.relname), c.relname::text, i.indnullsnotdistinct, \
@@ -102,12 +102,12 @@ pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, EmptyErr
         true => "true".to_owned(),
         false => format!("pg_catalog.num_nulls({columns}) = 0"),
     };
-    let question = format!(
+    let query = format!(
         "SELECT pg_catalog.format('%s', ROW({columns})) FROM ONLY {name} WHERE {compared} \
           GROUP BY {columns} HAVING pg_catalog.count(*) > 1 LIMIT 1"
     );
     let values = run_as::as_owner_of(table, &name, Operation::Read, || {
-        read_one(&question, &[], |row| row.get(1))
+        read_one(&query, &[], |row| row.get(1))
     })??;
     Ok(values.map(|values| (constraint, values)))
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pg_ha_model::NodeId;
-use pg_ha_replication::origin::dedup::Shape;
+use pg_ha_replication::origin::dedup::TableShape;
 use pg_ha_replication::origin::sync_progress::{self, AppliedAfter};
 use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
@@ -17,13 +17,13 @@ use crate::logical::apply::exec::target::{RemoteColumn, RemoteTable, Target};
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::origins;
 use crate::logical::catalog::subscription_tables::{PendingTable, wanted};
-use crate::logical::catalog::tombstones::{Forgotten, micros};
+use crate::logical::catalog::tombstones::{ForcePruned, micros};
 use crate::node::peer::connection::literal;
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::{Connection, StreamError};
 
 /// The table as the provider has it.
-pub(super) struct Described {
+pub(super) struct ProviderTable {
     pub(super) table: Rc<RemoteTable>,
     /// An ordinary table, whose children by inheritance are tables of their own.
     only: bool,
@@ -34,7 +34,7 @@ pub(super) struct Described {
 }
 
 /// The provider's state at the time of a snapshot.
-pub(super) struct Moment {
+pub(super) struct SnapshotInfo {
     /// The slot's LSN. The snapshot holds earlier commits, and the slot streams later ones.
     pub(super) start: u64,
     /// Commits before this time (TimestampTz) are older than the conflict horizon.
@@ -46,7 +46,7 @@ pub(super) struct Moment {
     /// The provider's clock (TimestampTz). All rows are older.
     pub(super) now: i64,
     /// The times up to which it has pruned tombstones although older changes may still arrive.
-    pub(super) forgotten: Vec<Forgotten>,
+    pub(super) pruned: Vec<ForcePruned>,
     /// Changes that it received are in quarantine there.
     pub(super) quarantine: bool,
     /// The provider has pending table syncs of its own.
@@ -60,12 +60,12 @@ pub(super) fn open_snapshot(
     horizon: Duration,
     here: NodeId,
     provider: NodeId,
-) -> Result<Moment, Failure> {
+) -> Result<SnapshotInfo, Failure> {
     // The provider must also notice when it cannot send, or it would keep the slot until the kernel's TCP timeout.
-    let give_up = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
+    let set_timeout = "SELECT pg_catalog.set_config('tcp_user_timeout', setting || unit, false) FROM pg_catalog.pg_settings \
                     WHERE name = 'wal_sender_timeout' AND pg_catalog.current_setting('tcp_user_timeout') IN ('0', '0ms')";
-    connection.query(give_up, 1).map_err(Failure::Refused)?;
-    let forerunner = forerunner(connection, slot)?;
+    connection.query(set_timeout, 1).map_err(Failure::Refused)?;
+    let helper_slot = helper_slot(connection, slot)?;
     for command in [
         // Rather an error than rows that row security hides.
         "SET row_security = off",
@@ -82,8 +82,8 @@ pub(super) fn open_snapshot(
         .command("SET LOCAL lock_timeout = '60s'")
         .map_err(Failure::Refused)?;
     let start = position(&row, 1)?;
-    if let Some(forerunner) = forerunner {
-        let name = literal(&forerunner);
+    if let Some(helper_slot) = helper_slot {
+        let name = literal(&helper_slot);
         for command in [
             format!(
                 "SELECT pg_catalog.pg_replication_slot_advance({name}, '{}')::text",
@@ -107,13 +107,13 @@ pub(super) fn open_snapshot(
         micros("pg_catalog.clock_timestamp()")
     );
     let row = one(connection.query(&query, 7).map_err(Failure::Refused)?)?;
-    Ok(Moment {
+    Ok(SnapshotInfo {
         start,
         horizon: number(&row, 0)?,
         others: text(&row, 1)? == "t",
         copied: text(&row, 2)? == "t",
-        forgotten: match row.get(3) {
-            Some(Some(_)) => forgotten(text(&row, 3)?)?,
+        pruned: match row.get(3) {
+            Some(Some(_)) => pruned(text(&row, 3)?)?,
             _ => Vec::new(),
         },
         now: number(&row, 4)?,
@@ -123,23 +123,23 @@ pub(super) fn open_snapshot(
 }
 
 /// Reads pairs of a node and a time.
-fn forgotten(pairs: &str) -> Result<Vec<Forgotten>, Failure> {
+fn pruned(pairs: &str) -> Result<Vec<ForcePruned>, Failure> {
     let read = |pair: &str| {
         let (node, up_to) = pair.split_once(' ')?;
-        Some(Forgotten {
+        Some(ForcePruned {
             node: node.parse().ok()?,
             up_to: up_to.parse().ok()?,
         })
     };
     pairs
         .split(',')
-        .map(|pair| read(pair).ok_or_else(|| Failure::Answer(pair.to_owned())))
+        .map(|pair| read(pair).ok_or_else(|| Failure::InvalidResponse(pair.to_owned())))
         .collect()
 }
 
 /// Creates a helper slot that later decodes past the start of the copy's slot, so that the latter is always readable
 /// (see `SnapshotHelperSlot`). Returns None if the provider has no free slot.
-fn forerunner(connection: &mut Connection, slot: &str) -> Result<Option<String>, Failure> {
+fn helper_slot(connection: &mut Connection, slot: &str) -> Result<Option<String>, Failure> {
     let name = format!("{slot}_0");
     let command = format!("CREATE_REPLICATION_SLOT \"{name}\" TEMPORARY LOGICAL pg_ha NOEXPORT_SNAPSHOT");
     match connection.query(&command, 4) {
@@ -184,18 +184,18 @@ pub(super) fn progress_at(
         "SELECT o.node_id::text, (o.lane = 0)::text, f.lsn::text FROM ha.applied_after('{}') f \
            JOIN ha.origin_ids o ON o.roident = f.roident AND o.ordinal >= 0 AND o.lane < {}",
         pg_ha_model::Lsn(start),
-        origins::retries_of(0)
+        origins::retry_path_id(0)
     );
     let mut behind: HashMap<i32, Vec<AppliedAfter>> = HashMap::new();
     for row in &connection.query(&query, 3).map_err(Failure::Refused)? {
         behind.entry(number(row, 0)?).or_default().push(AppliedAfter {
-            itself: text(row, 1)? == "true",
+            direct: text(row, 1)? == "true",
             position: pg_ha_model::Lsn(position(row, 2)?),
         });
     }
     for known in &mut progress {
         let before = before.iter().find(|before| before.node_id == known.node_id);
-        known.lsn = sync_progress::had_applied(
+        known.lsn = sync_progress::applied_at_snapshot(
             before.map(|before| pg_ha_model::Lsn(before.lsn)),
             pg_ha_model::Lsn(known.lsn),
             behind.remove(&known.node_id).unwrap_or_default(),
@@ -210,7 +210,7 @@ pub(super) fn describe(
     connection: &mut Connection,
     table: &PendingTable,
     sets: &[String],
-) -> Result<Described, Failure> {
+) -> Result<ProviderTable, Failure> {
     let query = format!(
         "SELECT c.oid::bigint::text, c.relkind::text, pg_catalog.current_setting('server_version_num') \
            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
@@ -219,7 +219,7 @@ pub(super) fn describe(
         literal(&table.name)
     );
     let mut rows = connection.query(&query, 3).map_err(Failure::Refused)?;
-    let row = rows.pop().ok_or(Failure::NotThere)?;
+    let row = rows.pop().ok_or(Failure::TableMissing)?;
     let (oid, kind, server_version) = (number::<u32>(&row, 0)?, text(&row, 1)?, number(&row, 2)?);
     if !matches!(kind, "r" | "p") {
         return Err(Failure::NoTable);
@@ -233,7 +233,7 @@ pub(super) fn describe(
     if let Some(row) = connection.query(&above, 1).map_err(Failure::Refused)?.pop() {
         return Err(Failure::PartOf(text(&row, 0)?.to_owned()));
     }
-    Ok(Described {
+    Ok(ProviderTable {
         condition: condition(connection, &wanted, oid)?,
         table: Rc::new(RemoteTable {
             namespace: table.schema.clone(),
@@ -256,19 +256,19 @@ fn condition(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Opti
             AND w.relid = ANY ({})",
         with_partitions(&oid.to_string())
     );
-    let places = connection.query(&query, 2).map_err(Failure::Refused)?;
+    let memberships = connection.query(&query, 2).map_err(Failure::Refused)?;
     let mut conditions = Vec::new();
     let mut published = false;
-    for place in &places {
-        let whole = number::<u32>(place, 0)? == oid;
-        let filter = place.get(1).and_then(Option::as_deref);
+    for membership in &memberships {
+        let whole = number::<u32>(membership, 0)? == oid;
+        let filter = membership.get(1).and_then(Option::as_deref);
         published |= whole;
         match (whole, filter) {
             (true, None) => return Ok(None),
             (true, Some(filter)) => conditions.push(format!("({filter})")),
             (false, filter) => conditions.push(format!(
                 "(tableoid IN (SELECT relid FROM pg_catalog.pg_partition_tree({})) AND ({}))",
-                text(place, 0)?,
+                text(membership, 0)?,
                 filter.unwrap_or("true")
             )),
         }
@@ -316,14 +316,14 @@ fn columns(connection: &mut Connection, wanted: &str, oid: u32) -> Result<Vec<Re
         .collect()
 }
 
-impl Described {
+impl ProviderTable {
     /// Fails if the provider has quarantined changes of the table, from any origin. They count as applied there, so
     /// neither the copy nor a stream would deliver them.
     pub(super) fn require_applied(&self, connection: &mut Connection) -> Result<(), Failure> {
         let names = self.names();
         let mut digests = Vec::new();
         for row in &connection.query(&names, 2).map_err(Failure::Refused)? {
-            let shape = Shape::new(text(row, 0)?, text(row, 1)?, []);
+            let shape = TableShape::new(text(row, 0)?, text(row, 1)?, []);
             digests.push(shape.table().cast_signed().to_string());
         }
         let first = format!(
@@ -355,7 +355,10 @@ impl Described {
 
     /// The nodes (id and name) from which the provider has yet to copy the table. Meanwhile it skips their changes to
     /// the table and counts them as applied.
-    pub(super) fn due_from(&self, connection: &mut Connection) -> Result<Vec<(i32, String)>, Failure> {
+    pub(super) fn pending_copy_sources(
+        &self,
+        connection: &mut Connection,
+    ) -> Result<Vec<(i32, String)>, Failure> {
         let query = format!(
             "SELECT n.node_id::text, n.node_name::text \
                FROM ha.subscription_tables t JOIN ha.subscriptions s USING (subscription_id) \
@@ -395,8 +398,8 @@ impl Described {
         &self,
         target: &Target,
         key: &KeyExpression,
-        &Moment { horizon, copied, .. }: &Moment,
-        most: i32,
+        &SnapshotInfo { horizon, copied, .. }: &SnapshotInfo,
+        limit: i32,
         provider: NodeId,
     ) -> String {
         let name = self.table.qualified_name();
@@ -421,7 +424,7 @@ impl Described {
                                     pg_catalog.pg_xact_commit_timestamp_origin(xmin) AS ha_origin, xmin AS ha_xmin \
                                FROM {only}{name} \
                               WHERE pg_catalog.pg_xact_commit_timestamp(xmin) >= {since} AND ({condition}) AND {changed} \
-                              ORDER BY ha_at DESC LIMIT {most}) youngest) r \
+                              ORDER BY ha_at DESC LIMIT {limit}) youngest) r \
                LEFT JOIN ha.origin_ids o ON o.roident = (r.ha_origin).roident \
                LEFT JOIN ha.row_versions v \
                       ON v.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid) \
@@ -434,7 +437,7 @@ impl Described {
                  SELECT v.key, v.committed_at, v.origin, v.null_columns, NULL FROM ha.row_versions v \
                   WHERE v.committed_at >= {since} AND v.key <> '' \
                     AND v.relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid)) both_kinds \
-                  ORDER BY key, ha_table IS NULL, at DESC, node DESC LIMIT {most}"
+                  ORDER BY key, ha_table IS NULL, at DESC, node DESC LIMIT {limit}"
             )
         } else {
             written
@@ -455,13 +458,13 @@ impl Described {
     }
 
     /// The COPY that sends the table's tombstones, as rows of `ha.dead_row_entries`.
-    pub(super) fn deaths_command(&self, key: &KeyExpression, provider: NodeId) -> String {
+    pub(super) fn tombstones_command(&self, key: &KeyExpression, provider: NodeId) -> String {
         let (oid, relation) = (self.oid, key.relation.to_u32());
         format!(
             "COPY (SELECT {relation}::oid, key, step, at, node FROM {} \
                     WHERE relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid) \
                       AND key <> '' AND at IS NOT NULL) TO STDOUT",
-            deaths(provider)
+            tombstones_subquery(provider)
         )
     }
 
@@ -477,7 +480,7 @@ impl Described {
               WHERE relation = ANY ({}) AND key = '' AND at IS NOT NULL AND node IS NOT NULL \
               ORDER BY c.oid, at DESC, deaths.node DESC, deaths.step DESC",
             micros("at"),
-            deaths(provider),
+            tombstones_subquery(provider),
             with_partitions(&self.oid.to_string())
         );
         let rows = connection.query(&query, 5).map_err(Failure::Refused)?;
@@ -490,7 +493,7 @@ impl Described {
     }
 
     /// The COPY that sends the table's parked rows, as rows of `ha.waiting_row_entries`.
-    pub(super) fn waiting_command(&self, key: &KeyExpression) -> String {
+    pub(super) fn parked_rows_command(&self, key: &KeyExpression) -> String {
         let (oid, relation) = (self.oid, key.relation.to_u32());
         format!(
             "COPY (SELECT {relation}::oid, w.key, {relation}::oid, w.columns, w.\"values\", w.committed_at, w.origin, \
@@ -501,7 +504,7 @@ impl Described {
     }
 
     /// The keys (as text) of parked rows that belong to partitions, and the qualified names of those partitions.
-    pub(super) fn partitions_of_waiting(
+    pub(super) fn parked_row_partitions(
         &self,
         connection: &mut Connection,
     ) -> Result<(Vec<String>, Vec<String>), Failure> {
@@ -540,7 +543,7 @@ impl Described {
 type Truncated = ((String, String), (i64, u16), u32);
 
 /// A subquery for the provider's tombstones, each with its version.
-fn deaths(provider: NodeId) -> String {
+fn tombstones_subquery(provider: NodeId) -> String {
     format!(
         "(SELECT d.relation, d.key, d.step, coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \
                  CASE WHEN d.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE d.origin END AS node \
@@ -554,13 +557,13 @@ type Row = Vec<Option<String>>;
 fn one(rows: Vec<Row>) -> Result<Row, Failure> {
     rows.into_iter()
         .next()
-        .ok_or_else(|| Failure::Answer("the query returned no rows".to_owned()))
+        .ok_or_else(|| Failure::InvalidResponse("the query returned no rows".to_owned()))
 }
 
 fn text(row: &Row, column: usize) -> Result<&str, Failure> {
     row.get(column)
         .and_then(Option::as_deref)
-        .ok_or_else(|| Failure::Answer(format!("column {column} is null or missing")))
+        .ok_or_else(|| Failure::InvalidResponse(format!("column {column} is null or missing")))
 }
 
 /// A position in the WAL.
@@ -568,11 +571,11 @@ fn position(row: &Row, column: usize) -> Result<u64, Failure> {
     let parsed = text(row, column)?.parse::<pg_ha_model::Lsn>();
     parsed
         .map(|lsn| lsn.0)
-        .map_err(|error| Failure::Answer(error.to_string()))
+        .map_err(|error| Failure::InvalidResponse(error.to_string()))
 }
 
 fn number<T: std::str::FromStr>(row: &Row, column: usize) -> Result<T, Failure> {
     let text = text(row, column)?;
     text.parse()
-        .map_err(|_| Failure::Answer(format!("\"{text}\" is not a number")))
+        .map_err(|_| Failure::InvalidResponse(format!("\"{text}\" is not a number")))
 }

@@ -37,12 +37,12 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
     let mut command = Command::new(&program);
     subprocess::prepare_client(&mut parameters, &mut command).map_err(DumpError::Output)?;
     let directory = state_dir::ensure_directory()?;
-    let (mut output, mut complaints) = (
-        nameless(&directory.join(format!("structure.{}", server::process_id())))?,
-        nameless(&directory.join(format!("structure_errors.{}", server::process_id())))?,
+    let (mut output, mut errors) = (
+        unlinked_file(&directory.join(format!("structure.{}", server::process_id())))?,
+        unlinked_file(&directory.join(format!("structure_errors.{}", server::process_id())))?,
     );
     let to = |file: &File| file.try_clone().map_err(DumpError::Output);
-    subprocess::end_with_us(&mut command);
+    subprocess::kill_on_parent_exit(&mut command);
     let child = command
         .args([
             "--schema-only",
@@ -56,10 +56,10 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
         .arg(encoding::os_string(&parameters.to_conninfo()))
         .stdin(Stdio::null())
         .stdout(to(&output)?)
-        .stderr(to(&complaints)?)
+        .stderr(to(&errors)?)
         .spawn()
         .map_err(|source| DumpError::Program { program, source })?;
-    let mut running = subprocess::Running::new(child);
+    let mut running = subprocess::ChildGuard::new(child);
     let status = loop {
         if let Some(status) = running.try_wait().map_err(DumpError::Output)? {
             break status;
@@ -67,14 +67,18 @@ pub(crate) fn dump(dsn: &str, roles: &[String]) -> Result<String, DumpError> {
         latch::pause(Duration::from_millis(20));
     };
     if !status.success() {
-        let said = whole(&mut complaints)?;
-        return Err(DumpError::Failed(without_secrets(&parameters, dsn, said.trim())));
+        let stderr = read_all(&mut errors)?;
+        return Err(DumpError::Failed(without_secrets(
+            &parameters,
+            dsn,
+            stderr.trim(),
+        )));
     }
-    Ok(dump_script::adapt(&whole(&mut output)?, roles))
+    Ok(dump_script::adapt(&read_all(&mut output)?, roles))
 }
 
 /// Opens a file and unlinks it, so that it disappears with the processes that have it open, however they exit.
-fn nameless(path: &Path) -> Result<File, DumpError> {
+fn unlinked_file(path: &Path) -> Result<File, DumpError> {
     let file = fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -87,7 +91,7 @@ fn nameless(path: &Path) -> Result<File, DumpError> {
     Ok(file)
 }
 
-fn whole(file: &mut File) -> Result<String, DumpError> {
+fn read_all(file: &mut File) -> Result<String, DumpError> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(0)).map_err(DumpError::Output)?;
     file.read_to_end(&mut bytes).map_err(DumpError::Output)?;

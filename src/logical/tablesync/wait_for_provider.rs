@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 use pg_ha_model::{Lsn, slot_name};
 
 use super::provider;
-use super::worker::{Failure, Piece, Work, complain};
+use super::worker::{Failure, SyncJob, SyncTable, report_failure};
 use crate::guc;
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows};
@@ -20,15 +20,15 @@ use crate::pg::walreceiver::Connection;
 use crate::pg::{bgworker, latch, origin, server, spi};
 
 /// The interval between two queries.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the provider may wait before it responds.
-const ASKING: Duration = Duration::from_millis(500);
+const PROVIDER_WAIT: Duration = Duration::from_millis(500);
 
 /// Waits until the provider has every third-node change that this node's subscriptions, enabled or not, will not
 /// deliver: changes before their slots, or already consumed. There is no timeout, since the copy would be permanently
 /// wrong. After `ha.connect_timeout` the reason is recorded for the tables. Call outside a transaction.
-pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+pub(super) fn wait_for_third_nodes(work: &SyncJob, connection: &mut Connection) -> Result<(), Failure> {
     let subscriptions = || bgworker::read(|| worker_config::subscriptions(None)).map_err(Failure::Catalog);
     let mut others = subscriptions()?;
     others.retain(|other| other.provider_node != i32::from(work.provider.get()));
@@ -46,29 +46,29 @@ pub(super) fn wait_for_third_nodes(work: &Work, connection: &mut Connection) -> 
         let position = Lsn(other.start_after(of(&here)));
         // The progress of an idle node is not always recorded, but the provider's stream knows it. The provider
         // responds at once if it does not receive that node's changes at all.
-        let question = format!(
+        let query = format!(
             "SELECT ha.pass_sync_event({}, '{position}', '{} ms', '{{{}}}')::text",
             pgrx::spi::quote_literal(&other.provider_name),
-            ASKING.as_millis(),
+            PROVIDER_WAIT.as_millis(),
             work.here
         );
-        let mut said = false;
+        let mut reported = false;
         while of(&there) < position.0 && subscriptions()?.iter().any(|now| now.id == other.id) {
-            if !work.place.is_wanted() {
-                return Err(Failure::Unwanted);
+            if !work.entry.is_wanted() {
+                return Err(Failure::Canceled);
             }
-            let answer = in_transaction(|| connection.query(&question, 1).map_err(Failure::Refused))?;
+            let answer = in_transaction(|| connection.query(&query, 1).map_err(Failure::Refused))?;
             if answer.iter().flatten().any(Option::is_some) {
                 break;
             }
-            if !said && started.elapsed() >= guc::connect_timeout() {
-                said = true;
+            if !reported && started.elapsed() >= guc::connect_timeout() {
+                reported = true;
                 let behind = Failure::Behind {
                     node: other.provider_name.clone(),
                     subscription: other.name.clone(),
                     position,
                 };
-                complain(work, &behind);
+                report_failure(work, &behind);
             }
         }
     }
@@ -83,7 +83,11 @@ fn in_transaction<R>(ask: impl FnOnce() -> Result<R, Failure>) -> Result<R, Fail
 /// Rejects a table that the provider has yet to copy from these nodes (id and name). It is accepted if no rows are
 /// replaced and those nodes' rows arrive here anyway: nodes that all start by copying from each other would wait
 /// forever.
-pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>) -> Result<(), Failure> {
+pub(super) fn require_copied(
+    work: &SyncJob,
+    piece: &SyncTable,
+    due: Vec<(i32, String)>,
+) -> Result<(), Failure> {
     if due.is_empty() {
         return Ok(());
     }
@@ -93,7 +97,7 @@ pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>
         coming.push(work.here.get().into());
     }
     match due.into_iter().find(|(id, _)| !coming.contains(id)) {
-        Some((_, node)) => Err(Failure::DueThere {
+        Some((_, node)) => Err(Failure::ProviderCopyPending {
             table: piece.table.qualified_name(),
             node,
         }),
@@ -104,7 +108,7 @@ pub(super) fn require_copied(work: &Work, piece: &Piece, due: Vec<(i32, String)>
 /// If rows will be replaced, locks those tables against writers and waits until the provider has applied the local and
 /// third-node changes that are here. Gives up after `ha.connect_timeout`: the provider may be stopped, or receive fewer
 /// changes than this node, and never catch up.
-pub(super) fn wait_for_provider(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+pub(super) fn wait_for_provider(work: &SyncJob, connection: &mut Connection) -> Result<(), Failure> {
     let of_others = |progress| of_third_nodes(work, progress);
     let mut replaced = false;
     for (number, piece) in work.pieces.iter().enumerate() {
@@ -132,7 +136,7 @@ pub(super) fn wait_for_provider(work: &Work, connection: &mut Connection) -> Res
         };
         let behind = match applied.iter().find(lags) {
             Some(other) => Some(format!("node {}", other.node_id)),
-            None if own_changes_are_there(work, written)? => None,
+            None if provider_has_own_changes(work, written)? => None,
             None => Some("this node".to_owned()),
         };
         let Some(behind) = behind else {
@@ -143,15 +147,15 @@ pub(super) fn wait_for_provider(work: &Work, connection: &mut Connection) -> Res
             return Ok(());
         }
         server::check_for_interrupts();
-        if !work.place.is_wanted() {
-            return Err(Failure::Unwanted);
+        if !work.entry.is_wanted() {
+            return Err(Failure::Canceled);
         }
-        latch::wait(LOOK);
+        latch::wait(POLL_INTERVAL);
     }
 }
 
 /// Removes this node and the provider from the list.
-pub(super) fn of_third_nodes(work: &Work, mut progress: Vec<NodeProgress>) -> Vec<NodeProgress> {
+pub(super) fn of_third_nodes(work: &SyncJob, mut progress: Vec<NodeProgress>) -> Vec<NodeProgress> {
     let ours = [work.here, work.provider].map(|node| i32::from(node.get()));
     progress.retain(|known| !ours.contains(&known.node_id));
     progress
@@ -159,7 +163,7 @@ pub(super) fn of_third_nodes(work: &Work, mut progress: Vec<NodeProgress>) -> Ve
 
 /// The end of this node's WAL, or 0 if the provider does not subscribe to this node. Logs a message that makes the
 /// provider confirm that position.
-fn mark_own_changes(work: &Work) -> Result<u64, Failure> {
+fn mark_own_changes(work: &SyncJob) -> Result<u64, Failure> {
     if slots_of_provider(work)?.is_empty() {
         return Ok(0);
     }
@@ -170,7 +174,7 @@ fn mark_own_changes(work: &Work) -> Result<u64, Failure> {
     Ok(end)
 }
 
-fn own_changes_are_there(work: &Work, written: u64) -> Result<bool, Failure> {
+fn provider_has_own_changes(work: &SyncJob, written: u64) -> Result<bool, Failure> {
     Ok(written == 0
         || slots_of_provider(work)?
             .iter()
@@ -178,12 +182,12 @@ fn own_changes_are_there(work: &Work, written: u64) -> Result<bool, Failure> {
 }
 
 /// The slots here that the provider reads our changes from.
-fn slots_of_provider(work: &Work) -> Result<Vec<view::Confirmed>, Failure> {
+fn slots_of_provider(work: &SyncJob) -> Result<Vec<view::Confirmed>, Failure> {
     let prefix = slot_name::prefix(work.provider);
     Ok(bgworker::with_latest_snapshot(|| view::confirmed_by(&prefix))?)
 }
 
-fn warn(work: &Work, behind: &str) {
+fn warn(work: &SyncJob, behind: &str) {
     let message = format!(
         "{} of subscription \"{}\" is being resynchronized before the provider has applied all changes of \
          {behind}; changes that reach the provider later will be missing here, so resynchronize again afterwards",

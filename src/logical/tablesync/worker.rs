@@ -22,16 +22,16 @@ use pgrx::prelude::*;
 
 use super::catchup::CatchUp;
 use super::copy::{self as copy_in, Format};
-use super::provider::{self, Moment};
+use super::provider::{self, SnapshotInfo};
 use super::{conflict_metadata, deferred_indexes, wait_for_provider};
 use crate::guc;
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::apply::error::{context_sentence, not_a_node, origin_not_created};
-use crate::logical::apply::exec::error_context::take_place;
+use crate::logical::apply::exec::error_context::take_context;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows;
 use crate::logical::apply::exec::{self, ApplyError};
-use crate::logical::apply::toast_fetch::CompleteError;
+use crate::logical::apply::toast_fetch::ToastFetchError;
 use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows, PendingTable};
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::{copied_progress, origins};
@@ -42,7 +42,7 @@ use crate::pg::origin::{self, Origin};
 use crate::pg::walreceiver::{Connection, StreamError};
 use crate::pg::xact;
 use crate::pg::{bgworker, latch, run_as, server, spi};
-use crate::shmem::tablesync::{self, Phase};
+use crate::shmem::tablesync::{self, SyncPhase};
 use crate::shmem::{self, layout, subscription};
 
 /// Why a copy ended without success.
@@ -55,7 +55,7 @@ pub(crate) enum Failure {
     #[error("request to the provider failed: {0}")]
     Refused(StreamError),
     #[error("table does not exist on the provider")]
-    NotThere,
+    TableMissing,
     #[error("table is not in any of the subscription's replication sets on the provider")]
     NotPublished,
     #[error("relation is not a table or partitioned table on the provider")]
@@ -71,15 +71,15 @@ pub(crate) enum Failure {
         position: Lsn,
     },
     #[error("the provider has not yet copied table \"{table}\" from node \"{node}\"")]
-    DueThere { table: String, node: String },
+    ProviderCopyPending { table: String, node: String },
     #[error("invalid response from the provider: {0}")]
-    Answer(String),
+    InvalidResponse(String),
     #[error(transparent)]
     Row(#[from] ApplyError),
     #[error(transparent)]
-    Complete(#[from] CompleteError),
+    Complete(#[from] ToastFetchError),
     #[error(transparent)]
-    Empty(#[from] delete_rows::EmptyError),
+    Empty(#[from] delete_rows::DeleteRowsError),
     #[error("could not decode the change stream: {0}")]
     Codec(#[from] CodecError),
     #[error("the change stream is out of order: {0}")]
@@ -89,13 +89,13 @@ pub(crate) enum Failure {
     #[error("duplicate key value violates unique constraint \"{constraint}\"")]
     Duplicate { constraint: String, values: String },
     #[error("the copy blocks the applier")]
-    InTheWay,
+    BlocksApplier,
     #[error("table was rewritten on the provider during the copy")]
     Rewritten,
     #[error("a TRUNCATE from another node removed part of table \"{0}\" on the provider during the copy")]
-    PartlyEmptied(String),
+    PartlyTruncated(String),
     #[error("a change made during the copy would have to be quarantined")]
-    Undecided,
+    NeedsQuarantine,
     #[error("table was renamed or dropped on the provider during the copy")]
     Renamed,
     #[error("{0}")]
@@ -104,7 +104,7 @@ pub(crate) enum Failure {
     Catalog(Report),
     /// The subscription was disabled or dropped, or the copy was canceled.
     #[error("the copy was canceled")]
-    Unwanted,
+    Canceled,
 }
 
 impl From<spi::Error> for Failure {
@@ -117,7 +117,7 @@ impl Failure {
     /// The error as users see it.
     fn report(&self) -> Report {
         let code = match self {
-            Failure::Row(error) | Failure::Empty(delete_rows::EmptyError::Table(error)) => {
+            Failure::Row(error) | Failure::Empty(delete_rows::DeleteRowsError::Table(error)) => {
                 return error.into();
             }
             Failure::Complete(error) => return error.into(),
@@ -125,10 +125,10 @@ impl Failure {
             Failure::Catalog(report) => return report.clone().prefixed("could not read the catalogs"),
             Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
             Failure::Lost(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
-            Failure::NotThere => PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            Failure::TableMissing => PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
             Failure::NoTable => PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
             Failure::Duplicate { .. } => PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
-            Failure::Answer(_) | Failure::Codec(_) | Failure::Order(_) => {
+            Failure::InvalidResponse(_) | Failure::Codec(_) | Failure::Order(_) => {
                 PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION
             }
             Failure::Empty(_) => PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
@@ -138,18 +138,18 @@ impl Failure {
     }
 
     /// Whether the next attempt may succeed without an administrator's action.
-    fn is_passing(&self) -> bool {
+    fn is_transient(&self) -> bool {
         matches!(
             self,
             Failure::Unreachable(_)
                 | Failure::Lost(_)
                 | Failure::Behind { .. }
-                | Failure::DueThere { .. }
-                | Failure::InTheWay
+                | Failure::ProviderCopyPending { .. }
+                | Failure::BlocksApplier
                 | Failure::Rewritten
-                | Failure::PartlyEmptied(_)
-                | Failure::Undecided
-                | Failure::Unwanted
+                | Failure::PartlyTruncated(_)
+                | Failure::NeedsQuarantine
+                | Failure::Canceled
         ) || matches!(
             self,
             // A session on the provider holds a lock on the table for long.
@@ -160,14 +160,14 @@ impl Failure {
 }
 
 /// Indexes of a table with at least this many bytes are built after its rows have come.
-const WORTH_DEFERRING: i64 = 1 << 20;
+const MIN_BYTES_TO_DEFER_INDEXES: i64 = 1 << 20;
 
 /// The tables and subscription of one tablesync worker.
-pub(crate) struct Work {
-    pub(super) place: &'static layout::Subscription,
+pub(crate) struct SyncJob {
+    pub(super) entry: &'static layout::Subscription,
     pub(super) subscription: PlannedSubscription,
     /// At least one.
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: Vec<SyncTable>,
     /// The index of the table being processed, or None while all are.
     pub(super) at: Cell<Option<usize>>,
     pub(super) here: NodeId,
@@ -178,7 +178,7 @@ pub(crate) struct Work {
 }
 
 /// One of the tables.
-pub(crate) struct Piece {
+pub(crate) struct SyncTable {
     copy: &'static layout::RunningCopy,
     pub(super) table: PendingTable,
     /// Qualified names of tables rewritten since the snapshot, which shows none of their rows. The copy is correct if
@@ -205,66 +205,66 @@ pub(crate) fn run(index: usize) {
     for copy in tablesync::led_by(index) {
         copy.pid.store(bgworker::process_id(), Release);
     }
-    bgworker::at_exit(forget, index);
-    let Some(place) = subscription::find(copy.subscription_id()).filter(|_| copy.subscription_id() != 0)
+    bgworker::at_exit(release_entries, index);
+    let Some(entry) = subscription::find(copy.subscription_id()).filter(|_| copy.subscription_id() != 0)
     else {
         bgworker::exit(0)
     };
-    if !place.is_wanted() {
+    if !entry.is_wanted() {
         bgworker::exit(0);
     }
     bgworker::connect(area.local.read(|local| local.database_oid));
     crate::pg::fatal_error::on_exit(move |fatal| {
-        if place.is_wanted() {
+        if entry.is_wanted() {
             xact::abort();
-            note_end(index, &fatal.error.clone().into(), !fatal.is_termination());
+            record_exit_error(index, &fatal.error.clone().into(), !fatal.is_termination());
         }
     });
-    crate::logical::apply::worker::settle();
-    exec::unique_conflict::look(true);
-    match prepare(place, index) {
+    crate::logical::apply::worker::configure_session();
+    exec::unique_conflict::set_precheck(true);
+    match prepare(entry, index) {
         Ok(None) => {}
         Ok(Some(work)) => {
             if let Err(failure) = perform(&work) {
                 xact::abort();
-                complain(&work, &failure);
+                report_failure(&work, &failure);
             }
         }
         Err(error) => {
             error.log_as("pg_ha could not start table copy");
-            note_end(index, &error, false);
+            record_exit_error(index, &error, false);
         }
     }
     bgworker::exit(0);
 }
 
 /// Records an error that ends the worker outside [`perform`], for all of its tables.
-fn note_end(index: usize, error: &Report, lasting: bool) {
+fn record_exit_error(index: usize, error: &Report, permanent: bool) {
     let reason = format!("the copier ended: {error}");
     for copy in tablesync::led_by(index) {
         // The error is in the log too.
-        let _noted = bgworker::read(|| catalog::set_error(copy.table_id(), &reason, lasting));
+        let _noted = bgworker::read(|| catalog::set_error(copy.table_id(), &reason, permanent));
     }
 }
 
-pub(crate) fn forget(index: usize) {
+pub(crate) fn release_entries(index: usize) {
     if let Some(area) = shmem::area() {
-        let place = subscription::find(area.copies[index].subscription_id());
+        let entry = subscription::find(area.copies[index].subscription_id());
         // Whatever was committed, the applier looks at it before it goes on.
         area.catalog_generation.fetch_add(1, AcqRel);
         // Release the leading entry last, since the applier waits for it.
         for copy in tablesync::led_by(index).iter().rev() {
             copy.release();
         }
-        if let Some(place) = place {
-            latch::wake(place.applier_pid.load(Acquire));
+        if let Some(entry) = entry {
+            latch::wake(entry.applier_pid.load(Acquire));
         }
         latch::wake(area.supervisor_pid.load(Acquire));
     }
 }
 
 /// Reads what there is to do; None when there is nothing (any more).
-fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<Work>, Report> {
+fn prepare(entry: &'static layout::Subscription, index: usize) -> Result<Option<SyncJob>, Report> {
     let copies = tablesync::led_by(index);
     let Some(subscription_id) = copies.first().map(|copy| copy.subscription_id()) else {
         return Ok(None);
@@ -272,13 +272,13 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
     let ids: Vec<i32> = copies.iter().map(|copy| copy.table_id()).collect();
     let subscription = bgworker::read(|| worker_config::subscriptions(Some(subscription_id)))?.pop();
     let mut tables = bgworker::read(|| catalog::pending_among(&ids))?;
-    let pieces: Vec<Piece> = copies
+    let pieces: Vec<SyncTable> = copies
         .into_iter()
         .filter_map(|copy| {
             let found = tables
                 .iter()
                 .position(|table| table.table_id == copy.table_id())?;
-            Some(Piece {
+            Some(SyncTable {
                 copy,
                 table: tables.swap_remove(found),
                 rewritten: RefCell::default(),
@@ -297,7 +297,7 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
     let here = local.origin()?;
     let provider = NodeId::new(subscription.provider_node as u32)?;
     run_as::run_as(subscription.options.run_as());
-    wait_for_applier(place);
+    wait_for_applier(entry);
     let origin = bgworker::read(|| origins::ensure_for_copies(provider, &subscription.provider_uid))?
         .ok_or_else(origin_not_created)?;
     let nodes = bgworker::read(worker_config::nodes)?;
@@ -305,9 +305,9 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
     let others = nodes
         .iter()
         .any(|node| node.is_origin() && !ours.contains(&node.node_id));
-    Ok(Some(Work {
+    Ok(Some(SyncJob {
         others,
-        place,
+        entry,
         subscription,
         pieces,
         at: Cell::new(None),
@@ -319,21 +319,21 @@ fn prepare(place: &'static layout::Subscription, index: usize) -> Result<Option<
 
 /// Waits until a running applier knows that it must skip these tables, so that no change is applied both by the stream
 /// and by the copy.
-fn wait_for_applier(place: &layout::Subscription) {
+fn wait_for_applier(entry: &layout::Subscription) {
     let Some(area) = shmem::area() else { return };
     // What was read of the catalog just now is older than this.
     let wanted = area.catalog_generation.fetch_add(1, AcqRel) + 1;
-    while place.gates_generation.load(Acquire) < wanted {
-        latch::wake(place.applier_pid.load(Acquire));
-        bgworker::heed_signals(0);
-        if !place.is_wanted() {
+    while entry.sync_state_generation.load(Acquire) < wanted {
+        latch::wake(entry.applier_pid.load(Acquire));
+        bgworker::handle_interrupts(0);
+        if !entry.is_wanted() {
             bgworker::exit(0);
         }
         latch::wait(Duration::from_millis(200));
     }
 }
 
-fn perform(work: &Work) -> Result<(), Failure> {
+fn perform(work: &SyncJob) -> Result<(), Failure> {
     let application_name = format!(
         "pg_ha {} {} copy {}",
         work.here,
@@ -344,7 +344,7 @@ fn perform(work: &Work) -> Result<(), Failure> {
         let mut connection =
             Connection::open(&work.subscription.dsn, &application_name).map_err(Failure::Unreachable)?;
         wait_for_provider::wait_for_third_nodes(work, &mut connection)?;
-        bring(work, &mut connection)
+        sync_tables(work, &mut connection)
     });
     match outcome {
         Ok(outcome) => outcome,
@@ -352,7 +352,7 @@ fn perform(work: &Work) -> Result<(), Failure> {
             PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE | PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION => {
                 Failure::Lost(caught.message)
             }
-            _ => Failure::Raised(match copy_in::take_error_context().or_else(take_place) {
+            _ => Failure::Raised(match copy_in::take_error_context().or_else(take_context) {
                 Some(context) => Report::from(caught).more_detail(&context_sentence(&context)),
                 None => caught.into(),
             }),
@@ -361,7 +361,7 @@ fn perform(work: &Work) -> Result<(), Failure> {
 }
 
 /// The whole copy, in one local transaction.
-fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
+fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failure> {
     exec::begin();
     origin::mark_unsent();
     let slot = format!(
@@ -373,27 +373,27 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
     );
     wait_for_provider::wait_for_provider(work, connection)?;
     let before = provider::progress(connection)?;
-    let mut moment = provider::open_snapshot(
+    let mut snapshot = provider::open_snapshot(
         connection,
         &slot,
         guc::conflict_horizon(),
         work.here,
         work.provider,
     )?;
-    moment.others |= work.others;
-    let start = moment.start;
+    snapshot.others |= work.others;
+    let start = snapshot.start;
     let mut progress =
         wait_for_provider::of_third_nodes(work, provider::progress_at(connection, start, &before)?);
     for (number, piece) in work.pieces.iter().enumerate() {
         work.at.set(Some(number));
-        bring_rows(work, piece, connection, &moment)?;
+        copy_rows(work, piece, connection, &snapshot)?;
     }
     work.at.set(None);
     connection.command("COMMIT").map_err(Failure::Refused)?;
 
-    let end = CatchUp::new(work, &moment, &mut progress).run(connection, &slot)?;
+    let end = CatchUp::new(work, &snapshot, &mut progress).run(connection, &slot)?;
     // What is written here from now on has seen these rows, and has to be newer.
-    clock::raise(moment.now);
+    clock::raise(snapshot.now);
     // The applier is waiting now: restart rather than wait for a session that has locked the catalog row.
     bgworker::set(c"lock_timeout", c"2s");
     for piece in &work.pieces {
@@ -401,12 +401,12 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
         let noted =
             bgworker::with_latest_snapshot(|| catalog::set_copied(piece.table.table_id, end, rows, bytes))?;
         if !noted {
-            return Err(Failure::Unwanted);
+            return Err(Failure::Canceled);
         }
-        bgworker::with_latest_snapshot(|| copied_progress::note(piece.table.table_id, &progress))?;
+        bgworker::with_latest_snapshot(|| copied_progress::record(piece.table.table_id, &progress))?;
     }
     bgworker::set(c"lock_timeout", c"0");
-    commit(work, moment.horizon)?;
+    commit(work, snapshot.horizon)?;
     let rows: u64 = work
         .pieces
         .iter()
@@ -423,28 +423,28 @@ fn bring(work: &Work, connection: &mut Connection) -> Result<(), Failure> {
 }
 
 /// The rows of one table, as of the snapshot.
-fn bring_rows(
-    work: &Work,
-    piece: &Piece,
+fn copy_rows(
+    work: &SyncJob,
+    piece: &SyncTable,
     connection: &mut Connection,
-    moment: &Moment,
+    snapshot: &SnapshotInfo,
 ) -> Result<(), Failure> {
     let described = provider::describe(connection, &piece.table, &work.subscription.replication_sets)?;
-    if moment.quarantine {
+    if snapshot.quarantine {
         described.require_applied(connection)?;
     }
-    if moment.copying {
-        wait_for_provider::require_copied(work, piece, described.due_from(connection)?)?;
+    if snapshot.copying {
+        wait_for_provider::require_copied(work, piece, described.pending_copy_sources(connection)?)?;
     }
     let target = Target::resolve(&described.table)?;
-    if moment.others && (row_versions::key_expression(&target).is_none() || !target.merges.is_empty()) {
+    if snapshot.others && (row_versions::key_expression(&target).is_none() || !target.merges.is_empty()) {
         // A concurrent write could also be in the copy, and the duplicate would be undetectable.
         bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
         // Processes that wait for this table must reload its conflict metadata.
         server::invalidate_relation(target.oid);
     }
     prepare_table(&piece.table)?;
-    let deferred = if piece.table.expected_bytes >= WORTH_DEFERRING {
+    let deferred = if piece.table.expected_bytes >= MIN_BYTES_TO_DEFER_INDEXES {
         bgworker::with_latest_snapshot(|| deferred_indexes::defer(target.oid))?
     } else {
         Vec::new()
@@ -455,7 +455,7 @@ fn bring_rows(
         // Block writers until the constraints are checked. Lock before inserting rows that they could wait for.
         bgworker::with_latest_snapshot(|| catalog::lock(&piece.table.qualified_name()))?;
     }
-    piece.copy.set_phase(Phase::Copying);
+    piece.copy.set_phase(SyncPhase::Copying);
     let format = if described.server_version / 10_000 == server::version_number() / 10_000
         && target.columns.iter().all(|column| column.receive.is_some())
     {
@@ -474,10 +474,10 @@ fn bring_rows(
     let (rewritten, before) = described.rewritten(connection)?;
     piece.rewritten.replace(rewritten);
     piece.rewritten_before.set(before);
-    conflict_metadata::bring_versions(work, piece, &described, &target, connection, moment)?;
+    conflict_metadata::copy_row_versions(work, piece, &described, &target, connection, snapshot)?;
     drop(target);
     if !unchecked.is_empty() || !deferred.is_empty() {
-        piece.copy.set_phase(Phase::Indexing);
+        piece.copy.set_phase(SyncPhase::Indexing);
     }
     for (index, can_be_asked) in unchecked {
         // The rows that were here before may be many, and people read them.
@@ -493,7 +493,7 @@ fn bring_rows(
     for index in deferred {
         bgworker::with_latest_snapshot(|| deferred_indexes::build(index))?;
     }
-    piece.copy.set_phase(Phase::CatchingUp);
+    piece.copy.set_phase(SyncPhase::CatchingUp);
     Ok(())
 }
 
@@ -505,56 +505,55 @@ fn prepare_table(table: &PendingTable) -> Result<(), Failure> {
             Err(Failure::NotEmpty)
         }
         ExistingRows::Refuse => Ok(()),
-        ExistingRows::Truncate => Ok(delete_rows::empty(&name)?),
+        ExistingRows::Truncate => Ok(delete_rows::delete_all(&name)?),
         ExistingRows::Keep => Ok(()),
     })
 }
 
 /// Commits under the provider's tablesync origin with the conflict horizon as commit time: rows without a recorded
 /// version are older. Workers serialize here, since only one process at a time can set up a replication origin.
-pub(crate) fn commit(work: &Work, horizon: i64) -> Result<(), Failure> {
+pub(crate) fn commit(work: &SyncJob, horizon: i64) -> Result<(), Failure> {
     for piece in &work.pieces {
-        origin::unmarked(|| bgworker::with_latest_snapshot(|| catalog::tell_of_copy(&piece.table)))?;
+        origin::unmarked(|| bgworker::with_latest_snapshot(|| catalog::emit_copied(&piece.table)))?;
     }
     let number = work.origin.0;
-    exec::lock_copies(number);
+    exec::lock_sync_commit(number);
     work.origin.commit_once(horizon);
-    exec::unlock_copies(number);
+    exec::unlock_sync_commit(number);
     Ok(())
 }
 
 /// Records and logs why the copy failed, for the current table or for all of them.
-pub(crate) fn complain(work: &Work, failure: &Failure) {
-    if matches!(failure, Failure::Unwanted) {
+pub(crate) fn report_failure(work: &SyncJob, failure: &Failure) {
+    if matches!(failure, Failure::Canceled) {
         return;
     }
     let failed: Vec<&PendingTable> = match work.at.get() {
-        Some(number) if !failure.is_passing() => vec![&work.pieces[number].table],
+        Some(number) if !failure.is_transient() => vec![&work.pieces[number].table],
         _ => work.pieces.iter().map(|piece| &piece.table).collect(),
     };
     let subscription = &work.subscription.name;
     let why = failure
         .report()
-        .map_text(|text| hide(&work.subscription.dsn, text));
+        .map_text(|text| mask_secrets(&work.subscription.dsn, text));
     let reason = |table: &PendingTable| {
         let name = table.qualified_name();
         let report = why.clone().prefixed(&format!("copy of table {name} failed"));
         match failure {
-            Failure::NotThere | Failure::NotPublished | Failure::NoTable | Failure::PartOf(_) => {
-                report.hint(format!(
+            Failure::TableMissing | Failure::NotPublished | Failure::NoTable | Failure::PartOf(_) => report
+                .hint(format!(
                     "If that is intended, run SELECT ha.sub_cancel_copy({}, {}) to cancel the copy.",
                     pgrx::spi::quote_literal(subscription),
                     pgrx::spi::quote_literal(&name)
-                ))
-            }
+                )),
             _ => report,
         }
     };
-    let lasting = !failure.is_passing();
+    let permanent = !failure.is_transient();
     let changed = bgworker::read(|| {
         failed.iter().try_fold(false, |changed, table| {
             Ok::<_, spi::Error>(
-                catalog::set_error(table.table_id, &reason(table).to_string(), lasting)? || changed,
+                catalog::set_error(table.table_id, &reason(table).to_string(), permanent)? || changed,
             )
         })
     });
@@ -567,7 +566,7 @@ pub(crate) fn complain(work: &Work, failure: &Failure) {
         };
         report.log_as(&format!("pg_ha subscription \"{subscription}\""));
         let message = format!("subscription \"{subscription}\": {report}");
-        let severity = if lasting {
+        let severity = if permanent {
             Severity::Error
         } else {
             Severity::Warning
@@ -582,7 +581,7 @@ pub(crate) fn complain(work: &Work, failure: &Failure) {
 }
 
 /// Without the secrets that libpq might have repeated from the connection string.
-fn hide(dsn: &str, text: &str) -> String {
+fn mask_secrets(dsn: &str, text: &str) -> String {
     match pg_ha_model::Conninfo::parse(dsn) {
         Ok(parsed) => parsed
             .iter()
@@ -594,7 +593,7 @@ fn hide(dsn: &str, text: &str) -> String {
     }
 }
 
-impl Work {
+impl SyncJob {
     /// For messages: the table, or the first one and how many others.
     pub(crate) fn describe(&self) -> String {
         let first = self.pieces[0].table.qualified_name();
@@ -605,14 +604,14 @@ impl Work {
     }
 
     /// The shared entry for the rendezvous with the applier.
-    pub(crate) fn meeting(&self) -> &'static layout::RunningCopy {
+    pub(crate) fn rendezvous(&self) -> &'static layout::RunningCopy {
         self.pieces[0].copy
     }
 
     /// Asks the applier to say where it is.
     pub(crate) fn ask_for_position(&self) {
-        self.meeting().set_phase(Phase::Waiting);
-        self.place.handover.store(1, Release);
-        latch::wake(self.place.applier_pid.load(Acquire));
+        self.rendezvous().set_phase(SyncPhase::Waiting);
+        self.entry.sync_requested.store(1, Release);
+        latch::wake(self.entry.applier_pid.load(Acquire));
     }
 }

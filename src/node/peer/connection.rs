@@ -5,7 +5,7 @@ use std::time::Duration;
 use pg_ha_model::conninfo::{self, Conninfo, ConninfoError};
 
 use crate::guc;
-use crate::pg::libpq::{self, Connection, Patience, Rows, ServerError};
+use crate::pg::libpq::{self, Connection, InterruptMode, Rows, ServerError};
 use crate::pg::pinned_settings;
 
 /// What the connection is for.
@@ -75,15 +75,15 @@ pub(crate) fn parse_dsn(dsn: &str) -> Result<Conninfo, PeerError> {
 
 impl Peer {
     /// Connects within `ha.connect_timeout`.
-    pub(crate) fn connect(dsn: &str, purpose: Purpose, patience: Patience) -> Result<Peer, PeerError> {
-        Peer::connect_within(dsn, purpose, patience, guc::connect_timeout())
+    pub(crate) fn connect(dsn: &str, purpose: Purpose, interrupts: InterruptMode) -> Result<Peer, PeerError> {
+        Peer::connect_within(dsn, purpose, interrupts, guc::connect_timeout())
     }
 
     /// Connects within `timeout` (or the DSN's `connect_timeout`, if shorter). Later queries have the same timeout.
     pub(crate) fn connect_within(
         dsn: &str,
         purpose: Purpose,
-        patience: Patience,
+        interrupts: InterruptMode,
         timeout: Duration,
     ) -> Result<Peer, PeerError> {
         let mut conninfo = parse_dsn(dsn)?;
@@ -106,7 +106,7 @@ impl Peer {
             _ => timeout,
         };
         let parameters: Vec<(&str, &str)> = conninfo.iter().collect();
-        let connection = match Connection::open(&parameters, timeout, patience) {
+        let connection = match Connection::open(&parameters, timeout, interrupts) {
             Ok(connection) => connection,
             Err(libpq::Error::Timeout(after)) => {
                 return Err(PeerError::ConnectTimeout {
@@ -124,12 +124,12 @@ impl Peer {
         };
         // No lock on the peer is waited for longer than this session waits for the answer. (Making a slot waits on
         // locks for as long as transactions run there; that wait has its own deadline.)
-        let patience = match purpose {
+        let timeout_ms = match purpose {
             Purpose::Sql => timeout.as_millis(),
             Purpose::Replication => 0,
         };
         peer.simple(&format!(
-            "{}; SET lock_timeout = {patience}; SET statement_timeout = {patience}",
+            "{}; SET lock_timeout = {timeout_ms}; SET statement_timeout = {timeout_ms}",
             pinned_settings::session_sql()
         ))?;
         Ok(peer)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::pg::thread;
 
 /// How long a result is cached.
-const FRESH: Duration = Duration::from_secs(30);
+const CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// The state of a host's lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,37 +23,37 @@ pub(crate) enum Resolved {
 
 /// Cached results and lookups in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Resolver {
-    known: HashMap<String, (Instant, Result<Vec<String>, String>)>,
-    asked: HashMap<String, JoinHandle<Result<Vec<String>, String>>>,
+pub(crate) struct DnsResolver {
+    cache: HashMap<String, (Instant, Result<Vec<String>, String>)>,
+    pending: HashMap<String, JoinHandle<Result<Vec<String>, String>>>,
 }
 
-impl Resolver {
+impl DnsResolver {
     /// The cached result for `host`. Starts a lookup if it is missing or expired.
     pub(crate) fn resolve(&mut self, host: &str) -> Resolved {
         if host.is_empty() || host.starts_with('/') || host.starts_with('@') || host.parse::<IpAddr>().is_ok()
         {
             return Resolved::AsIs;
         }
-        if let Some(question) = self.asked.remove(host) {
-            if !question.is_finished() {
-                self.asked.insert(host.to_owned(), question);
+        if let Some(lookup) = self.pending.remove(host) {
+            if !lookup.is_finished() {
+                self.pending.insert(host.to_owned(), lookup);
                 return self.last_known(host);
             }
-            let answer = question
+            let answer = lookup
                 .join()
                 .unwrap_or_else(|_| Err("the resolver failed".to_owned()));
-            self.known.insert(host.to_owned(), (Instant::now(), answer));
+            self.cache.insert(host.to_owned(), (Instant::now(), answer));
         }
         let fresh = self
-            .known
+            .cache
             .get(host)
-            .is_some_and(|(since, _)| since.elapsed() < FRESH);
+            .is_some_and(|(since, _)| since.elapsed() < CACHE_TTL);
         if !fresh {
             let name = host.to_owned();
             match thread::spawn(move || look_up(&name)) {
-                Ok(question) => {
-                    self.asked.insert(host.to_owned(), question);
+                Ok(lookup) => {
+                    self.pending.insert(host.to_owned(), lookup);
                 }
                 Err(error) => return Resolved::Failed(error.to_string()),
             }
@@ -62,7 +62,7 @@ impl Resolver {
     }
 
     fn last_known(&self, host: &str) -> Resolved {
-        match self.known.get(host) {
+        match self.cache.get(host) {
             None => Resolved::Pending,
             Some((_, Ok(address))) => Resolved::Addresses(address.clone()),
             Some((_, Err(error))) => Resolved::Failed(error.clone()),

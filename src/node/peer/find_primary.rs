@@ -12,22 +12,22 @@ use super::connection::{Peer, PeerError, Purpose};
 use super::handshake::{self, Request, Response};
 use crate::node::catalog::Node;
 use crate::pg::error::Report;
-use crate::pg::libpq::Patience;
+use crate::pg::libpq::InterruptMode;
 
 /// Most members asked in one search: more than a group can have.
-const MOST: usize = 32;
+const MAX_MEMBERS: usize = 32;
 
 /// The member that accepts writes.
-pub(crate) struct Found {
+pub(crate) struct GroupPrimary {
     pub(crate) peer: Peer,
     /// The connection string that leads there.
     pub(crate) dsn: String,
-    pub(crate) answer: Response,
+    pub(crate) response: Response,
 }
 
 /// Why there is none.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub(crate) enum NotFound {
+pub(crate) enum FindPrimaryError {
     #[error("{0}")]
     Unreachable(String),
     #[error("no member of the group accepts writes (checked: {0})")]
@@ -35,9 +35,9 @@ pub(crate) enum NotFound {
 }
 
 /// The connection string of a subscription, `own`, with the address in a member's.
-pub(crate) fn towards(own: &str, member: &str) -> Option<String> {
+pub(crate) fn with_member_address(own: &str, member: &str) -> Option<String> {
     let own = Conninfo::parse(own).ok()?;
-    Some(own.led_to(&Conninfo::parse(member).ok()?).to_conninfo())
+    Some(own.with_address_of(&Conninfo::parse(member).ok()?).to_conninfo())
 }
 
 /// Queries `first`, then `members` and the members that they report, each for at most `timeout`. A primary of an epoch
@@ -45,49 +45,53 @@ pub(crate) fn towards(own: &str, member: &str) -> Option<String> {
 pub(crate) fn primary(
     first: &str,
     members: &[Node],
-    past: Epoch,
-    patience: Patience,
+    min_epoch: Epoch,
+    interrupts: InterruptMode,
     timeout: Duration,
-) -> Result<Found, NotFound> {
+) -> Result<GroupPrimary, FindPrimaryError> {
     let mut due: VecDeque<String> = VecDeque::from([first.to_owned()]);
-    due.extend(members.iter().filter_map(|member| towards(first, &member.dsn)));
+    due.extend(
+        members
+            .iter()
+            .filter_map(|member| with_member_address(first, &member.dsn)),
+    );
     let mut asked: Vec<String> = Vec::new();
     let (mut unreachable, mut others) = (None, Vec::new());
     while let Some(dsn) = due.pop_front() {
-        if asked.contains(&dsn) || asked.len() >= MOST {
+        if asked.contains(&dsn) || asked.len() >= MAX_MEMBERS {
             continue;
         }
         asked.push(dsn.clone());
-        match ask(&dsn, patience, timeout) {
+        match ask(&dsn, interrupts, timeout) {
             Err(error) => {
                 unreachable.get_or_insert(error);
             }
-            Ok((peer, answer)) => {
-                let Some(standing) = &answer.standing else {
+            Ok((peer, response)) => {
+                let Some(status) = &response.standing else {
                     continue;
                 };
-                let reign = standing.reign();
-                if standing.accepts_writes && (reign.number == 0 || reign >= past) {
-                    return Ok(Found { peer, dsn, answer });
+                let epoch = status.current_epoch();
+                if status.accepts_writes && (epoch.number == 0 || epoch >= min_epoch) {
+                    return Ok(GroupPrimary { peer, dsn, response });
                 }
-                let Some(node) = &answer.node else { continue };
+                let Some(node) = &response.node else { continue };
                 others.push(format!("\"{}\"", node.node_name));
                 let of_group = |other: &&Node| other.group_name == node.group_name && other.has_data();
-                let named = answer.nodes.iter().filter(of_group);
-                due.extend(named.filter_map(|member| towards(first, &member.dsn)));
+                let named = response.nodes.iter().filter(of_group);
+                due.extend(named.filter_map(|member| with_member_address(first, &member.dsn)));
             }
         }
     }
     match (others.is_empty(), unreachable) {
-        (true, Some(error)) => Err(NotFound::Unreachable(error)),
-        _ => Err(NotFound::NoPrimary(others.join(", "))),
+        (true, Some(error)) => Err(FindPrimaryError::Unreachable(error)),
+        _ => Err(FindPrimaryError::NoPrimary(others.join(", "))),
     }
 }
 
-fn ask(dsn: &str, patience: Patience, timeout: Duration) -> Result<(Peer, Response), String> {
-    let told = |error: PeerError| error.to_string();
-    let mut peer = Peer::connect_within(dsn, Purpose::Sql, patience, timeout).map_err(told)?;
-    let answer = handshake::ask(&mut peer, &Request::default())
+fn ask(dsn: &str, interrupts: InterruptMode, timeout: Duration) -> Result<(Peer, Response), String> {
+    let describe = |error: PeerError| error.to_string();
+    let mut peer = Peer::connect_within(dsn, Purpose::Sql, interrupts, timeout).map_err(describe)?;
+    let response = handshake::ask(&mut peer, &Request::default())
         .map_err(|report: Report| report.message().to_owned())?;
-    Ok((peer, answer))
+    Ok((peer, response))
 }

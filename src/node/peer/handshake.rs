@@ -7,7 +7,7 @@
 //! to each other at the same time cannot wait for one another.
 
 use pg_ha_model::Epoch;
-use pg_ha_replication::apply::timeline_history::Lineage;
+use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -17,7 +17,7 @@ use crate::guc;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity;
-use crate::pg::error::{Answer, Report, sentence};
+use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{server, wal, xact};
 use crate::shmem::{self, fence, layout};
 
@@ -43,7 +43,7 @@ pub(crate) struct Request {
 
 /// Whether a server is the current source of its group's changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Standing {
+pub(crate) struct WriterStatus {
     pub(crate) accepts_writes: bool,
     /// The generation and epoch as known to this server; zero if not known yet.
     pub(crate) generation: u32,
@@ -52,9 +52,9 @@ pub(crate) struct Standing {
     pub(crate) lineage: String,
 }
 
-impl Standing {
+impl WriterStatus {
     /// The status of this server.
-    pub(crate) fn here() -> Standing {
+    pub(crate) fn here() -> WriterStatus {
         let timeline = wal::end().timeline;
         let file = server::data_directory().join(format!("pg_wal/{:08X}.history", timeline.0));
         // A server on its first timeline has none.
@@ -64,15 +64,15 @@ impl Standing {
         let (generation, epoch) = area.map_or((0, 0), |area| {
             area.group.read(|group| (group.generation, group.epoch))
         });
-        Standing {
+        WriterStatus {
             accepts_writes: !server::in_recovery() && area.is_some_and(open),
             generation,
             epoch,
-            lineage: Lineage::from_history_file(timeline, &history).to_string(),
+            lineage: TimelineHistory::from_history_file(timeline, &history).to_string(),
         }
     }
 
-    pub(crate) fn reign(&self) -> Epoch {
+    pub(crate) fn current_epoch(&self) -> Epoch {
         Epoch {
             generation: self.generation,
             number: self.epoch,
@@ -95,7 +95,7 @@ pub(crate) struct Response {
     #[serde(default)]
     pub(crate) origin: Option<i32>,
     #[serde(default)]
-    pub(crate) standing: Option<Standing>,
+    pub(crate) standing: Option<WriterStatus>,
     pub(crate) nodes: Vec<Node>,
     /// Uids of the nodes that this call added.
     pub(crate) added: Vec<String>,
@@ -103,31 +103,31 @@ pub(crate) struct Response {
 
 impl Response {
     /// The node that bootstrapped the responding node's group.
-    pub(crate) fn founder(&self) -> Option<&Node> {
+    pub(crate) fn bootstrap_node(&self) -> Option<&Node> {
         let origin = self.origin?;
         self.nodes.iter().find(|node| node.node_id == origin)
     }
 }
 
 /// Calls the function on a peer.
-pub(crate) fn ask(peer: &mut Peer, request: &Request) -> Answer<Response> {
-    let text = written(request)?;
+pub(crate) fn ask(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
+    let text = serialize_request(request)?;
     let rows = peer.query("SELECT ha.node_exchange($1::jsonb)::text", &[&text])?;
-    read_answer(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
+    parse_response(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
 }
 
 /// The read-only request, as SQL without parameters.
-pub(crate) fn question() -> String {
-    let text = written(&Request::default()).unwrap_or_default();
+pub(crate) fn probe_sql() -> String {
+    let text = serialize_request(&Request::default()).unwrap_or_default();
     format!("SELECT ha.node_exchange({}::jsonb)::text", literal(&text))
 }
 
 /// Parses the function's result.
-pub(crate) fn read_answer(text: &str) -> Answer<Response> {
+pub(crate) fn parse_response(text: &str) -> SqlResult<Response> {
     serde_json::from_str(text).map_err(|error| invalid("response", &error))
 }
 
-fn written(request: &Request) -> Answer<String> {
+fn serialize_request(request: &Request) -> SqlResult<String> {
     serde_json::to_string(&Request {
         format: FORMAT,
         from: request.from.clone(),
@@ -148,14 +148,14 @@ pub(crate) fn invalid(what: &str, error: &serde_json::Error) -> Report {
 
 /// The catalog changes that merge another node's list of nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(crate) struct NodeMergePlan {
     insert: Vec<Node>,
     update: Vec<Node>,
     /// Members that have left their group.
     gone: Vec<Node>,
 }
 
-impl Plan {
+impl NodeMergePlan {
     /// Everything is known already.
     pub(crate) fn is_empty(&self) -> bool {
         self.insert.is_empty() && self.update.is_empty() && self.gone.is_empty()
@@ -163,8 +163,13 @@ impl Plan {
 }
 
 /// Compares what another node knows with what is known here. Pure. `theirs` says whose knowledge `incoming` is.
-pub(crate) fn plan(known: &[Node], incoming: &[Node], from: Option<&str>, theirs: &str) -> Answer<Plan> {
-    let mut plan = Plan::default();
+pub(crate) fn plan(
+    known: &[Node],
+    incoming: &[Node],
+    from: Option<&str>,
+    theirs: &str,
+) -> SqlResult<NodeMergePlan> {
+    let mut plan = NodeMergePlan::default();
     let group = incoming
         .iter()
         .find(|node| from == Some(node.node_uid.as_str()))
@@ -245,7 +250,7 @@ pub(crate) fn merge(
     from: Option<&str>,
     local: &Node,
     theirs: &str,
-) -> Answer<Vec<String>> {
+) -> SqlResult<Vec<String>> {
     catalog::lock()?;
     let known = catalog::all()?;
     // The local node's own row is authoritative.
@@ -281,7 +286,7 @@ pub(crate) fn merge(
 }
 
 /// Merges the content of a [`MEMBERS_MESSAGE`]. In a transaction.
-pub(crate) fn take_members(content: &[u8]) -> Answer<()> {
+pub(crate) fn merge_members_message(content: &[u8]) -> SqlResult<()> {
     let members: Vec<Node> = serde_json::from_slice(content).map_err(|error| invalid("message", &error))?;
     let local = catalog::local(identity::on_disk()?.as_ref())?;
     let (Some(first), Some(local)) = (members.first(), local) else {

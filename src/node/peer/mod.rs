@@ -9,7 +9,7 @@ use pg_ha_model::Conninfo;
 use pg_ha_model::conninfo::ConninfoError;
 
 /// Sets TCP keepalives and timeouts, so that the kernel detects a lost peer long before PostgreSQL's own timeouts.
-pub(crate) fn notice_silence(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
+pub(crate) fn set_keepalives(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
     [
         ("connect_timeout", "3"),
         ("keepalives_idle", "2"),

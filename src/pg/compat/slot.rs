@@ -6,7 +6,7 @@ use pgrx::pg_sys;
 ///
 /// # Safety
 /// In a process with access to shared memory and without a slot; `name` is zero-terminated.
-pub(crate) unsafe fn create_passing_slot(name: *const core::ffi::c_char, two_phase: bool) {
+pub(crate) unsafe fn create_ephemeral_slot(name: *const core::ffi::c_char, two_phase: bool) {
     let persistency = pg_sys::ReplicationSlotPersistency::RS_EPHEMERAL;
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     // SAFETY: the caller's promise.
@@ -43,7 +43,7 @@ pub(crate) fn slot_wants_failover(data: &pg_sys::ReplicationSlotPersistentData) 
 }
 
 /// Whether the slot is marked as a copy of a primary's.
-pub(crate) fn slot_is_marked(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
+pub(crate) fn slot_is_synced(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     {
         let _ = data;
@@ -56,7 +56,7 @@ pub(crate) fn slot_is_marked(data: &pg_sys::ReplicationSlotPersistentData) -> bo
 }
 
 /// Sets the `synced` flag on versions that have it. A synced slot cannot be read or dropped during recovery.
-pub(crate) fn mark_copied(data: &mut pg_sys::ReplicationSlotPersistentData, copied: bool, failover: bool) {
+pub(crate) fn set_synced(data: &mut pg_sys::ReplicationSlotPersistentData, copied: bool, failover: bool) {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     let _ = (data, copied, failover);
     #[cfg(any(feature = "pg17", feature = "pg18"))]

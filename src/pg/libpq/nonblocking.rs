@@ -11,7 +11,7 @@ use crate::pg::{libpq, pinned_settings};
 
 /// The socket event that a connection waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wants {
+pub(crate) enum SocketInterest {
     Read,
     Write,
 }
@@ -24,7 +24,7 @@ pub(crate) enum Step {
     /// The connection is open and accepts a query.
     Connected,
     /// The query's result. The next query may be sent.
-    Answered(Result<Rows, Error>),
+    Completed(Result<Rows, Error>),
     /// There is no connection (any more).
     Failed(Error),
 }
@@ -34,24 +34,24 @@ enum Phase {
     Connecting,
     Idle,
     /// A query was sent; `flushing` while part of it is still buffered.
-    Asked {
+    QuerySent {
         flushing: bool,
     },
 }
 
 /// A connection that is being opened, idle, or waiting for a result. Closed when dropped.
-pub(crate) struct Link {
+pub(crate) struct NonblockingConnection {
     raw: NonNull<libpq::PgConn>,
     phase: Phase,
-    wants: Wants,
-    answer: Option<Result<Rows, Error>>,
+    wants: SocketInterest,
+    query_result: Option<Result<Rows, Error>>,
     /// The running statement is the connection's own, which pins settings.
     pinning: bool,
 }
 
-impl Link {
+impl NonblockingConnection {
     /// Begins to connect. Host names would be resolved here, blocking: give `hostaddr`.
-    pub(crate) fn start(parameters: &[(&str, &str)]) -> Result<Link, Error> {
+    pub(crate) fn start(parameters: &[(&str, &str)]) -> Result<NonblockingConnection, Error> {
         let owned = parameters
             .iter()
             .map(|(keyword, value)| Ok((libpq::parameter(keyword)?, libpq::parameter(value)?)))
@@ -71,22 +71,22 @@ impl Link {
             unsafe { pg_sys::ReleaseExternalFD() };
             return Err(Error::no_connection("out of memory"));
         };
-        let link = Link {
+        let connection = NonblockingConnection {
             raw,
             phase: Phase::Connecting,
-            wants: Wants::Write,
-            answer: None,
+            wants: SocketInterest::Write,
+            query_result: None,
             pinning: false,
         };
         // SAFETY: a live connection; the processor is a static function that touches nothing.
         unsafe {
-            libpq::tell_sqlstates(raw.as_ptr());
+            libpq::enable_verbose_errors(raw.as_ptr());
             libpq::PQsetNoticeProcessor(raw.as_ptr(), Some(libpq::ignore_notice), std::ptr::null_mut());
             if libpq::PQstatus(raw.as_ptr()) == libpq::CONNECTION_BAD {
-                return Err(libpq::refusal_of(raw.as_ptr()));
+                return Err(libpq::connect_error_of(raw.as_ptr()));
             }
         }
-        Ok(link)
+        Ok(connection)
     }
 
     /// The socket to wait on; it may be another one after a step.
@@ -95,7 +95,7 @@ impl Link {
         unsafe { libpq::PQsocket(self.raw.as_ptr()) }
     }
 
-    pub(crate) fn wants(&self) -> Wants {
+    pub(crate) fn wants(&self) -> SocketInterest {
         self.wants
     }
 
@@ -105,7 +105,7 @@ impl Link {
     }
 
     /// Sends one statement with text parameters. Only while idle.
-    pub(crate) fn ask(&mut self, sql: &str, parameters: &[&str]) -> Result<(), Error> {
+    pub(crate) fn send_query(&mut self, sql: &str, parameters: &[&str]) -> Result<(), Error> {
         let sql = libpq::c_string(sql)?;
         let owned = parameters
             .iter()
@@ -129,8 +129,8 @@ impl Link {
         if sent == 0 {
             return Err(Error::Lost(self.message()));
         }
-        self.answer = None;
-        self.phase = Phase::Asked { flushing: true };
+        self.query_result = None;
+        self.phase = Phase::QuerySent { flushing: true };
         self.flush()
     }
 
@@ -139,7 +139,7 @@ impl Link {
         let stepped = match self.phase {
             Phase::Connecting => self.connect(),
             Phase::Idle => self.listen(),
-            Phase::Asked { .. } => self.collect(),
+            Phase::QuerySent { .. } => self.collect(),
         };
         stepped.unwrap_or_else(Step::Failed)
     }
@@ -153,26 +153,28 @@ impl Link {
                     return Err(Error::Lost(self.message()));
                 }
                 self.phase = Phase::Idle;
-                self.wants = Wants::Read;
+                self.wants = SocketInterest::Read;
                 // SAFETY: a live connection.
-                match pinned_settings::link_sql(unsafe { libpq::PQserverVersion(self.raw.as_ptr()) }) {
+                match pinned_settings::control_connection_sql(unsafe {
+                    libpq::PQserverVersion(self.raw.as_ptr())
+                }) {
                     None => Ok(Step::Connected),
                     Some(sql) => {
                         self.pinning = true;
-                        self.ask(sql, &[]).map(|()| Step::Waiting)
+                        self.send_query(sql, &[]).map(|()| Step::Waiting)
                     }
                 }
             }
             libpq::PGRES_POLLING_READING => {
-                self.wants = Wants::Read;
+                self.wants = SocketInterest::Read;
                 Ok(Step::Waiting)
             }
             libpq::PGRES_POLLING_WRITING => {
-                self.wants = Wants::Write;
+                self.wants = SocketInterest::Write;
                 Ok(Step::Waiting)
             }
             // SAFETY: a live connection.
-            _ => Err(unsafe { libpq::refusal_of(self.raw.as_ptr()) }),
+            _ => Err(unsafe { libpq::connect_error_of(self.raw.as_ptr()) }),
         }
     }
 
@@ -198,17 +200,17 @@ impl Link {
             let result = libpq::QueryResult::new(unsafe { libpq::PQgetResult(self.raw.as_ptr()) });
             let Some(result) = result else {
                 self.phase = Phase::Idle;
-                self.wants = Wants::Read;
-                let answer = self.answer.take().unwrap_or_else(|| Ok(Rows::new()));
+                self.wants = SocketInterest::Read;
+                let query_result = self.query_result.take().unwrap_or_else(|| Ok(Rows::new()));
                 if std::mem::take(&mut self.pinning) {
-                    return answer.map(|_| Step::Connected);
+                    return query_result.map(|_| Step::Connected);
                 }
-                return Ok(Step::Answered(answer));
+                return Ok(Step::Completed(query_result));
             };
             // An error that follows rows is the result.
             let outcome = result.outcome(|| self.message());
-            if !matches!(self.answer, Some(Err(_))) {
-                self.answer = Some(outcome);
+            if !matches!(self.query_result, Some(Err(_))) {
+                self.query_result = Some(outcome);
             }
         }
     }
@@ -227,8 +229,12 @@ impl Link {
         if left < 0 {
             return Err(Error::Lost(self.message()));
         }
-        self.phase = Phase::Asked { flushing: left > 0 };
-        self.wants = if left > 0 { Wants::Write } else { Wants::Read };
+        self.phase = Phase::QuerySent { flushing: left > 0 };
+        self.wants = if left > 0 {
+            SocketInterest::Write
+        } else {
+            SocketInterest::Read
+        };
         Ok(())
     }
 
@@ -238,7 +244,7 @@ impl Link {
     }
 }
 
-impl Drop for Link {
+impl Drop for NonblockingConnection {
     fn drop(&mut self) {
         // SAFETY: `raw` came from PQconnectStartParams and is finished once, here; the descriptor was acquired in
         // `start`.

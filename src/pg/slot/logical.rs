@@ -6,7 +6,7 @@
 
 use std::ffi::{CStr, CString};
 
-use pg_ha_failover::slots::{Place, precedes};
+use pg_ha_failover::slots::{SlotPosition, precedes};
 use pg_ha_model::Lsn;
 use pgrx::pg_sys;
 
@@ -19,12 +19,12 @@ pub(crate) struct LogicalSlot {
     pub(crate) name: String,
     pub(crate) plugin: String,
     pub(crate) database: u32,
-    pub(crate) place: Place,
+    pub(crate) position: SlotPosition,
     pub(crate) two_phase: bool,
     pub(crate) two_phase_at: u64,
     pub(crate) failover: bool,
     /// The server has marked it as synchronized from a primary.
-    pub(crate) marked: bool,
+    pub(crate) synced: bool,
     /// It has not lost what its reader needs.
     pub(crate) valid: bool,
 }
@@ -33,8 +33,8 @@ pub(crate) struct LogicalSlot {
 pub(crate) fn logical_slots() -> Vec<LogicalSlot> {
     let mut found = Vec::new();
     // SAFETY: reads a setting.
-    let places = unsafe { pg_sys::max_replication_slots };
-    for index in 0..places {
+    let max_slots = unsafe { pg_sys::max_replication_slots };
+    for index in 0..max_slots {
         let mut name = pg_sys::NameData::default();
         // SAFETY: copies the name under the slots' lock; a slot's entry in shared memory is never freed.
         let slot = unsafe {
@@ -58,11 +58,11 @@ fn read(slot: *const pg_sys::ReplicationSlot) -> Option<LogicalSlot> {
         // SAFETY: plain words in shared memory.
         unsafe { std::ptr::read_volatile(&raw const (*slot).data) }
     };
-    let told = |data: &pg_sys::ReplicationSlotPersistentData| LogicalSlot {
+    let to_slot = |data: &pg_sys::ReplicationSlotPersistentData| LogicalSlot {
         name: text(&data.name),
         plugin: text(&data.plugin),
         database: data.database.to_u32(),
-        place: Place {
+        position: SlotPosition {
             restart: Lsn(data.restart_lsn),
             confirmed: Lsn(data.confirmed_flush),
             catalog_xmin: data.catalog_xmin.into(),
@@ -70,16 +70,16 @@ fn read(slot: *const pg_sys::ReplicationSlot) -> Option<LogicalSlot> {
         two_phase: data.two_phase,
         two_phase_at: data.two_phase_at,
         failover: slot::slot_wants_failover(data),
-        marked: slot::slot_is_marked(data),
+        synced: slot::slot_is_synced(data),
         valid: slot::slot_is_valid(data),
     };
     (0..10).find_map(|_| {
         let first = copied();
         std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
         let again = copied();
-        let lasts = first.persistency == pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;
-        let one = told(&first);
-        (lasts && one.database != 0 && one == told(&again)).then_some(one)
+        let persistent = first.persistency == pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;
+        let one = to_slot(&first);
+        (persistent && one.database != 0 && one == to_slot(&again)).then_some(one)
     })
 }
 
@@ -101,13 +101,13 @@ pub(crate) fn is_lost(name: &str) -> bool {
 }
 
 /// A lock that blocks the replay of DROP DATABASE, which would stop the server if it found an active slot there.
-struct Database(pg_sys::LOCKTAG);
+struct DatabaseLock(pg_sys::LOCKTAG);
 
 const SHARED: i32 = pg_sys::AccessShareLock as i32;
 
-impl Database {
+impl DatabaseLock {
     /// None: it is being dropped.
-    fn keep(oid: u32) -> Option<Database> {
+    fn keep(oid: u32) -> Option<DatabaseLock> {
         let tag = pg_sys::LOCKTAG {
             locktag_field1: 0,
             locktag_field2: pg_sys::DatabaseRelationId.to_u32(),
@@ -120,12 +120,12 @@ impl Database {
         let taken = bgworker::catch(|| unsafe { pg_sys::LockAcquire(&tag, SHARED, true, true) });
         match taken {
             Ok(pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL) | Err(_) => None,
-            Ok(_) => Some(Database(tag)),
+            Ok(_) => Some(DatabaseLock(tag)),
         }
     }
 }
 
-impl Drop for Database {
+impl Drop for DatabaseLock {
     fn drop(&mut self) {
         // SAFETY: pairs with `keep`; warns where there is no such lock, and raises nothing.
         unsafe { pg_sys::LockRelease(&self.0, SHARED, true) };
@@ -136,24 +136,24 @@ impl Drop for Database {
 /// if it fails, no slot remains. `synced` marks the slot as a copy.
 pub(crate) fn make(
     slot: &LogicalSlot,
-    marked: bool,
+    synced: bool,
     complete: impl FnOnce() -> Result<(), String>,
 ) -> Result<(), String> {
-    let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
+    let _database = DatabaseLock::keep(slot.database).ok_or("its database is being dropped")?;
     let name = CString::new(slot.name.as_str()).map_err(|error| error.to_string())?;
     let made = bgworker::catch(|| {
         // SAFETY: a worker without a slot creates one, which no other process can acquire before its release; it is
         // dropped then unless it was persisted.
         unsafe {
-            slot::create_passing_slot(name.as_ptr(), slot.two_phase);
+            slot::create_ephemeral_slot(name.as_ptr(), slot.two_phase);
             let own = &mut *pg_sys::MyReplicationSlot;
             set_name(&mut own.data.plugin, &slot.plugin);
-            own.data.catalog_xmin = slot.place.catalog_xmin.into();
+            own.data.catalog_xmin = slot.position.catalog_xmin.into();
             own.effective_catalog_xmin = own.data.catalog_xmin;
-            own.data.restart_lsn = slot.place.restart.0;
-            own.data.confirmed_flush = slot.place.confirmed.0;
+            own.data.restart_lsn = slot.position.restart.0;
+            own.data.confirmed_flush = slot.position.confirmed.0;
             own.data.two_phase_at = slot.two_phase_at;
-            slot::mark_copied(&mut own.data, marked, slot.failover);
+            slot::set_synced(&mut own.data, synced, slot.failover);
             // Last: it makes a logical slot of it, whose snapshots checkpoints keep.
             own.data.database = pg_sys::Oid::from(slot.database);
             pg_sys::ReplicationSlotsComputeRequiredXmin(false);
@@ -170,30 +170,30 @@ pub(crate) fn make(
         complete
     });
     made.map_err(|caught| {
-        wal::let_go();
+        wal::release_after_error();
         caught.describe()
     })?
 }
 
 /// Moves a copy to where its slot is.
-pub(crate) fn follow(slot: &LogicalSlot, marked: bool) -> Result<(), String> {
-    let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
+pub(crate) fn follow(slot: &LogicalSlot, synced: bool) -> Result<(), String> {
+    let _database = DatabaseLock::keep(slot.database).ok_or("its database is being dropped")?;
     change(&slot.name, |own| {
-        own.data.catalog_xmin = slot.place.catalog_xmin.into();
-        own.data.restart_lsn = slot.place.restart.0;
-        own.data.confirmed_flush = slot.place.confirmed.0;
+        own.data.catalog_xmin = slot.position.catalog_xmin.into();
+        own.data.restart_lsn = slot.position.restart.0;
+        own.data.confirmed_flush = slot.position.confirmed.0;
         own.data.two_phase = slot.two_phase;
         own.data.two_phase_at = slot.two_phase_at;
-        slot::mark_copied(&mut own.data, marked, slot.failover);
+        slot::set_synced(&mut own.data, synced, slot.failover);
     })
 }
 
 /// Drops an inactive copy.
 pub(crate) fn discard(slot: &LogicalSlot) -> Result<(), String> {
-    let _database = Database::keep(slot.database).ok_or("its database is being dropped")?;
+    let _database = DatabaseLock::keep(slot.database).ok_or("its database is being dropped")?;
     // A synced slot cannot be dropped during recovery.
     change(&slot.name, |own| {
-        slot::mark_copied(&mut own.data, false, false);
+        slot::set_synced(&mut own.data, false, false);
     })?;
     wal::drop_slot(&slot.name)
 }
@@ -238,15 +238,15 @@ fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> Result<
         pg_sys::ReplicationSlotRelease();
     });
     changed.map_err(|caught| {
-        wal::let_go();
+        wal::release_after_error();
         caught.describe()
     })
 }
 
 fn set_name(name: &mut pg_sys::NameData, text: &str) {
-    let room = name.data.len() - 1;
-    for (place, byte) in name.data.iter_mut().zip(text.bytes().take(room)) {
-        *place = byte.cast_signed();
+    let capacity = name.data.len() - 1;
+    for (target, byte) in name.data.iter_mut().zip(text.bytes().take(capacity)) {
+        *target = byte.cast_signed();
     }
 }
 

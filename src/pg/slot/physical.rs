@@ -82,7 +82,7 @@ pub(crate) fn set_position(name: &str, position: Lsn) -> Result<(), String> {
         pg_sys::ReplicationSlotRelease();
     });
     set.map_err(|caught| {
-        wal::let_go();
+        wal::release_after_error();
         caught.describe()
     })
 }

@@ -7,7 +7,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::pg::error::{Answer, Report};
+use crate::pg::error::{Report, SqlResult};
 use crate::shmem::mailbox;
 
 /// First byte of a mailbox's content.
@@ -121,7 +121,7 @@ pub(crate) enum Request {
 
 /// An error from the controller, for the session to raise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Refused {
+pub(crate) struct RequestError {
     /// Five characters.
     pub(crate) sqlstate: String,
     pub(crate) message: String,
@@ -129,9 +129,9 @@ pub(crate) struct Refused {
     pub(crate) hint: String,
 }
 
-impl Refused {
-    pub(crate) fn new(sqlstate: &str, message: impl Into<String>) -> Refused {
-        Refused {
+impl RequestError {
+    pub(crate) fn new(sqlstate: &str, message: impl Into<String>) -> RequestError {
+        RequestError {
             sqlstate: sqlstate.to_owned(),
             message: message.into(),
             detail: String::new(),
@@ -139,29 +139,29 @@ impl Refused {
         }
     }
 
-    pub(crate) fn detail(mut self, detail: impl Into<String>) -> Refused {
+    pub(crate) fn detail(mut self, detail: impl Into<String>) -> RequestError {
         self.detail = detail.into();
         self
     }
 
-    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Refused {
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> RequestError {
         self.hint = hint.into();
         self
     }
 }
 
 /// The answer.
-pub(crate) type Outcome = Result<Value, Refused>;
+pub(crate) type RequestResult = Result<Value, RequestError>;
 
 /// Sends a request to the controller. Its errors, and a missing response, are returned as reports.
-pub(crate) fn ask(request: &Request, timeout: Duration) -> Answer<Value> {
+pub(crate) fn call_controller(request: &Request, timeout: Duration) -> SqlResult<Value> {
     let mut message = vec![FROM_SESSION];
     // A request of texts and numbers always has a form.
     message.extend(serde_json::to_vec(request).unwrap_or_default());
-    let answer = mailbox::ask(&message, timeout).map_err(no_answer)?;
-    match serde_json::from_slice::<Outcome>(&answer) {
+    let response = mailbox::call(&message, timeout).map_err(no_response)?;
+    match serde_json::from_slice::<RequestResult>(&response) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(refused)) => Err(report(refused)),
+        Ok(Err(error)) => Err(report(error)),
         Err(_) => Err(Report::new(
             Code::ERRCODE_CANNOT_CONNECT_NOW,
             "controller was restarted before it responded",
@@ -172,8 +172,8 @@ pub(crate) fn ask(request: &Request, timeout: Duration) -> Answer<Value> {
 }
 
 /// The members of the local group.
-pub(crate) fn members() -> Answer<Vec<MemberInfo>> {
-    serde_json::from_value(ask(&Request::Members, LOCAL_TIMEOUT)?).map_err(unreadable)
+pub(crate) fn members() -> SqlResult<Vec<MemberInfo>> {
+    serde_json::from_value(call_controller(&Request::Members, LOCAL_TIMEOUT)?).map_err(unreadable)
 }
 
 /// The error for an answer of an unexpected form.
@@ -185,20 +185,20 @@ pub(crate) fn unreadable(error: serde_json::Error) -> Report {
     .detail(error.to_string())
 }
 
-fn report(refused: Refused) -> Report {
-    let code = crate::pg::error::code_of_sqlstate(&refused.sqlstate);
-    let mut report = Report::new(code, refused.message);
-    if !refused.detail.is_empty() {
-        report = report.detail(refused.detail);
+fn report(error: RequestError) -> Report {
+    let code = crate::pg::error::code_of_sqlstate(&error.sqlstate);
+    let mut report = Report::new(code, error.message);
+    if !error.detail.is_empty() {
+        report = report.detail(error.detail);
     }
-    if !refused.hint.is_empty() {
-        report = report.hint(refused.hint);
+    if !error.hint.is_empty() {
+        report = report.hint(error.hint);
     }
     report
 }
 
 /// The error for a session when the controller does not respond.
-pub(crate) fn no_answer(error: mailbox::Error) -> Report {
+pub(crate) fn no_response(error: mailbox::Error) -> Report {
     let detail = match &error {
         mailbox::Error::NoController => "There is no \"pg_ha controller\" process.",
         mailbox::Error::Full => "All of its mailboxes are in use.",

@@ -1,8 +1,8 @@
 //! Tests of candidate selection, and fixtures for small groups.
 
 use super::*;
-use crate::health::Sight;
-use pg_ha_model::group::{GroupSettings, HistoryRow, MemberId, Standing, SyncPolicy};
+use crate::health::PrimaryHealth;
+use pg_ha_model::group::{GroupSettings, HistoryRow, MemberId, RaftRole, SyncPolicy};
 use pg_ha_model::{Epoch, PgTimestamp};
 
 pub(crate) fn node(number: u32) -> NodeId {
@@ -18,7 +18,7 @@ pub(crate) fn member(number: u32, region: &str, priority: u32) -> (NodeId, Membe
         id,
         name: format!("n{number}"),
         kind: MemberKind::Data,
-        standing: Standing::Voter,
+        raft_role: RaftRole::Voter,
         dsn: String::new(),
         region: region.to_owned(),
         priority,
@@ -29,29 +29,29 @@ pub(crate) fn member(number: u32, region: &str, priority: u32) -> (NodeId, Membe
     (id.node, member)
 }
 
-const VACANT: Reign = Reign::Vacant {
+const VACANT: PrimaryState = PrimaryState::Vacant {
     clean: None,
     wanted: None,
 };
 
 /// The choice after n1, the primary in region "eu", is lost and the others have reported all its WAL.
 fn chosen(members: &[(NodeId, Member)], without_copies: &[NodeId]) -> NodeId {
-    match look(members, VACANT, without_copies, |field| field.choose().unwrap()) {
+    match with_view(members, VACANT, without_copies, |view| view.choose().unwrap()) {
         Command::Choose { node, .. } => node,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_whole_reign_is_more_than_may_be_missing() {
+fn wal_on_a_later_timeline_counts_as_lag_in_full() {
     let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
     let allowed = |written: u64| {
-        look(&group, VACANT, &[], |field| {
-            let (mut state, mut heard) = (field.state.clone(), field.heard.clone());
+        with_view(&group, VACANT, &[], |view| {
+            let (mut state, mut heard) = (view.state.clone(), view.peers.clone());
             state.coverage = vec![SyncRule::of(SyncPolicy::Async, node(2), &[], 0)];
-            let mut reign = state.history[0].clone();
-            (reign.node, reign.timeline, reign.start) = (node(2), Timeline(2), Lsn(500));
-            state.history.push(reign);
+            let mut row = state.history[0].clone();
+            (row.node, row.timeline, row.start) = (node(2), Timeline(2), Lsn(500));
+            state.history.push(row);
             // The last primary announced a position on its own timeline, which no remaining member has.
             heard.remove(&node(2));
             for heard in heard.values_mut() {
@@ -60,13 +60,13 @@ fn a_whole_reign_is_more_than_may_be_missing() {
                     lsn: Lsn(500 + written),
                 };
             }
-            let field = Field {
+            let view = FailoverView {
                 state: &state,
-                heard: &heard,
-                ..*field
+                peers: &heard,
+                ..*view
             };
             let end = heard[&node(3)].status.end.unwrap();
-            field.lag_allowed(end, end)
+            view.lag_allowed(end, end)
         })
     };
     assert!(allowed(1000));
@@ -74,11 +74,11 @@ fn a_whole_reign_is_more_than_may_be_missing() {
 }
 
 /// Runs `test` on the view of a group whose first member is or was primary.
-pub(crate) fn look<T>(
+pub(crate) fn with_view<T>(
     members: &[(NodeId, Member)],
-    reign: Reign,
+    primary_state: PrimaryState,
     without_copies: &[NodeId],
-    judge: impl Fn(&Field<'_>) -> T,
+    test: impl Fn(&FailoverView<'_>) -> T,
 ) -> T {
     let epoch = Epoch {
         generation: 1,
@@ -96,7 +96,7 @@ pub(crate) fn look<T>(
         incarnations: BTreeMap::new(),
         detached: Vec::new(),
         epoch,
-        reign,
+        primary_state,
         reason: String::new(),
         last_timeline: Timeline(1),
         coverage: vec![SyncRule::of(SyncPolicy::Quorum, node(1), &others, 1)],
@@ -105,7 +105,7 @@ pub(crate) fn look<T>(
         settings: GroupSettings::default(),
         lease_ceiling: Millis(2000),
         paused: false,
-        handover: None,
+        switchover: None,
         schedule: None,
         history: vec![HistoryRow {
             epoch,
@@ -124,27 +124,27 @@ pub(crate) fn look<T>(
     };
     let status = Status {
         epoch,
-        condition: Condition::Cut,
+        condition: Condition::Detached,
         end: Some(end),
         drained: false,
         replayed: end.lsn,
         report: Some(report),
         lease_left: Millis(0),
-        sight: Sight::Gone,
+        primary_health: PrimaryHealth::Gone,
         primary_end: end,
         upstream: None,
         timelines: Vec::new(),
-        copies: true,
+        has_slot_copies: true,
         streams: false,
     };
     let heard = |node: NodeId| {
-        let heard = Heard {
+        let heard = PeerStatus {
             at: Millis(5000),
             status: Status {
-                copies: !without_copies.contains(&node),
+                has_slot_copies: !without_copies.contains(&node),
                 condition: match state.primary() == Some(node) {
-                    true => Condition::Rightful,
-                    false => Condition::Cut,
+                    true => Condition::Primary,
+                    false => Condition::Detached,
                 },
                 ..status.clone()
             },
@@ -153,20 +153,20 @@ pub(crate) fn look<T>(
         (node, heard)
     };
     let gone = usize::from(state.primary().is_none());
-    let there = members.iter().map(|(node, _)| *node).skip(gone);
-    let field = Field {
+    let present = members.iter().map(|(node, _)| *node).skip(gone);
+    let view = FailoverView {
         state: &state,
-        heard: &there.map(heard).collect(),
+        peers: &present.map(heard).collect(),
         now: Millis(5000),
         since: Millis(1000),
         failures: &BTreeMap::new(),
         impairments: &BTreeMap::new(),
     };
-    judge(&field)
+    test(&view)
 }
 
 #[test]
-fn who_has_copies_of_slots_is_preferred_but_they_are_no_condition() {
+fn slot_copies_are_preferred_but_not_required() {
     let group = [member(1, "eu", 100), member(2, "eu", 101), member(3, "eu", 100)];
     assert_eq!(chosen(&group, &[]), node(2));
     assert_eq!(chosen(&group, &[node(2)]), node(3));

@@ -5,18 +5,18 @@ use pg_ha_model::{Lsn, NodeId, Timeline};
 
 use super::*;
 use crate::candidate::Obstacle;
-use crate::candidate::tests::{look, member, node};
+use crate::candidate::tests::{member, node, with_view};
 use crate::event::{Action, Input, Order};
 use crate::force_promote::Loss;
 use crate::message::{Message, ServerStatus, Status, Upstream};
 
-const VACANT: Reign = Reign::Vacant {
+const VACANT: PrimaryState = PrimaryState::Vacant {
     clean: None,
     wanted: None,
 };
 
-fn reign_of(number: u32) -> Reign {
-    Reign::Confirmed {
+fn primary_is(number: u32) -> PrimaryState {
+    PrimaryState::Confirmed {
         node: node(number),
         timeline: Timeline(1),
     }
@@ -42,16 +42,16 @@ struct Restarted {
 }
 
 /// A standby that grants the lease from the start: its number, its WAL position, and when it first sends that.
-type Told = (u32, u64, u64);
+type StandbyScript = (u32, u64, u64);
 
-fn restart(size: u32, standbys: &[Told]) -> Restarted {
+fn restart(size: u32, standbys: &[StandbyScript]) -> Restarted {
     restart_in(Lsn(0), size, standbys)
 }
 
-fn restart_in(segment: Lsn, size: u32, standbys: &[Told]) -> Restarted {
-    look(&group(size), reign_of(1), &[], |field| {
+fn restart_in(segment: Lsn, size: u32, standbys: &[StandbyScript]) -> Restarted {
+    with_view(&group(size), primary_is(1), &[], |view| {
         let mut primary = Controller::new(node(1), 7, Millis(0));
-        let state = Box::new(field.state.clone());
+        let state = Box::new(view.state.clone());
         let mut actions = primary.step(
             Millis(0),
             Input::Group {
@@ -66,7 +66,7 @@ fn restart_in(segment: Lsn, size: u32, standbys: &[Told]) -> Restarted {
                 role: ServerRole::Primary,
                 end: at(500),
                 segment,
-                names: Some(field.state.coverage[0].clone()),
+                names: Some(view.state.coverage[0].clone()),
                 working: true,
                 ..ServerStatus::unknown()
             };
@@ -96,7 +96,7 @@ fn restart_in(segment: Lsn, size: u32, standbys: &[Told]) -> Restarted {
                 if now >= *from {
                     let status = Status {
                         end: Some(at(*end)),
-                        ..field.heard[&node(*number)].status.clone()
+                        ..view.peers[&node(*number)].status.clone()
                     };
                     inputs.push(from_it(Message::Status(Box::new(status))));
                 }
@@ -117,20 +117,20 @@ fn restart_in(segment: Lsn, size: u32, standbys: &[Told]) -> Restarted {
                 noted.get_or_insert(now);
             }
         }
-        assert_eq!(primary.is_set_back(), seen.demoted.is_some());
+        assert_eq!(primary.has_stale_data(), seen.demoted.is_some());
         seen
     })
 }
 
 #[test]
-fn a_primary_that_was_set_back_accepts_nothing_and_steps_down() {
-    let set_back = Restarted {
+fn a_primary_with_stale_data_accepts_nothing_and_steps_down() {
+    let stale = Restarted {
         demoted: Some(350),
         ..Restarted::default()
     };
-    assert_eq!(restart(2, &[(2, 900, 300)]), set_back);
+    assert_eq!(restart(2, &[(2, 900, 300)]), stale);
     // One has no more than it, and another one, which is slower to answer, has.
-    assert_eq!(restart(3, &[(2, 500, 0), (3, 900, 300)]), set_back);
+    assert_eq!(restart(3, &[(2, 500, 0), (3, 900, 300)]), stale);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_standby_that_has_replayed_a_switch_of_segments_is_not_ahead() {
 
 #[test]
 fn a_primary_that_restarts_goes_on_once_its_standbys_were_heard() {
-    let goes_on = |size, standbys: &[Told], opened: std::ops::Range<u64>| {
+    let goes_on = |size, standbys: &[StandbyScript], opened: std::ops::Range<u64>| {
         let seen = restart(size, standbys);
         assert!(seen.opened.is_some_and(|at| opened.contains(&at)), "{seen:?}");
         assert!(seen.planned >= seen.opened, "{seen:?}");
@@ -157,10 +157,14 @@ fn a_primary_that_restarts_goes_on_once_its_standbys_were_heard() {
 }
 
 /// A standby's controller after it has observed this server, and the status that it sends.
-fn told(reign: Reign, server: &ServerStatus, size: u32) -> (Controller, Status) {
-    look(&group(size), reign, &[], |field| {
+fn standby_with_status(
+    primary_state: PrimaryState,
+    server: &ServerStatus,
+    size: u32,
+) -> (Controller, Status) {
+    with_view(&group(size), primary_state, &[], |view| {
         let mut standby = Controller::new(node(1), 7, Millis(0));
-        let state = Box::new(field.state.clone());
+        let state = Box::new(view.state.clone());
         standby.step(
             Millis(0),
             Input::Group {
@@ -169,25 +173,30 @@ fn told(reign: Reign, server: &ServerStatus, size: u32) -> (Controller, Status) 
             },
         );
         standby.step(Millis(500), Input::Server(Box::new(server.clone())));
-        let status = standby.heard[&node(1)].status.clone();
+        let status = standby.peers[&node(1)].status.clone();
         (standby, status)
     })
 }
 
-fn cut_standby() -> ServerStatus {
+fn detached_standby() -> ServerStatus {
     ServerStatus {
         done: u64::MAX,
         role: ServerRole::Standby,
         end: at(500),
-        upstream: Upstream::Nobody,
+        upstream: Upstream::Detached,
         ..ServerStatus::unknown()
     }
 }
 
 #[test]
-fn who_may_lack_what_it_acknowledged_reports_without_a_position() {
-    let reported = |server: &ServerStatus| told(VACANT, server, 3).1.report.map(|report| report.end);
-    let whole = cut_standby();
+fn an_incomplete_standby_reports_without_a_position() {
+    let reported = |server: &ServerStatus| {
+        standby_with_status(VACANT, server, 3)
+            .1
+            .report
+            .map(|report| report.end)
+    };
+    let whole = detached_standby();
     assert_eq!(reported(&whole), Some(Some(at(500))));
     let incomplete = ServerStatus {
         incomplete: true,
@@ -208,28 +217,28 @@ fn who_may_lack_what_it_acknowledged_reports_without_a_position() {
 
 /// n1 was primary, and its data are yesterday's. n2 is late, and n3, which is away, has the commits of today.
 #[test]
-fn an_old_primary_that_was_set_back_does_not_stand_for_its_commits() {
-    look(&group(3), VACANT, &[], |field| {
+fn an_old_primary_with_stale_data_does_not_cover_its_commits() {
+    with_view(&group(3), VACANT, &[], |view| {
         let mut leader = Controller::new(node(2), 1, Millis(0));
-        leader.state = Some(field.state.clone());
-        leader.heard = field.heard.clone();
-        leader.now = field.now;
-        let mut old = leader.heard[&node(2)].clone();
-        leader.heard.remove(&node(3));
-        leader.heard.insert(node(1), old.clone());
-        let choice = leader.field().map(|field| field.choose());
+        leader.state = Some(view.state.clone());
+        leader.peers = view.peers.clone();
+        leader.now = view.now;
+        let mut old = leader.peers[&node(2)].clone();
+        leader.peers.remove(&node(3));
+        leader.peers.insert(node(1), old.clone());
+        let choice = leader.view().map(|view| view.choose());
         assert!(matches!(choice, Some(Ok(Command::Choose { .. }))), "it has all");
 
         old.status.end = None;
         if let Some(report) = &mut old.status.report {
             report.end = None;
         }
-        leader.heard.insert(node(1), old);
-        let field = leader.field().unwrap();
-        let obstacle = field.choose().unwrap_err();
+        leader.peers.insert(node(1), old);
+        let view = leader.view().unwrap();
+        let obstacle = view.choose().unwrap_err();
         let missing = vec![node(1), node(3)];
         assert_eq!(obstacle, Obstacle::NotCovered { missing });
-        let sentence = field.sentence(&obstacle);
+        let sentence = view.describe(&obstacle);
         assert!(
             sentence.contains("position of \"n1\" is not reliable") && sentence.contains("force => true"),
             "{sentence}"
@@ -242,9 +251,9 @@ fn it_counts_again_when_it_has_what_the_primary_had_since() {
     let incomplete = ServerStatus {
         incomplete: true,
         upstream: Upstream::Node(node(2)),
-        ..cut_standby()
+        ..detached_standby()
     };
-    let (mut standby, status) = told(reign_of(2), &incomplete, 3);
+    let (mut standby, status) = standby_with_status(primary_is(2), &incomplete, 3);
     assert_eq!(status.end, None);
     assert!(!standby.is_complete(), "nothing was heard of the primary");
     (standby.primary_end, standby.first_primary_end) = (at(501), Some(at(501)));
@@ -257,26 +266,29 @@ fn it_counts_again_when_it_has_what_the_primary_had_since() {
 }
 
 #[test]
-fn who_lacks_wal_of_one_primary_may_get_it_from_the_next_or_go_on_alone() {
+fn wal_removed_on_one_primary_may_come_from_the_next() {
     let stuck = ServerStatus {
         wal_gone: Some(node(2)),
-        ..cut_standby()
+        ..detached_standby()
     };
-    let condition = |reign, size| told(reign, &stuck, size).0.condition();
-    assert_eq!(condition(reign_of(2), 3), Condition::Diverged);
+    let condition = |primary_state, size| standby_with_status(primary_state, &stuck, size).0.condition();
+    assert_eq!(condition(primary_is(2), 3), Condition::Diverged);
     assert_eq!(condition(VACANT, 3), Condition::Diverged);
-    assert_eq!(condition(reign_of(3), 3), Condition::Cut);
+    assert_eq!(condition(primary_is(3), 3), Condition::Detached);
     let rewound = ServerStatus {
         role: ServerRole::Recovering,
         ..stuck.clone()
     };
-    assert_eq!(told(reign_of(2), &rewound, 3).0.condition(), Condition::Diverged);
     assert_eq!(
-        told(reign_of(3), &rewound, 3).0.condition(),
+        standby_with_status(primary_is(2), &rewound, 3).0.condition(),
+        Condition::Diverged
+    );
+    assert_eq!(
+        standby_with_status(primary_is(3), &rewound, 3).0.condition(),
         Condition::Recovering
     );
     // By force: it is to be primary as it is.
-    let chosen = Reign::Chosen {
+    let chosen = PrimaryState::Chosen {
         node: node(1),
         timeline: Timeline(17),
         at_least: at(500),
@@ -288,19 +300,19 @@ fn who_lacks_wal_of_one_primary_may_get_it_from_the_next_or_go_on_alone() {
         incomplete: true,
         ..stuck.clone()
     };
-    let (forced, _) = told(chosen, &parted, 1);
-    assert_eq!(forced.duty(), crate::state_table::Duty::Promote);
+    let (forced, _) = standby_with_status(chosen, &parted, 1);
+    assert_eq!(forced.target_action(), crate::state_table::TargetAction::Promote);
 }
 
 #[test]
-fn whoever_forces_a_member_that_was_set_back_is_told_of_the_loss() {
+fn forcing_a_member_with_stale_data_reports_possible_loss() {
     // The commits of n1 may be on n1 alone.
     let loss = |incomplete| {
         let server = ServerStatus {
             incomplete,
-            ..cut_standby()
+            ..detached_standby()
         };
-        let (mut old, _) = told(VACANT, &server, 3);
+        let (mut old, _) = standby_with_status(VACANT, &server, 3);
         if let Some(state) = &mut old.state {
             state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(1))];
         }

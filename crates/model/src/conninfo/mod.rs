@@ -162,8 +162,8 @@ impl Conninfo {
     }
 
     /// These settings, with the address of another server.
-    pub fn led_to(&self, other: &Conninfo) -> Conninfo {
-        let mut led = self.clone();
+    pub fn with_address_of(&self, other: &Conninfo) -> Conninfo {
+        let mut redirected = self.clone();
         // Options that choose among several hosts do not apply to the new one.
         for keyword in [
             "host",
@@ -172,14 +172,14 @@ impl Conninfo {
             "target_session_attrs",
             "load_balance_hosts",
         ] {
-            led.remove(keyword);
+            redirected.remove(keyword);
         }
         for keyword in ["host", "hostaddr", "port"] {
             if let Some(value) = other.get(keyword) {
-                led.put(keyword.to_owned(), value.to_owned());
+                redirected.put(keyword.to_owned(), value.to_owned());
             }
         }
-        led
+        redirected
     }
 
     /// The hosts that are named, in order.
@@ -197,11 +197,11 @@ impl Conninfo {
             .map(|ports| ports.split(',').collect())
             .unwrap_or_default();
         let (mut hosts, mut found, mut of_ports) = (Vec::new(), Vec::new(), Vec::new());
-        for (place, (host, addresses)) in self.hosts().into_iter().zip(addresses).enumerate() {
+        for (index, (host, addresses)) in self.hosts().into_iter().zip(addresses).enumerate() {
             for address in addresses {
                 hosts.push(host);
                 found.push(address.as_str());
-                of_ports.extend(ports.get(place).copied());
+                of_ports.extend(ports.get(index).copied());
             }
         }
         let (hosts, found) = (hosts.join(","), found.join(","));

@@ -240,7 +240,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_judged(text in any::<String>(), uri in any::<bool>()) {
+    fn arbitrary_text_never_panics(text in any::<String>(), uri in any::<bool>()) {
         let text = if uri { format!("postgresql://{text}") } else { text };
         let _ = Conninfo::parse(&text);
         let _ = mask(&text);
@@ -254,14 +254,14 @@ fn an_address_is_taken_from_another_string() {
             .unwrap();
     let other = Conninfo::parse("host=c port=5433 user=x password=secret").unwrap();
     assert_eq!(
-        own.led_to(&other).to_conninfo(),
+        own.with_address_of(&other).to_conninfo(),
         "dbname=d user=u host=c port=5433"
     );
 }
 
 #[test]
 fn all_addresses_of_all_hosts_are_tried() {
-    let told = |text: &str, addresses: &[&[&str]]| {
+    let with_addresses = |text: &str, addresses: &[&[&str]]| {
         let mut conninfo = Conninfo::parse(text).unwrap();
         let addresses: Vec<Vec<String>> = addresses
             .iter()
@@ -271,15 +271,15 @@ fn all_addresses_of_all_hosts_are_tried() {
         conninfo.to_conninfo()
     };
     assert_eq!(
-        told("host=a port=5432", &[&["::1", "10.0.0.1"]]),
+        with_addresses("host=a port=5432", &[&["::1", "10.0.0.1"]]),
         "host=a,a port=5432 hostaddr=::1,10.0.0.1"
     );
     assert_eq!(
-        told(
+        with_addresses(
             "host=a,/run,b,c port=1,2,3,4",
             &[&["::1"], &[""], &[], &["10.0.0.1"]]
         ),
         "host=a,/run,c port=1,2,4 hostaddr=::1,,10.0.0.1"
     );
-    assert_eq!(told("host=10.0.0.1", &[&[""]]), "host=10.0.0.1");
+    assert_eq!(with_addresses("host=10.0.0.1", &[&[""]]), "host=10.0.0.1");
 }

@@ -27,37 +27,37 @@ fn user_end(text: &str, from: usize) -> Option<usize> {
 }
 
 pub(super) fn entries(text: &str, prefix: usize) -> Result<Vec<Entry<'_>>, ConninfoError> {
-    let mut found = Found {
+    let mut parser = UriParser {
         text,
         entries: Vec::new(),
     };
     let mut at = prefix;
     if let Some(end) = user_end(text, at) {
-        let user_ends = found.next_of(at, &[':', '@']).min(end);
-        found.add("user", at..user_ends)?;
+        let user_ends = parser.next_of(at, &[':', '@']).min(end);
+        parser.add("user", at..user_ends)?;
         if user_ends < end {
-            found.add("password", user_ends + 1..end)?;
+            parser.add("password", user_ends + 1..end)?;
         }
         at = end + 1;
     }
-    at = found.hosts(at)?;
-    if found.char_at(at) == Some('/') {
-        let end = found.next_of(at, &['?']);
-        found.add("dbname", at + 1..end)?;
+    at = parser.hosts(at)?;
+    if parser.char_at(at) == Some('/') {
+        let end = parser.next_of(at, &['?']);
+        parser.add("dbname", at + 1..end)?;
         at = end;
     }
-    if found.char_at(at) == Some('?') {
-        found.parameters(at + 1)?;
+    if parser.char_at(at) == Some('?') {
+        parser.parameters(at + 1)?;
     }
-    Ok(found.entries)
+    Ok(parser.entries)
 }
 
-struct Found<'t> {
+struct UriParser<'t> {
     text: &'t str,
     entries: Vec<Entry<'t>>,
 }
 
-impl<'t> Found<'t> {
+impl<'t> UriParser<'t> {
     fn slice(&self, span: Range<usize>) -> &'t str {
         self.text.get(span).unwrap_or_default()
     }

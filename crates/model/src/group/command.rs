@@ -94,7 +94,7 @@ pub enum Command {
         rule: SyncRule,
     },
     /// Removes the older rules: the new one is in force, and its standbys have all earlier commits.
-    SettleSync {
+    FinishSync {
         /// The epoch.
         epoch: Epoch,
         /// The number of the plan. It must be the last, or a late command would finish an outdated change.
@@ -105,21 +105,21 @@ pub enum Command {
         rule: SyncRule,
     },
     /// Begins a switchover.
-    BeginHandover {
+    BeginSwitchover {
         /// The epoch.
         epoch: Epoch,
         /// The member that is to become primary.
         target: Option<NodeId>,
     },
     /// The primary has stopped accepting commits and will stop altogether.
-    FenceHandover {
+    FenceSwitchover {
         /// The epoch.
         epoch: Epoch,
         /// Where its WAL ended then.
         end: WalEnd,
     },
     /// Abandons a switchover.
-    CancelHandover {
+    CancelSwitchover {
         /// The epoch.
         epoch: Epoch,
     },

@@ -55,7 +55,7 @@ pub enum MemberKind {
 
 /// Whether a member's vote counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum RaftRole {
     /// It receives the log and has no vote yet.
     Learner,
     /// It votes.
@@ -72,7 +72,7 @@ pub struct Member {
     /// Its kind.
     pub kind: MemberKind,
     /// Whether it votes.
-    pub standing: Standing,
+    pub raft_role: RaftRole,
     /// How to reach it. May hold a password: never show it as it is.
     pub dsn: String,
     /// Its region; empty if not set.
@@ -90,7 +90,7 @@ pub struct Member {
 impl Member {
     /// Whether it has data and a vote.
     pub fn data_voter(&self) -> bool {
-        self.kind == MemberKind::Data && self.standing == Standing::Voter
+        self.kind == MemberKind::Data && self.raft_role == RaftRole::Voter
     }
 
     /// Whether an automatic failover may choose it.
@@ -118,7 +118,7 @@ impl fmt::Display for WalEnd {
 
 /// The state of an epoch's primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reign {
+pub enum PrimaryState {
     /// The epoch has no primary yet. Members detach and report their positions.
     Vacant {
         /// After a switchover: where the old primary stopped accepting commits. A shutdown checkpoint at or after this
@@ -151,7 +151,7 @@ pub enum Reign {
 
 /// A switchover in progress. The primary shuts down cleanly, so that its last record reaches the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Handover {
+pub struct Switchover {
     /// The member that is to become primary. None: the best candidate.
     pub target: Option<NodeId>,
     /// Where the primary's WAL ended when it had stopped accepting commits; none: it has not yet.
@@ -212,7 +212,7 @@ pub struct GroupState {
     /// The current epoch.
     pub epoch: Epoch,
     /// The state of its primary.
-    pub reign: Reign,
+    pub primary_state: PrimaryState,
     /// Why the current epoch began.
     pub reason: String,
     /// The highest timeline that was ever used or reserved.
@@ -232,7 +232,7 @@ pub struct GroupState {
     /// No automatic failover.
     pub paused: bool,
     /// The switchover in progress.
-    pub handover: Option<Handover>,
+    pub switchover: Option<Switchover>,
     /// The scheduled switchover.
     pub schedule: Option<Schedule>,
     /// The confirmed primaries, oldest first.
@@ -242,16 +242,16 @@ pub struct GroupState {
 impl GroupState {
     /// The node that is, or is to become, primary in the current epoch.
     pub fn primary(&self) -> Option<NodeId> {
-        match &self.reign {
-            Reign::Vacant { .. } => None,
-            Reign::Chosen { node, .. } | Reign::Confirmed { node, .. } => Some(*node),
+        match &self.primary_state {
+            PrimaryState::Vacant { .. } => None,
+            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => Some(*node),
         }
     }
 
     /// The node that may acknowledge commits in the current epoch.
     pub fn confirmed(&self) -> Option<NodeId> {
-        match &self.reign {
-            Reign::Confirmed { node, .. } => Some(*node),
+        match &self.primary_state {
+            PrimaryState::Confirmed { node, .. } => Some(*node),
             _ => None,
         }
     }
@@ -260,7 +260,7 @@ impl GroupState {
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members
             .values()
-            .filter(|member| member.standing == Standing::Voter)
+            .filter(|member| member.raft_role == RaftRole::Voter)
     }
 
     /// How many voters are more than half of them.
@@ -278,11 +278,11 @@ impl GroupState {
     /// because a server needs a history file for each skipped number.
     pub fn forced_timeline(&self, founder: NodeId) -> Timeline {
         const APART: u32 = 16;
-        let place = self.members.keys().take_while(|node| **node != founder).count() as u32;
+        let position = self.members.keys().take_while(|node| **node != founder).count() as u32;
         Timeline(
             self.last_timeline
                 .0
-                .saturating_add(APART.saturating_mul(place + 1)),
+                .saturating_add(APART.saturating_mul(position + 1)),
         )
     }
 }

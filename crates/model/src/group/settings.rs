@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_those_that_are_told() {
+    fn defaults_match_their_descriptions() {
         let settings = GroupSettings::default();
         for info in SETTINGS {
             assert_eq!(settings.get(info.name).as_deref(), Some(info.default));

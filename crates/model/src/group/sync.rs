@@ -73,7 +73,7 @@ impl SyncRule {
     }
 
     /// Whether enough standbys satisfy `has`, for instance have flushed a position.
-    pub fn met_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
+    pub fn satisfied_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.standbys.iter().filter(|node| has(**node)).count() >= self.required as usize
     }
 
@@ -109,17 +109,17 @@ mod tests {
                 for reported in 0..1_u32 << size {
                     let has = |mask: u32, id: NodeId| mask >> (u32::from(id.get()) - 2) & 1 == 1;
                     let covered = rule.covered_by(|id| has(reported, id), false);
-                    let met = (0..1_u32 << size)
+                    let overlaps = (0..1_u32 << size)
                         .filter(|mask| mask.count_ones() == required)
                         .all(|acknowledged| acknowledged & reported != 0);
-                    assert_eq!(covered, met && required > 0, "{rule:?} {reported:b}");
+                    assert_eq!(covered, overlaps && required > 0, "{rule:?} {reported:b}");
                 }
             }
         }
     }
 
     #[test]
-    fn nobody_but_the_primary_covers_an_empty_set() {
+    fn only_the_primary_covers_an_empty_set() {
         let rule = SyncRule::alone(SyncPolicy::Quorum, node(1));
         assert!(!rule.covered_by(|_| true, false));
         assert!(rule.covered_by(|_| false, true));

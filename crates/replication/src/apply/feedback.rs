@@ -19,7 +19,7 @@ use pg_ha_model::Lsn;
 #[derive(Debug, Clone, Default)]
 pub struct FlushTracker {
     /// In order of both positions.
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingCommit>,
     local_flushed: Lsn,
     applied: Lsn,
     recorded: Lsn,
@@ -27,7 +27,7 @@ pub struct FlushTracker {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Pending {
+struct PendingCommit {
     remote_end: Lsn,
     local_end: Lsn,
 }
@@ -57,7 +57,7 @@ impl FlushTracker {
     /// Registers that the remote transaction ending at `remote_end` was committed by the local record ending at
     /// `local_end`, or that this record stores `remote_end` as the progress.
     pub fn committed(&mut self, remote_end: Lsn, local_end: Lsn) {
-        let mut entry = Pending {
+        let mut entry = PendingCommit {
             remote_end,
             local_end,
         };
@@ -75,13 +75,13 @@ impl FlushTracker {
         self.pending.push_back(entry);
         self.applied = self.applied.max(remote_end);
         self.recorded = self.recorded.max(remote_end);
-        self.settle();
+        self.advance_flush();
     }
 
     /// The local WAL is durable up to `local` (on this server and wherever else it must be).
     pub fn local_flushed(&mut self, local: Lsn) {
         self.local_flushed = self.local_flushed.max(local);
-        self.settle();
+        self.advance_flush();
     }
 
     /// Registers that everything up to `remote` has been received and its transactions have been passed to
@@ -118,7 +118,7 @@ impl FlushTracker {
         self.pending.back().map(|last| last.local_end)
     }
 
-    fn settle(&mut self) {
+    fn advance_flush(&mut self) {
         while let Some(first) = self.pending.front() {
             if first.local_end > self.local_flushed {
                 return;
@@ -135,17 +135,17 @@ impl FlushTracker {
 ///
 /// Recording writes a little WAL, which this server's own subscribers may then have to record in turn. Small amounts
 /// are therefore not recorded, so that two idle nodes stop writing WAL.
-pub fn record_in(unrecorded: u64, since: u64, asked: bool) -> Option<u64> {
+pub fn record_delay_ms(unrecorded: u64, since: u64, requested: bool) -> Option<u64> {
     /// Somewhat more than idle servers write in response to each other.
-    const LITTLE: u64 = 512;
-    const MUCH: u64 = 64 * 1024;
+    const MIN_BYTES: u64 = 512;
+    const URGENT_BYTES: u64 = 64 * 1024;
     if unrecorded == 0 {
         None
-    } else if asked {
+    } else if requested {
         Some(0)
-    } else if unrecorded < LITTLE {
+    } else if unrecorded < MIN_BYTES {
         None
-    } else if unrecorded < MUCH {
+    } else if unrecorded < URGENT_BYTES {
         Some(10_000_u64.saturating_sub(since))
     } else {
         Some(1_000_u64.saturating_sub(since))
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_stream_applied_may_not_be_durable_everywhere() {
+    fn resumed_position_is_not_flushed_until_durable() {
         let mut tracker = FlushTracker::resumed(Lsn(100), Lsn(7));
         assert_eq!((tracker.flush(), tracker.applied()), (Lsn::INVALID, Lsn(100)));
         assert_eq!(tracker.unrecorded(), 0);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_recorded_is_not_reported_as_flushed() {
+    fn unrecorded_position_is_not_reported_as_flushed() {
         let mut tracker = FlushTracker::new(Lsn(5));
         tracker.remote_received(Lsn(7));
         assert_eq!((tracker.flush(), tracker.applied()), (Lsn(5), Lsn(7)));
@@ -208,14 +208,18 @@ mod tests {
     }
 
     #[test]
-    fn little_is_recorded_late_or_never_and_what_is_waited_for_at_once() {
-        assert_eq!(record_in(0, 1_000_000, true), None, "there is nothing to record");
-        assert_eq!(record_in(1, 0, true), Some(0));
-        assert_eq!(record_in(200, 1_000_000, false), None);
-        assert_eq!(record_in(512, 4_000, false), Some(6_000));
-        assert_eq!(record_in(512, 10_000, false), Some(0));
-        assert_eq!(record_in(1 << 30, 0, false), Some(1_000));
-        assert_eq!(record_in(64 * 1024, 1_001, false), Some(0));
+    fn record_delay_depends_on_size_and_waiters() {
+        assert_eq!(
+            record_delay_ms(0, 1_000_000, true),
+            None,
+            "there is nothing to record"
+        );
+        assert_eq!(record_delay_ms(1, 0, true), Some(0));
+        assert_eq!(record_delay_ms(200, 1_000_000, false), None);
+        assert_eq!(record_delay_ms(512, 4_000, false), Some(6_000));
+        assert_eq!(record_delay_ms(512, 10_000, false), Some(0));
+        assert_eq!(record_delay_ms(1 << 30, 0, false), Some(1_000));
+        assert_eq!(record_delay_ms(64 * 1024, 1_001, false), Some(0));
     }
 
     #[test]

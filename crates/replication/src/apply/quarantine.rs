@@ -8,36 +8,42 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use crate::origin::dedup::Shape;
+use crate::origin::dedup::TableShape;
 use crate::protocol::codec::{OldKind, Tuple};
 
 /// The retry class of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub enum ErrorClass {
     /// A retry may succeed without intervention, so the transaction is retried indefinitely.
-    Passing,
+    Transient,
     /// The change is incompatible with this node's schema or data.
-    Lasting,
+    Permanent,
     /// This server's data is corrupt. The change is not at fault and must not be quarantined.
-    Damage,
+    Corruption,
 }
 
 /// SQLSTATE prefixes of transient errors: connection failure, transaction rollback, insufficient resources, operator
 /// intervention, system error, lock not available, and a fenced group.
-pub const PASSING: [&str; 7] = ["08", "40", "53", "57", "58", "55P03", "25006"];
+pub const TRANSIENT_SQLSTATES: [&str; 7] = ["08", "40", "53", "57", "58", "55P03", "25006"];
 
 /// Classifies an error by its SQLSTATE.
-pub fn cause(sqlstate: &str) -> Cause {
+pub fn classify(sqlstate: &str) -> ErrorClass {
     match sqlstate {
-        passing if PASSING.iter().any(|begin| passing.starts_with(begin)) => Cause::Passing,
-        "XX001" | "XX002" => Cause::Damage,
-        _ => Cause::Lasting,
+        transient
+            if TRANSIENT_SQLSTATES
+                .iter()
+                .any(|begin| transient.starts_with(begin)) =>
+        {
+            ErrorClass::Transient
+        }
+        "XX001" | "XX002" => ErrorClass::Corruption,
+        _ => ErrorClass::Permanent,
     }
 }
 
 /// `ha.exception_behaviour`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Behaviour {
+pub enum ExceptionBehaviour {
     /// Quarantine the whole transaction.
     Transaction,
     /// Quarantine only the changes that fail.
@@ -48,20 +54,20 @@ pub enum Behaviour {
 
 /// The action after a permanent error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum RetryAction {
     /// Retry the transaction after this delay.
-    Again(Duration),
+    Retry(Duration),
     /// Quarantine the transaction.
-    SetTransactionAside,
+    QuarantineTransaction,
     /// Apply it change by change, and quarantine the changes that fail.
-    SetRowsAside,
+    QuarantineRows,
     /// Stop.
     Stop,
 }
 
 /// How often, and at which intervals, a transaction is retried after a permanent error.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct RetryPolicy {
     /// Attempts before a transaction is quarantined, at least 1.
     pub attempts: u32,
     /// The wait before the second attempt; it doubles from there, up to [`MAX_RETRY_WAIT`].
@@ -69,27 +75,43 @@ pub struct Patience {
 }
 
 /// The longest wait between two attempts.
-pub const LONGEST_WAIT: Duration = Duration::from_secs(60);
+pub const MAX_RETRY_WAIT: Duration = Duration::from_secs(60);
 
 /// Chooses the action after `failed_attempts` attempts. `repeated_error`: another transaction was just quarantined for
 /// the same reason, so retrying is pointless.
-pub fn next(behaviour: Behaviour, made: u32, known: bool, patience: Patience) -> Step {
-    if behaviour == Behaviour::Stop {
-        return Step::Stop;
+pub fn next_action(
+    behaviour: ExceptionBehaviour,
+    failed_attempts: u32,
+    repeated_error: bool,
+    retry_policy: RetryPolicy,
+) -> RetryAction {
+    if behaviour == ExceptionBehaviour::Stop {
+        return RetryAction::Stop;
     }
-    if made < patience.attempts && !known {
-        let doubled = 1u32.checked_shl(made.saturating_sub(1)).unwrap_or(u32::MAX);
-        return Step::Again(patience.first_wait.saturating_mul(doubled).min(LONGEST_WAIT));
+    if failed_attempts < retry_policy.attempts && !repeated_error {
+        let doubled = 1u32
+            .checked_shl(failed_attempts.saturating_sub(1))
+            .unwrap_or(u32::MAX);
+        return RetryAction::Retry(
+            retry_policy
+                .first_wait
+                .saturating_mul(doubled)
+                .min(MAX_RETRY_WAIT),
+        );
     }
     match behaviour {
-        Behaviour::Rows => Step::SetRowsAside,
-        Behaviour::Transaction | Behaviour::Stop => Step::SetTransactionAside,
+        ExceptionBehaviour::Rows => RetryAction::QuarantineRows,
+        ExceptionBehaviour::Transaction | ExceptionBehaviour::Stop => RetryAction::QuarantineTransaction,
     }
 }
 
 /// The digests of the rows that a change touches, before and after. While the change is quarantined, it blocks later
 /// changes to either.
-pub fn rows(shape: &Shape, old: Option<(OldKind, &Tuple<'_>)>, new: Option<&Tuple<'_>>) -> Vec<u64> {
+pub fn row_digests(
+    shape: &TableShape,
+    old: Option<(OldKind, &Tuple<'_>)>,
+    new: Option<&Tuple<'_>>,
+) -> Vec<u64> {
     let mut keys = Vec::with_capacity(2);
     if let Some((kind, old)) = old {
         keys.push(shape.key(kind, old));
@@ -109,11 +131,11 @@ pub fn rows(shape: &Shape, old: Option<(OldKind, &Tuple<'_>)>, new: Option<&Tupl
 
 /// An index of one subscription's quarantined changes.
 #[derive(Debug, Clone, Default)]
-pub struct Quarantine {
+pub struct QuarantineIndex {
     /// Change ids by row digest.
     rows: HashMap<u64, BTreeSet<i64>>,
     /// Ids of TRUNCATEs by table digest.
-    emptied: HashMap<u64, BTreeSet<i64>>,
+    truncated: HashMap<u64, BTreeSet<i64>>,
     /// All change ids by table digest.
     tables: HashMap<u64, BTreeSet<i64>>,
     changes: u64,
@@ -122,7 +144,7 @@ pub struct Quarantine {
 
 /// The size limits of one subscription's quarantine.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct QuarantineLimits {
     /// Changes of one subscription.
     pub changes: u64,
     /// Their total size in bytes, as received.
@@ -131,7 +153,7 @@ pub struct Limits {
 
 /// A quarantine limit would be exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Full {
+pub enum QuarantineFull {
     /// Too many changes.
     #[error("too many quarantined changes (currently {found}, ha.max_exceptions is {limit})")]
     Changes {
@@ -152,7 +174,7 @@ pub enum Full {
 
 /// A quarantined change, reduced to the tables and rows that it blocks.
 #[derive(Debug, Clone, Copy)]
-pub struct Waiting<'w> {
+pub struct QuarantinedChange<'w> {
     /// Its number, which grows in the order of the changes.
     pub id: i64,
     /// Its table, or the tables of a TRUNCATE; empty for a logical message.
@@ -160,13 +182,13 @@ pub struct Waiting<'w> {
     /// Its rows, see [`row_digests`]; empty for a TRUNCATE.
     pub rows: &'w [u64],
     /// It is a TRUNCATE.
-    pub empties: bool,
+    pub is_truncate: bool,
 }
 
-impl Quarantine {
+impl QuarantineIndex {
     /// Creates an empty index.
-    pub fn new() -> Quarantine {
-        Quarantine::default()
+    pub fn new() -> QuarantineIndex {
+        QuarantineIndex::default()
     }
 
     /// Whether no change is quarantined.
@@ -175,36 +197,36 @@ impl Quarantine {
     }
 
     /// Adds a quarantined change.
-    pub fn add(&mut self, waiting: Waiting<'_>) {
-        let put = |place: &mut HashMap<u64, BTreeSet<i64>>, digests: &[u64]| {
+    pub fn add(&mut self, waiting: QuarantinedChange<'_>) {
+        let put = |index: &mut HashMap<u64, BTreeSet<i64>>, digests: &[u64]| {
             for digest in digests {
-                place.entry(*digest).or_default().insert(waiting.id);
+                index.entry(*digest).or_default().insert(waiting.id);
             }
         };
         put(&mut self.rows, waiting.rows);
         put(&mut self.tables, waiting.tables);
-        if waiting.empties {
-            put(&mut self.emptied, waiting.tables);
+        if waiting.is_truncate {
+            put(&mut self.truncated, waiting.tables);
         }
         self.changes += 1;
     }
 
     /// Removes a change that has left the quarantine.
-    pub fn remove(&mut self, waiting: Waiting<'_>) {
-        let take = |place: &mut HashMap<u64, BTreeSet<i64>>, digests: &[u64]| {
+    pub fn remove(&mut self, waiting: QuarantinedChange<'_>) {
+        let take = |index: &mut HashMap<u64, BTreeSet<i64>>, digests: &[u64]| {
             for digest in digests {
-                if let Some(ids) = place.get_mut(digest) {
+                if let Some(ids) = index.get_mut(digest) {
                     ids.remove(&waiting.id);
                     if ids.is_empty() {
-                        place.remove(digest);
+                        index.remove(digest);
                     }
                 }
             }
         };
         take(&mut self.rows, waiting.rows);
         take(&mut self.tables, waiting.tables);
-        if waiting.empties {
-            take(&mut self.emptied, waiting.tables);
+        if waiting.is_truncate {
+            take(&mut self.truncated, waiting.tables);
         }
         self.changes = self.changes.saturating_sub(1);
     }
@@ -220,13 +242,13 @@ impl Quarantine {
     }
 
     /// The first quarantined change that blocks a change to these rows of a table.
-    pub fn holds(&self, table: u64, rows: &[u64]) -> Option<i64> {
+    pub fn row_blocker(&self, table: u64, rows: &[u64]) -> Option<i64> {
         if self.is_empty() || !self.tables.contains_key(&table) {
             return None;
         }
-        let emptied = self.emptied.get(&table);
+        let truncated = self.truncated.get(&table);
         let rows = rows.iter().filter_map(|row| self.rows.get(row));
-        emptied
+        truncated
             .into_iter()
             .chain(rows)
             .filter_map(BTreeSet::first)
@@ -235,16 +257,16 @@ impl Quarantine {
     }
 
     /// The first quarantined change that blocks a TRUNCATE of these tables.
-    pub fn holds_tables(&self, tables: &[u64]) -> Option<i64> {
+    pub fn truncate_blocker(&self, tables: &[u64]) -> Option<i64> {
         let waiting = tables.iter().filter_map(|table| self.tables.get(table));
         waiting.filter_map(BTreeSet::first).min().copied()
     }
 
     /// The first quarantined change that this quarantined change must not overtake.
-    pub fn ahead_of(&self, waiting: Waiting<'_>) -> Option<i64> {
-        let first = match (waiting.empties, waiting.tables) {
-            (true, tables) => self.holds_tables(tables),
-            (false, [table]) => self.holds(*table, waiting.rows),
+    pub fn blocker_of(&self, waiting: QuarantinedChange<'_>) -> Option<i64> {
+        let first = match (waiting.is_truncate, waiting.tables) {
+            (true, tables) => self.truncate_blocker(tables),
+            (false, [table]) => self.row_blocker(*table, waiting.rows),
             (false, _) => None,
         };
         first.filter(|first| *first < waiting.id)
@@ -254,15 +276,20 @@ impl Quarantine {
     ///
     /// # Errors
     /// The limit that would be exceeded.
-    pub fn room(&self, changes: u64, bytes: u64, limits: Limits) -> Result<(), Full> {
+    pub fn check_capacity(
+        &self,
+        changes: u64,
+        bytes: u64,
+        limits: QuarantineLimits,
+    ) -> Result<(), QuarantineFull> {
         if self.changes.saturating_add(changes) > limits.changes {
-            return Err(Full::Changes {
+            return Err(QuarantineFull::Changes {
                 found: self.changes,
                 limit: limits.changes,
             });
         }
         if self.bytes.saturating_add(bytes) > limits.bytes {
-            return Err(Full::Bytes {
+            return Err(QuarantineFull::Bytes {
                 found: self.bytes,
                 limit: limits.bytes,
             });
@@ -277,58 +304,69 @@ mod tests {
     use crate::protocol::codec::{Decoder, Encoder, Message};
 
     #[test]
-    fn errors_that_pass_and_errors_that_stay() {
-        for passing in [
+    fn sqlstates_are_classified() {
+        for transient in [
             "40001", "40P01", "55P03", "57014", "57P01", "08006", "53100", "53200", "53300", "25006", "58030",
         ] {
-            assert_eq!(cause(passing), Cause::Passing, "{passing}");
+            assert_eq!(classify(transient), ErrorClass::Transient, "{transient}");
         }
-        for lasting in [
+        for permanent in [
             "23505", "23514", "23503", "42P01", "42703", "42804", "22P02", "22001", "P0001", "42501",
             "XX000", "55000", "25001", "0A000", "54000", "",
         ] {
-            assert_eq!(cause(lasting), Cause::Lasting, "{lasting}");
+            assert_eq!(classify(permanent), ErrorClass::Permanent, "{permanent}");
         }
         for damage in ["XX001", "XX002"] {
-            assert_eq!(cause(damage), Cause::Damage, "{damage}");
+            assert_eq!(classify(damage), ErrorClass::Corruption, "{damage}");
         }
     }
 
     #[test]
-    fn patience() {
-        let patience = Patience {
+    fn retry_policy() {
+        let retry_policy = RetryPolicy {
             attempts: 3,
             first_wait: Duration::from_millis(100),
         };
-        let of = |behaviour, made, known| next(behaviour, made, known, patience);
-        assert_eq!(
-            of(Behaviour::Transaction, 1, false),
-            Step::Again(Duration::from_millis(100))
-        );
-        assert_eq!(
-            of(Behaviour::Rows, 2, false),
-            Step::Again(Duration::from_millis(200))
-        );
-        assert_eq!(of(Behaviour::Transaction, 3, false), Step::SetTransactionAside);
-        assert_eq!(of(Behaviour::Rows, 3, false), Step::SetRowsAside);
-        assert_eq!(of(Behaviour::Transaction, 1, true), Step::SetTransactionAside);
-        assert_eq!(of(Behaviour::Stop, 1, false), Step::Stop);
-        let endless = Patience {
-            attempts: u32::MAX,
-            ..patience
+        let of = |behaviour, failed_attempts, repeated_error| {
+            next_action(behaviour, failed_attempts, repeated_error, retry_policy)
         };
         assert_eq!(
-            next(Behaviour::Rows, 90, false, endless),
-            Step::Again(LONGEST_WAIT)
+            of(ExceptionBehaviour::Transaction, 1, false),
+            RetryAction::Retry(Duration::from_millis(100))
+        );
+        assert_eq!(
+            of(ExceptionBehaviour::Rows, 2, false),
+            RetryAction::Retry(Duration::from_millis(200))
+        );
+        assert_eq!(
+            of(ExceptionBehaviour::Transaction, 3, false),
+            RetryAction::QuarantineTransaction
+        );
+        assert_eq!(
+            of(ExceptionBehaviour::Rows, 3, false),
+            RetryAction::QuarantineRows
+        );
+        assert_eq!(
+            of(ExceptionBehaviour::Transaction, 1, true),
+            RetryAction::QuarantineTransaction
+        );
+        assert_eq!(of(ExceptionBehaviour::Stop, 1, false), RetryAction::Stop);
+        let endless = RetryPolicy {
+            attempts: u32::MAX,
+            ..retry_policy
+        };
+        assert_eq!(
+            next_action(ExceptionBehaviour::Rows, 90, false, endless),
+            RetryAction::Retry(MAX_RETRY_WAIT)
         );
     }
 
-    fn keyed() -> Shape {
-        Shape::new("public", "t", [("id", true), ("v", false)])
+    fn keyed() -> TableShape {
+        TableShape::new("public", "t", [("id", true), ("v", false)])
     }
 
-    fn keyless() -> Shape {
-        Shape::new("public", "t", [("id", false), ("v", false)])
+    fn keyless() -> TableShape {
+        TableShape::new("public", "t", [("id", false), ("v", false)])
     }
 
     /// A frame with one update: the old row if given, and the new one.
@@ -351,11 +389,11 @@ mod tests {
         encoder.as_bytes().to_vec()
     }
 
-    fn rows_of(shape: &Shape, frame: &[u8]) -> Vec<u64> {
+    fn rows_of(shape: &TableShape, frame: &[u8]) -> Vec<u64> {
         match Decoder::new(frame).next().unwrap().unwrap() {
             Message::Update(update) => {
                 let old = update.old.as_ref().map(|(kind, old)| (*kind, old));
-                rows(shape, old, Some(&update.new))
+                row_digests(shape, old, Some(&update.new))
             }
             other => panic!("{}", other.name()),
         }
@@ -406,78 +444,78 @@ mod tests {
         assert_eq!(unsent, changed, "values that were not sent are the old row's");
     }
 
-    fn waiting(id: i64, rows: &[u64]) -> Waiting<'_> {
-        Waiting {
+    fn waiting(id: i64, rows: &[u64]) -> QuarantinedChange<'_> {
+        QuarantinedChange {
             id,
             tables: &[7],
             rows,
-            empties: false,
+            is_truncate: false,
         }
     }
 
     #[test]
     fn later_changes_of_a_row_wait() {
-        let mut quarantine = Quarantine::new();
-        assert_eq!(quarantine.holds(7, &[1]), None);
+        let mut quarantine = QuarantineIndex::new();
+        assert_eq!(quarantine.row_blocker(7, &[1]), None);
         quarantine.add(waiting(10, &[1, 2]));
-        assert_eq!(quarantine.holds(7, &[1]), Some(10));
+        assert_eq!(quarantine.row_blocker(7, &[1]), Some(10));
         assert_eq!(
-            quarantine.holds(7, &[3, 2]),
+            quarantine.row_blocker(7, &[3, 2]),
             Some(10),
             "the new key of a changed row"
         );
-        assert_eq!(quarantine.holds(7, &[3]), None);
-        assert_eq!(quarantine.holds(8, &[1]), None, "another table");
+        assert_eq!(quarantine.row_blocker(7, &[3]), None);
+        assert_eq!(quarantine.row_blocker(8, &[1]), None, "another table");
         quarantine.add(waiting(11, &[2, 3]));
-        assert_eq!(quarantine.holds(7, &[2]), Some(10), "the first one");
-        assert_eq!(quarantine.holds(7, &[3]), Some(11));
-        assert_eq!(quarantine.ahead_of(waiting(11, &[2, 3])), Some(10));
-        assert_eq!(quarantine.ahead_of(waiting(10, &[1, 2])), None);
+        assert_eq!(quarantine.row_blocker(7, &[2]), Some(10), "the first one");
+        assert_eq!(quarantine.row_blocker(7, &[3]), Some(11));
+        assert_eq!(quarantine.blocker_of(waiting(11, &[2, 3])), Some(10));
+        assert_eq!(quarantine.blocker_of(waiting(10, &[1, 2])), None);
         quarantine.remove(waiting(10, &[1, 2]));
-        assert_eq!(quarantine.holds(7, &[1]), None);
-        assert_eq!(quarantine.holds(7, &[2]), Some(11));
-        assert_eq!(quarantine.ahead_of(waiting(11, &[2, 3])), None);
+        assert_eq!(quarantine.row_blocker(7, &[1]), None);
+        assert_eq!(quarantine.row_blocker(7, &[2]), Some(11));
+        assert_eq!(quarantine.blocker_of(waiting(11, &[2, 3])), None);
         quarantine.remove(waiting(11, &[2, 3]));
-        assert!(quarantine.is_empty() && quarantine.holds_tables(&[7]).is_none());
+        assert!(quarantine.is_empty() && quarantine.truncate_blocker(&[7]).is_none());
     }
 
     #[test]
-    fn an_emptied_table_waits_whole() {
-        let mut quarantine = Quarantine::new();
+    fn truncate_blocks_the_whole_table() {
+        let mut quarantine = QuarantineIndex::new();
         quarantine.add(waiting(10, &[1]));
-        assert_eq!(quarantine.holds_tables(&[8, 7]), Some(10));
-        assert_eq!(quarantine.holds_tables(&[8]), None);
-        assert_eq!(quarantine.holds(7, &[9]), None);
-        let truncate = Waiting {
+        assert_eq!(quarantine.truncate_blocker(&[8, 7]), Some(10));
+        assert_eq!(quarantine.truncate_blocker(&[8]), None);
+        assert_eq!(quarantine.row_blocker(7, &[9]), None);
+        let truncate = QuarantinedChange {
             id: 11,
             tables: &[7, 8],
             rows: &[],
-            empties: true,
+            is_truncate: true,
         };
         quarantine.add(truncate);
-        assert_eq!(quarantine.ahead_of(truncate), Some(10));
-        assert_eq!(quarantine.holds(7, &[9]), Some(11));
-        assert_eq!(quarantine.holds(8, &[99]), Some(11));
-        assert_eq!(quarantine.holds(7, &[1]), Some(10));
+        assert_eq!(quarantine.blocker_of(truncate), Some(10));
+        assert_eq!(quarantine.row_blocker(7, &[9]), Some(11));
+        assert_eq!(quarantine.row_blocker(8, &[99]), Some(11));
+        assert_eq!(quarantine.row_blocker(7, &[1]), Some(10));
     }
 
     #[test]
-    fn room() {
-        let mut quarantine = Quarantine::new();
-        let limits = Limits {
+    fn check_capacity() {
+        let mut quarantine = QuarantineIndex::new();
+        let limits = QuarantineLimits {
             changes: 2,
             bytes: 100,
         };
         quarantine.add(waiting(1, &[1]));
         quarantine.add_bytes(60);
-        assert_eq!(quarantine.room(1, 40, limits), Ok(()));
+        assert_eq!(quarantine.check_capacity(1, 40, limits), Ok(()));
         assert_eq!(
-            quarantine.room(2, 0, limits),
-            Err(Full::Changes { found: 1, limit: 2 })
+            quarantine.check_capacity(2, 0, limits),
+            Err(QuarantineFull::Changes { found: 1, limit: 2 })
         );
         assert_eq!(
-            quarantine.room(1, 41, limits),
-            Err(Full::Bytes {
+            quarantine.check_capacity(1, 41, limits),
+            Err(QuarantineFull::Bytes {
                 found: 60,
                 limit: 100
             })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::quarantine::{self, Behaviour, Cause, Patience, Step};
+use super::quarantine::{self, ErrorClass, ExceptionBehaviour, RetryAction, RetryPolicy};
 
 /// Retries after transient errors before the stream is restarted.
 pub const MAX_TRANSIENT_RETRIES: u32 = 5;
@@ -56,7 +56,7 @@ pub struct AttemptError<'e> {
     /// Where it came from.
     pub source: ErrorSource,
     /// None if it concerns the stream or this server rather than the transaction.
-    pub class: Option<Cause>,
+    pub class: Option<ErrorClass>,
     /// Its SQLSTATE.
     pub sqlstate: &'e str,
 }
@@ -108,11 +108,11 @@ pub enum NextAttempt {
 pub fn next_attempt<E>(
     attempts: &mut Attempts,
     error: AttemptError<'_>,
-    behaviour: Behaviour,
-    policy: Patience,
+    behaviour: ExceptionBehaviour,
+    policy: RetryPolicy,
     available: impl FnOnce() -> Result<Available, E>,
 ) -> Result<NextAttempt, E> {
-    let permanent = error.class == Some(Cause::Lasting);
+    let permanent = error.class == Some(ErrorClass::Permanent);
     let value_taken = [UNIQUE_VIOLATION, EXCLUSION_VIOLATION].contains(&error.sqlstate);
     match error.source {
         ErrorSource::Applier if !permanent => return Ok(NextAttempt::Fail),
@@ -129,7 +129,7 @@ pub fn next_attempt<E>(
     }
     // A local transaction may have taken the value between the lookup and the insert.
     let may_be_race = value_taken && attempts.permanent_failures == 0;
-    if (error.class == Some(Cause::Passing) || may_be_race)
+    if (error.class == Some(ErrorClass::Transient) || may_be_race)
         && attempts.repeatable
         && attempts.transient_failures < MAX_TRANSIENT_RETRIES
     {
@@ -142,7 +142,7 @@ pub fn next_attempt<E>(
     }
     let repeated_error = match available()? {
         // A unique conflict can be resolved once the whole transaction is here, even if quarantine is off.
-        Available::Part if behaviour != Behaviour::Stop || value_taken => {
+        Available::Part if behaviour != ExceptionBehaviour::Stop || value_taken => {
             return Ok(NextAttempt::FailAndSpool);
         }
         Available::Part | Available::Nothing => return Ok(NextAttempt::Fail),
@@ -151,16 +151,16 @@ pub fn next_attempt<E>(
     attempts.permanent_failures += 1;
     attempts.optimistic = false;
     Ok(
-        match quarantine::next(behaviour, attempts.permanent_failures, repeated_error, policy) {
-            Step::Stop => NextAttempt::Fail,
-            Step::Again(delay) => NextAttempt::AfterPermanent(delay),
-            Step::SetRowsAside if !attempts.by_rows => {
+        match quarantine::next_action(behaviour, attempts.permanent_failures, repeated_error, policy) {
+            RetryAction::Stop => NextAttempt::Fail,
+            RetryAction::Retry(delay) => NextAttempt::AfterPermanent(delay),
+            RetryAction::QuarantineRows if !attempts.by_rows => {
                 // Without the precheck, a row that only has to be parked would be quarantined.
                 (attempts.by_rows, attempts.precheck) = (true, true);
                 NextAttempt::ByRows
             }
             // A transaction that fails even row by row fails at its commit.
-            Step::SetRowsAside | Step::SetTransactionAside => NextAttempt::Quarantine {
+            RetryAction::QuarantineRows | RetryAction::QuarantineTransaction => NextAttempt::Quarantine {
                 attempts: attempts.permanent_failures,
             },
         },
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     const WAIT: Duration = Duration::from_secs(1);
-    const POLICY: Patience = Patience {
+    const POLICY: RetryPolicy = RetryPolicy {
         attempts: 2,
         first_wait: WAIT,
     };
@@ -189,7 +189,7 @@ mod tests {
     fn error(source: ErrorSource, sqlstate: &str) -> AttemptError<'_> {
         AttemptError {
             source,
-            class: Some(quarantine::cause(sqlstate)),
+            class: Some(quarantine::classify(sqlstate)),
             sqlstate,
         }
     }
@@ -198,7 +198,7 @@ mod tests {
     fn actions(
         attempts: &mut Attempts,
         error: AttemptError<'_>,
-        behaviour: Behaviour,
+        behaviour: ExceptionBehaviour,
         available: Available,
     ) -> Vec<NextAttempt> {
         let mut actions = Vec::new();
@@ -212,7 +212,11 @@ mod tests {
         actions
     }
 
-    fn from_start(error: AttemptError<'_>, behaviour: Behaviour, available: Available) -> Vec<NextAttempt> {
+    fn from_start(
+        error: AttemptError<'_>,
+        behaviour: ExceptionBehaviour,
+        available: Available,
+    ) -> Vec<NextAttempt> {
         actions(&mut Attempts::new(true, true), error, behaviour, available)
     }
 
@@ -223,7 +227,7 @@ mod tests {
     #[test]
     fn transient_errors_back_off_and_are_never_quarantined() {
         for source in [Server, Rethrown] {
-            let found = from_start(error(source, "40P01"), Behaviour::Transaction, ALL);
+            let found = from_start(error(source, "40P01"), ExceptionBehaviour::Transaction, ALL);
             assert_eq!(found, [&transient_retries()[..], &[Fail]].concat());
         }
     }
@@ -235,13 +239,13 @@ mod tests {
             ..error(Applier, "XX000")
         };
         for error in [error(Server, "XX001"), error(Applier, "08006"), unclassified] {
-            assert_eq!(from_start(error, Behaviour::Transaction, ALL), [Fail]);
+            assert_eq!(from_start(error, ExceptionBehaviour::Transaction, ALL), [Fail]);
         }
     }
 
     #[test]
     fn unique_violation_escalates_from_lookup_to_quarantine() {
-        let found = from_start(error(Server, "23505"), Behaviour::Transaction, ALL);
+        let found = from_start(error(Server, "23505"), ExceptionBehaviour::Transaction, ALL);
         let end = [AfterPermanent(WAIT), Quarantine { attempts: 2 }];
         assert_eq!(
             found,
@@ -252,7 +256,7 @@ mod tests {
     #[test]
     fn exclusion_violation_starts_with_the_precheck() {
         assert_eq!(
-            from_start(error(Server, "23P01"), Behaviour::Stop, ALL)[0],
+            from_start(error(Server, "23P01"), ExceptionBehaviour::Stop, ALL)[0],
             WithPrecheck
         );
     }
@@ -260,14 +264,14 @@ mod tests {
     #[test]
     fn permanent_errors_follow_the_exception_behaviour() {
         let check = error(Server, "23514");
-        assert_eq!(from_start(check, Behaviour::Stop, ALL), [Fail]);
+        assert_eq!(from_start(check, ExceptionBehaviour::Stop, ALL), [Fail]);
         assert_eq!(
-            from_start(check, Behaviour::Transaction, ALL),
+            from_start(check, ExceptionBehaviour::Transaction, ALL),
             [AfterPermanent(WAIT), Quarantine { attempts: 2 }]
         );
         let mut attempts = Attempts::new(true, true);
         assert_eq!(
-            actions(&mut attempts, check, Behaviour::Rows, ALL),
+            actions(&mut attempts, check, ExceptionBehaviour::Rows, ALL),
             [AfterPermanent(WAIT), ByRows, Quarantine { attempts: 3 }]
         );
         assert!(attempts.by_rows && attempts.precheck && !attempts.optimistic);
@@ -276,18 +280,23 @@ mod tests {
     #[test]
     fn repeated_error_is_quarantined_at_once() {
         let repeated = Available::All { repeated_error: true };
-        let found = from_start(error(Applier, "42P01"), Behaviour::Transaction, repeated);
+        let found = from_start(error(Applier, "42P01"), ExceptionBehaviour::Transaction, repeated);
         assert_eq!(found, [Quarantine { attempts: 1 }]);
     }
 
     #[test]
     fn later_frame_is_never_retried_and_is_spooled_if_that_can_help() {
         for (sqlstate, behaviour, available, expected) in [
-            ("40P01", Behaviour::Transaction, Available::Part, Fail),
-            ("23514", Behaviour::Transaction, Available::Part, FailAndSpool),
-            ("23514", Behaviour::Transaction, Available::Nothing, Fail),
-            ("23514", Behaviour::Stop, Available::Part, Fail),
-            ("23505", Behaviour::Stop, Available::Part, FailAndSpool),
+            ("40P01", ExceptionBehaviour::Transaction, Available::Part, Fail),
+            (
+                "23514",
+                ExceptionBehaviour::Transaction,
+                Available::Part,
+                FailAndSpool,
+            ),
+            ("23514", ExceptionBehaviour::Transaction, Available::Nothing, Fail),
+            ("23514", ExceptionBehaviour::Stop, Available::Part, Fail),
+            ("23505", ExceptionBehaviour::Stop, Available::Part, FailAndSpool),
         ] {
             let mut attempts = Attempts::new(false, false);
             let found = actions(&mut attempts, error(Server, sqlstate), behaviour, available);
@@ -299,9 +308,13 @@ mod tests {
     fn transaction_is_read_only_after_a_permanent_error() {
         let next = |sqlstate| {
             let attempts = &mut Attempts::new(true, false);
-            next_attempt(attempts, error(Server, sqlstate), Behaviour::Rows, POLICY, || {
-                Err("read")
-            })
+            next_attempt(
+                attempts,
+                error(Server, sqlstate),
+                ExceptionBehaviour::Rows,
+                POLICY,
+                || Err("read"),
+            )
         };
         assert_eq!(next("40001"), Ok(transient_retries()[0]));
         assert_eq!(next("23514"), Err("read"));

@@ -4,22 +4,22 @@ use pg_ha_model::Lsn;
 
 /// The action for one transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SkipAction {
     /// Apply it.
     Apply,
     /// Skip it.
-    PassOver,
+    Skip,
     /// Apply it and clear the skip LSN: the stream is past that position, so no transaction ended there.
-    ApplyAndForget,
+    ApplyAndClear,
 }
 
 /// Compares a transaction with `skip_lsn`, if that is set. Both the start and the end of its commit record identify it.
-pub fn judge(wanted: Option<Lsn>, commit_lsn: Lsn, end_lsn: Lsn) -> Verdict {
-    match wanted {
-        None => Verdict::Apply,
-        Some(wanted) if wanted == end_lsn || wanted == commit_lsn => Verdict::PassOver,
-        Some(wanted) if wanted < end_lsn => Verdict::ApplyAndForget,
-        Some(_) => Verdict::Apply,
+pub fn decide(skip_lsn: Option<Lsn>, commit_lsn: Lsn, end_lsn: Lsn) -> SkipAction {
+    match skip_lsn {
+        None => SkipAction::Apply,
+        Some(skip_lsn) if skip_lsn == end_lsn || skip_lsn == commit_lsn => SkipAction::Skip,
+        Some(skip_lsn) if skip_lsn < end_lsn => SkipAction::ApplyAndClear,
+        Some(_) => SkipAction::Apply,
     }
 }
 
@@ -28,18 +28,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exactly_the_named_transaction_is_passed_over() {
-        let judged = |wanted: u64| judge(Some(Lsn(wanted)), Lsn(100), Lsn(110));
-        assert_eq!(judged(110), Verdict::PassOver);
-        assert_eq!(judged(100), Verdict::PassOver);
+    fn only_the_named_transaction_is_skipped() {
+        let action = |skip_lsn: u64| decide(Some(Lsn(skip_lsn)), Lsn(100), Lsn(110));
+        assert_eq!(action(110), SkipAction::Skip);
+        assert_eq!(action(100), SkipAction::Skip);
         for between in [1, 99, 101, 109] {
             assert_eq!(
-                judged(between),
-                Verdict::ApplyAndForget,
+                action(between),
+                SkipAction::ApplyAndClear,
                 "{between} is no transaction"
             );
         }
-        assert_eq!(judged(111), Verdict::Apply, "it is still to come");
-        assert_eq!(judge(None, Lsn(100), Lsn(110)), Verdict::Apply);
+        assert_eq!(action(111), SkipAction::Apply, "it is still to come");
+        assert_eq!(decide(None, Lsn(100), Lsn(110)), SkipAction::Apply);
     }
 }

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 /// The space that transactions in progress may use, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct SpoolLimits {
     /// In memory.
     pub memory: u64,
     /// On disk.
@@ -20,19 +20,19 @@ pub struct Limits {
 
 /// The next action to store a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum SpoolAction {
     /// Keep it in memory, then call [`SpoolIndex::buffered`].
-    Keep,
+    Buffer,
     /// Append it to its transaction's file, then call [`SpoolIndex::written`].
     Write,
     /// First move this transaction's buffered chunks to its file, call [`SpoolIndex::spilled`], and ask again.
-    Move(u32),
+    Spill(u32),
 }
 
 /// A chunk would exceed the disk limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("spool for streamed transactions exceeds {limit} bytes on disk (open transactions: {open})")]
-pub struct Full {
+pub struct SpoolFull {
     /// The limit.
     pub limit: u64,
     /// How many transactions are open.
@@ -42,19 +42,19 @@ pub struct Full {
 /// A message about a transaction that never began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("change stream: received the end of unknown transaction {0}")]
-pub struct Unknown(pub u32);
+pub struct UnknownTransaction(pub u32);
 
 /// The space used by one session's transactions in progress.
 #[derive(Debug, Clone, Default)]
-pub struct Ledger {
-    open: HashMap<u32, Account>,
+pub struct SpoolIndex {
+    open: HashMap<u32, SpoolEntry>,
     memory: u64,
     disk: u64,
 }
 
 /// One transaction.
 #[derive(Debug, Clone, Default)]
-struct Account {
+struct SpoolEntry {
     memory: u64,
     disk: u64,
     on_disk: bool,
@@ -62,48 +62,48 @@ struct Account {
 }
 
 /// The approximate memory for one entry in the set of aborted subtransactions.
-const PER_ABORTED: u64 = 8;
+const BYTES_PER_ABORTED_SUBXACT: u64 = 8;
 
-impl Ledger {
+impl SpoolIndex {
     /// Creates an empty index.
-    pub fn new() -> Ledger {
-        Ledger::default()
+    pub fn new() -> SpoolIndex {
+        SpoolIndex::default()
     }
 
     /// The next action to store a chunk of this size.
-    pub fn next(&self, xid: u32, bytes: u64, limits: Limits) -> Result<Step, Full> {
+    pub fn next(&self, xid: u32, bytes: u64, limits: SpoolLimits) -> Result<SpoolAction, SpoolFull> {
         let full = |needed: u64| {
             let limit = limits.disk;
-            (needed > limit).then_some(Full {
+            (needed > limit).then_some(SpoolFull {
                 limit,
                 open: self.open.len(),
             })
         };
-        if self.open.get(&xid).is_some_and(|account| account.on_disk) {
-            return full(self.disk + bytes).map_or(Ok(Step::Write), Err);
+        if self.open.get(&xid).is_some_and(|entry| entry.on_disk) {
+            return full(self.disk + bytes).map_or(Ok(SpoolAction::Write), Err);
         }
         if self.memory + bytes <= limits.memory {
-            return Ok(Step::Keep);
+            return Ok(SpoolAction::Buffer);
         }
         // Spilling the largest transaction frees the most memory with the fewest files. The new chunk counts too.
-        let size = |id: u32, account: &Account| account.memory + if id == xid { bytes } else { 0 };
+        let size = |id: u32, entry: &SpoolEntry| entry.memory + if id == xid { bytes } else { 0 };
         let largest = self
             .open
             .iter()
-            .filter(|(_, account)| !account.on_disk)
-            .map(|(id, account)| (size(*id, account), account.memory, *id))
+            .filter(|(_, entry)| !entry.on_disk)
+            .map(|(id, entry)| (size(*id, entry), entry.memory, *id))
             .max();
-        let (victim, moved) = match largest {
+        let (victim, spilled) = match largest {
             Some((total, memory, id)) if total >= bytes => (id, memory),
             // A first chunk that does not fit.
             _ => (xid, 0),
         };
-        let needed = self.disk + moved + if victim == xid { bytes } else { 0 };
-        full(needed).map_or(Ok(Step::Move(victim)), Err)
+        let needed = self.disk + spilled + if victim == xid { bytes } else { 0 };
+        full(needed).map_or(Ok(SpoolAction::Spill(victim)), Err)
     }
 
     /// The chunk is in memory.
-    pub fn kept(&mut self, xid: u32, bytes: u64) {
+    pub fn buffered(&mut self, xid: u32, bytes: u64) {
         self.open.entry(xid).or_default().memory += bytes;
         self.memory += bytes;
     }
@@ -115,32 +115,32 @@ impl Ledger {
     }
 
     /// The transaction's buffered chunks are now in its file, and later chunks go there too.
-    pub fn moved(&mut self, xid: u32) {
-        let account = self.open.entry(xid).or_default();
-        let kept = account.memory - account.aborted.len() as u64 * PER_ABORTED;
-        account.on_disk = true;
-        account.disk += kept;
-        account.memory -= kept;
-        self.memory -= kept;
-        self.disk += kept;
+    pub fn spilled(&mut self, xid: u32) {
+        let entry = self.open.entry(xid).or_default();
+        let buffered = entry.memory - entry.aborted.len() as u64 * BYTES_PER_ABORTED_SUBXACT;
+        entry.on_disk = true;
+        entry.disk += buffered;
+        entry.memory -= buffered;
+        self.memory -= buffered;
+        self.disk += buffered;
     }
 
     /// A subtransaction was rolled back.
-    pub fn aborted(&mut self, xid: u32, subxid: u32) -> Result<(), Unknown> {
-        let account = self.open.get_mut(&xid).ok_or(Unknown(xid))?;
-        if account.aborted.insert(subxid) {
-            account.memory += PER_ABORTED;
-            self.memory += PER_ABORTED;
+    pub fn aborted(&mut self, xid: u32, subxid: u32) -> Result<(), UnknownTransaction> {
+        let entry = self.open.get_mut(&xid).ok_or(UnknownTransaction(xid))?;
+        if entry.aborted.insert(subxid) {
+            entry.memory += BYTES_PER_ABORTED_SUBXACT;
+            self.memory += BYTES_PER_ABORTED_SUBXACT;
         }
         Ok(())
     }
 
     /// Removes a transaction that has ended. Returns its aborted subtransactions.
-    pub fn ended(&mut self, xid: u32) -> Result<HashSet<u32>, Unknown> {
-        let account = self.open.remove(&xid).ok_or(Unknown(xid))?;
-        self.memory -= account.memory;
-        self.disk -= account.disk;
-        Ok(account.aborted)
+    pub fn ended(&mut self, xid: u32) -> Result<HashSet<u32>, UnknownTransaction> {
+        let entry = self.open.remove(&xid).ok_or(UnknownTransaction(xid))?;
+        self.memory -= entry.memory;
+        self.disk -= entry.disk;
+        Ok(entry.aborted)
     }
 
     /// Bytes in memory.
@@ -164,27 +164,32 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const LIMITS: Limits = Limits {
+    const LIMITS: SpoolLimits = SpoolLimits {
         memory: 100,
         disk: 1000,
     };
 
     /// Stores a chunk; returns the transactions that were spilled for it, and whether it is on disk.
-    fn place(ledger: &mut Ledger, xid: u32, bytes: u64, limits: Limits) -> Result<(Vec<u32>, bool), Full> {
-        let mut moved = Vec::new();
+    fn add_chunk(
+        index: &mut SpoolIndex,
+        xid: u32,
+        bytes: u64,
+        limits: SpoolLimits,
+    ) -> Result<(Vec<u32>, bool), SpoolFull> {
+        let mut spilled = Vec::new();
         loop {
-            match ledger.next(xid, bytes, limits)? {
-                Step::Keep => {
-                    ledger.kept(xid, bytes);
-                    return Ok((moved, false));
+            match index.next(xid, bytes, limits)? {
+                SpoolAction::Buffer => {
+                    index.buffered(xid, bytes);
+                    return Ok((spilled, false));
                 }
-                Step::Write => {
-                    ledger.written(xid, bytes);
-                    return Ok((moved, true));
+                SpoolAction::Write => {
+                    index.written(xid, bytes);
+                    return Ok((spilled, true));
                 }
-                Step::Move(victim) => {
-                    ledger.moved(victim);
-                    moved.push(victim);
+                SpoolAction::Spill(victim) => {
+                    index.spilled(victim);
+                    spilled.push(victim);
                 }
             }
         }
@@ -192,56 +197,59 @@ mod tests {
 
     #[test]
     fn the_largest_goes_to_disk() {
-        let mut ledger = Ledger::new();
-        assert_eq!(place(&mut ledger, 1, 60, LIMITS), Ok((vec![], false)));
-        assert_eq!(place(&mut ledger, 2, 30, LIMITS), Ok((vec![], false)));
-        assert_eq!(place(&mut ledger, 2, 20, LIMITS), Ok((vec![1], false)));
-        assert_eq!((ledger.memory(), ledger.disk(), ledger.open()), (50, 60, 2));
+        let mut index = SpoolIndex::new();
+        assert_eq!(add_chunk(&mut index, 1, 60, LIMITS), Ok((vec![], false)));
+        assert_eq!(add_chunk(&mut index, 2, 30, LIMITS), Ok((vec![], false)));
+        assert_eq!(add_chunk(&mut index, 2, 20, LIMITS), Ok((vec![1], false)));
+        assert_eq!((index.memory(), index.disk(), index.open()), (50, 60, 2));
         assert_eq!(
-            place(&mut ledger, 1, 10, LIMITS),
+            add_chunk(&mut index, 1, 10, LIMITS),
             Ok((vec![], true)),
             "it stays there"
         );
         assert_eq!(
-            place(&mut ledger, 3, 101, LIMITS),
+            add_chunk(&mut index, 3, 101, LIMITS),
             Ok((vec![3], true)),
             "its first chunk"
         );
-        assert_eq!((ledger.memory(), ledger.disk()), (50, 171));
-        ledger.ended(1).unwrap();
-        ledger.ended(3).unwrap();
-        assert_eq!((ledger.memory(), ledger.disk(), ledger.open()), (50, 0, 1));
+        assert_eq!((index.memory(), index.disk()), (50, 171));
+        index.ended(1).unwrap();
+        index.ended(3).unwrap();
+        assert_eq!((index.memory(), index.disk(), index.open()), (50, 0, 1));
     }
 
     #[test]
-    fn the_disk_has_an_end() {
-        let mut ledger = Ledger::new();
-        let full = Full { limit: 1000, open: 1 };
-        assert!(place(&mut ledger, 1, 1000, LIMITS).is_ok());
-        assert_eq!(place(&mut ledger, 1, 1, LIMITS), Err(full));
+    fn disk_limit_is_enforced() {
+        let mut index = SpoolIndex::new();
+        let full = SpoolFull { limit: 1000, open: 1 };
+        assert!(add_chunk(&mut index, 1, 1000, LIMITS).is_ok());
+        assert_eq!(add_chunk(&mut index, 1, 1, LIMITS), Err(full));
         assert_eq!(
-            place(&mut ledger, 2, 100, LIMITS),
+            add_chunk(&mut index, 2, 100, LIMITS),
             Ok((vec![], false)),
             "memory has room"
         );
-        assert!(place(&mut ledger, 2, 1, LIMITS).is_err());
-        assert_eq!((ledger.memory(), ledger.disk()), (100, 1000), "nothing changed");
+        assert!(add_chunk(&mut index, 2, 1, LIMITS).is_err());
+        assert_eq!((index.memory(), index.disk()), (100, 1000), "nothing changed");
     }
 
     #[test]
-    fn what_was_rolled_back_is_told_at_the_end() {
-        let mut ledger = Ledger::new();
-        assert_eq!(ledger.aborted(1, 2), Err(Unknown(1)));
-        place(&mut ledger, 1, 10, LIMITS).unwrap();
-        ledger.aborted(1, 2).unwrap();
-        ledger.aborted(1, 3).unwrap();
-        ledger.aborted(1, 3).unwrap();
-        assert_eq!(ledger.memory(), 10 + 2 * PER_ABORTED);
-        ledger.moved(1);
-        assert_eq!((ledger.memory(), ledger.disk()), (2 * PER_ABORTED, 10));
-        assert_eq!(ledger.ended(1), Ok(HashSet::from([2, 3])));
-        assert_eq!((ledger.memory(), ledger.disk()), (0, 0));
-        assert_eq!(ledger.ended(1), Err(Unknown(1)));
+    fn aborted_subtransactions_are_returned_at_the_end() {
+        let mut index = SpoolIndex::new();
+        assert_eq!(index.aborted(1, 2), Err(UnknownTransaction(1)));
+        add_chunk(&mut index, 1, 10, LIMITS).unwrap();
+        index.aborted(1, 2).unwrap();
+        index.aborted(1, 3).unwrap();
+        index.aborted(1, 3).unwrap();
+        assert_eq!(index.memory(), 10 + 2 * BYTES_PER_ABORTED_SUBXACT);
+        index.spilled(1);
+        assert_eq!(
+            (index.memory(), index.disk()),
+            (2 * BYTES_PER_ABORTED_SUBXACT, 10)
+        );
+        assert_eq!(index.ended(1), Ok(HashSet::from([2, 3])));
+        assert_eq!((index.memory(), index.disk()), (0, 0));
+        assert_eq!(index.ended(1), Err(UnknownTransaction(1)));
     }
 
     #[derive(Debug, Clone)]
@@ -265,35 +273,35 @@ mod tests {
 
         #[test]
         fn limits_hold_and_nothing_leaks(events in events()) {
-            let limits = Limits { memory: 100, disk: 400 };
-            let mut ledger = Ledger::new();
+            let limits = SpoolLimits { memory: 100, disk: 400 };
+            let mut index = SpoolIndex::new();
             let mut chunks: HashMap<u32, u64> = HashMap::new();
             for event in events {
                 match event {
                     Event::Chunk(xid, bytes) => {
-                        if place(&mut ledger, xid, bytes, limits).is_ok() {
+                        if add_chunk(&mut index, xid, bytes, limits).is_ok() {
                             *chunks.entry(xid).or_default() += bytes;
                         }
                     }
                     Event::Aborted(xid, sub) => {
-                        prop_assert_eq!(ledger.aborted(xid, sub).is_ok(), ledger.open.contains_key(&xid));
+                        prop_assert_eq!(index.aborted(xid, sub).is_ok(), index.open.contains_key(&xid));
                     }
                     Event::Ended(xid) => {
-                        let known = ledger.ended(xid).is_ok();
+                        let known = index.ended(xid).is_ok();
                         prop_assert!(known || !chunks.contains_key(&xid));
                         chunks.remove(&xid);
                     }
                 }
-                let aborted: u64 = ledger.open.values().map(|account| account.aborted.len() as u64 * PER_ABORTED).sum();
-                let held = ledger.memory() - aborted + ledger.disk();
+                let aborted: u64 = index.open.values().map(|entry| entry.aborted.len() as u64 * BYTES_PER_ABORTED_SUBXACT).sum();
+                let held = index.memory() - aborted + index.disk();
                 prop_assert_eq!(held, chunks.values().sum::<u64>());
-                prop_assert!(ledger.memory() <= limits.memory + aborted);
-                prop_assert!(ledger.disk() <= limits.disk);
+                prop_assert!(index.memory() <= limits.memory + aborted);
+                prop_assert!(index.disk() <= limits.disk);
             }
             for xid in 0..5 {
-                let _ = ledger.ended(xid);
+                let _ = index.ended(xid);
             }
-            prop_assert_eq!((ledger.memory(), ledger.disk(), ledger.open()), (0, 0, 0));
+            prop_assert_eq!((index.memory(), index.disk(), index.open()), (0, 0, 0));
         }
     }
 }

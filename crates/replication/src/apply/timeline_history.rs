@@ -12,7 +12,7 @@ use thiserror::Error;
 
 /// The timelines of a server's WAL, the oldest first. Written as `1@0/3000000,2@0/5000028,7`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lineage {
+pub struct TimelineHistory {
     /// Earlier timelines and their switch points.
     past: Vec<(Timeline, Lsn)>,
     current: Timeline,
@@ -21,12 +21,12 @@ pub struct Lineage {
 /// The text is not a timeline history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("invalid timeline history (expected a form such as \"1@0/3000000,2\")")]
-pub struct ParseLineageError;
+pub struct ParseTimelineHistoryError;
 
-impl Lineage {
+impl TimelineHistory {
     /// Parses a timeline history file: a timeline and its switch point on each line. A server on its first timeline has
     /// no such file.
-    pub fn from_history_file(current: Timeline, text: &str) -> Lineage {
+    pub fn from_history_file(current: Timeline, text: &str) -> TimelineHistory {
         let past = text
             .lines()
             .filter_map(|line| {
@@ -34,7 +34,7 @@ impl Lineage {
                 Some((Timeline(words.next()?.parse().ok()?), words.next()?.parse().ok()?))
             })
             .collect();
-        Lineage { past, current }
+        TimelineHistory { past, current }
     }
 
     /// The timeline that is written now.
@@ -43,7 +43,7 @@ impl Lineage {
     }
 
     /// The LSN up to which both have the same WAL; None if the histories are identical.
-    pub fn fork(&self, other: &Lineage) -> Option<Lsn> {
+    pub fn fork(&self, other: &TimelineHistory) -> Option<Lsn> {
         let mut ours = self.steps();
         let mut theirs = other.steps();
         loop {
@@ -54,13 +54,13 @@ impl Lineage {
                     (a, b) => return a.into_iter().chain(b).min(),
                 },
                 // They start on different timelines, or switched to different timelines at the same LSN.
-                _ => return Some(self.shared(other)),
+                _ => return Some(self.last_common_switch(other)),
             }
         }
     }
 
     /// The last switch point that both histories share.
-    fn shared(&self, other: &Lineage) -> Lsn {
+    fn last_common_switch(&self, other: &TimelineHistory) -> Lsn {
         self.past
             .iter()
             .zip(&other.past)
@@ -75,7 +75,7 @@ impl Lineage {
     }
 }
 
-impl fmt::Display for Lineage {
+impl fmt::Display for TimelineHistory {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (timeline, end) in &self.past {
             write!(out, "{timeline}@{end},")?;
@@ -84,11 +84,11 @@ impl fmt::Display for Lineage {
     }
 }
 
-impl FromStr for Lineage {
-    type Err = ParseLineageError;
+impl FromStr for TimelineHistory {
+    type Err = ParseTimelineHistoryError;
 
-    fn from_str(text: &str) -> Result<Lineage, ParseLineageError> {
-        let number = |text: &str| text.parse().map(Timeline).map_err(|_| ParseLineageError);
+    fn from_str(text: &str) -> Result<TimelineHistory, ParseTimelineHistoryError> {
+        let number = |text: &str| text.parse().map(Timeline).map_err(|_| ParseTimelineHistoryError);
         let (past, current) = match text.rsplit_once(',') {
             Some((past, current)) => (past.split(',').collect(), current),
             None => (Vec::new(), text),
@@ -96,12 +96,15 @@ impl FromStr for Lineage {
         let past = past
             .into_iter()
             .map(|step| {
-                let (timeline, end) = step.split_once('@').ok_or(ParseLineageError)?;
-                Ok((number(timeline)?, end.parse().map_err(|_| ParseLineageError)?))
+                let (timeline, end) = step.split_once('@').ok_or(ParseTimelineHistoryError)?;
+                Ok((
+                    number(timeline)?,
+                    end.parse().map_err(|_| ParseTimelineHistoryError)?,
+                ))
             })
             .collect::<Result<_, _>>()?;
         let current = number(current)?;
-        Ok(Lineage { past, current })
+        Ok(TimelineHistory { past, current })
     }
 }
 
@@ -110,7 +113,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn lineage(text: &str) -> Lineage {
+    fn history(text: &str) -> TimelineHistory {
         text.parse().unwrap()
     }
 
@@ -118,14 +121,17 @@ mod tests {
     fn a_history_file_is_read() {
         let file = "1\t0/3000028\tno recovery target specified\n\n2\t0/5000000\tafter #2\n";
         assert_eq!(
-            Lineage::from_history_file(Timeline(7), file).to_string(),
+            TimelineHistory::from_history_file(Timeline(7), file).to_string(),
             "1@0/3000028,2@0/5000000,7"
         );
-        assert_eq!(Lineage::from_history_file(Timeline(1), "").to_string(), "1");
+        assert_eq!(
+            TimelineHistory::from_history_file(Timeline(1), "").to_string(),
+            "1"
+        );
     }
 
     #[test]
-    fn where_histories_part() {
+    fn fork_point_of_two_histories() {
         for (ours, theirs, fork) in [
             ("1", "1", None),
             ("1@0/30,2", "1@0/30,2", None),
@@ -144,7 +150,7 @@ mod tests {
             ("1", "2", Some(0)),
             ("1@0/30,2", "4@0/30,2", Some(0)),
         ] {
-            let (ours, theirs) = (lineage(ours), lineage(theirs));
+            let (ours, theirs) = (history(ours), history(theirs));
             assert_eq!(ours.fork(&theirs), fork.map(Lsn), "{ours} and {theirs}");
             assert_eq!(theirs.fork(&ours), fork.map(Lsn), "{theirs} and {ours}");
         }
@@ -162,13 +168,17 @@ mod tests {
             "@0/1,2",
             "1@0/30,2,",
         ] {
-            assert_eq!(text.parse::<Lineage>(), Err(ParseLineageError), "{text}");
+            assert_eq!(
+                text.parse::<TimelineHistory>(),
+                Err(ParseTimelineHistoryError),
+                "{text}"
+            );
         }
     }
 
-    fn any_lineage() -> impl Strategy<Value = Lineage> {
+    fn any_history() -> impl Strategy<Value = TimelineHistory> {
         let step = (1..4u32, 1..5u64).prop_map(|(timeline, end)| (Timeline(timeline), Lsn(end)));
-        (prop::collection::vec(step, 0..4), 1..4u32).prop_map(|(past, current)| Lineage {
+        (prop::collection::vec(step, 0..4), 1..4u32).prop_map(|(past, current)| TimelineHistory {
             past,
             current: Timeline(current),
         })
@@ -178,24 +188,24 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn what_is_written_is_read(lineage in any_lineage()) {
-            prop_assert_eq!(lineage.to_string().parse(), Ok(lineage));
+        fn text_form_round_trips(history in any_history()) {
+            prop_assert_eq!(history.to_string().parse(), Ok(history));
         }
 
         #[test]
-        fn who_goes_on_from_a_place_shares_all_before_it(lineage in any_lineage(), end in 10..20u64) {
-            let mut next = lineage.clone();
-            next.past.push((lineage.current, Lsn(end)));
+        fn child_timeline_forks_at_its_switch_point(history in any_history(), end in 10..20u64) {
+            let mut next = history.clone();
+            next.past.push((history.current, Lsn(end)));
             next.current = Timeline(9);
-            prop_assert_eq!(lineage.fork(&next), Some(Lsn(end)));
-            prop_assert_eq!(next.fork(&lineage), Some(Lsn(end)));
+            prop_assert_eq!(history.fork(&next), Some(Lsn(end)));
+            prop_assert_eq!(next.fork(&history), Some(Lsn(end)));
             prop_assert_eq!(next.fork(&next.clone()), None);
         }
 
         #[test]
-        fn anything_may_come(text: String) {
-            let _ = text.parse::<Lineage>();
-            let _ = Lineage::from_history_file(Timeline(1), &text);
+        fn parsing_never_panics(text: String) {
+            let _ = text.parse::<TimelineHistory>();
+            let _ = TimelineHistory::from_history_file(Timeline(1), &text);
         }
     }
 }

@@ -9,44 +9,44 @@ use pg_ha_model::PgTimestamp;
 
 /// The result of comparing the clock with the floor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FloorCheck {
     /// The clock is past the floor: a time taken from now on is greater.
-    Go,
+    Proceed,
     /// Check again after this delay.
     Wait(Duration),
     /// The clock is behind the floor by more than a commit may wait.
-    TooFar(Duration),
+    TooFarBehind(Duration),
 }
 
 /// Compares the clock with the floor. A commit may wait for at most `max_wait`.
-pub fn judge(now: PgTimestamp, floor: PgTimestamp, most: Duration) -> Verdict {
+pub fn check(now: PgTimestamp, floor: PgTimestamp, max_wait: Duration) -> FloorCheck {
     let behind = floor.0.saturating_sub(now.0);
     // An equal timestamp is not enough: the origin breaks ties, and this node's may be the lower one.
     let Ok(behind) = u64::try_from(behind) else {
-        return Verdict::Go;
+        return FloorCheck::Proceed;
     };
     let wait = Duration::from_micros(behind.saturating_add(1));
-    if wait > most {
-        Verdict::TooFar(wait)
+    if wait > max_wait {
+        FloorCheck::TooFarBehind(wait)
     } else {
-        Verdict::Wait(wait)
+        FloorCheck::Wait(wait)
     }
 }
 
 /// Estimates how far a remote clock is ahead of the local one, from the send times in its messages.
 /// Each sample is too low by the message's transit time, so the highest sample is the best.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Skew {
+pub struct SkewEstimator {
     best: Option<(i64, i64)>,
 }
 
 /// How long a sample stays valid, in microseconds: clocks drift and are adjusted.
-const COUNTS_MICROS: i64 = 60_000_000;
+const SAMPLE_LIFETIME_MICROS: i64 = 60_000_000;
 
-impl Skew {
+impl SkewEstimator {
     /// Creates an estimator without samples.
-    pub fn new() -> Skew {
-        Skew::default()
+    pub fn new() -> SkewEstimator {
+        SkewEstimator::default()
     }
 
     /// Adds a message sent at `sent` (remote clock) and received at `now`. Returns the best estimate in microseconds.
@@ -55,7 +55,7 @@ impl Skew {
         match self.best {
             Some((best, at))
                 if best > reading
-                    && now.0.saturating_sub(at).unsigned_abs() < COUNTS_MICROS.unsigned_abs() =>
+                    && now.0.saturating_sub(at).unsigned_abs() < SAMPLE_LIFETIME_MICROS.unsigned_abs() =>
             {
                 best
             }
@@ -69,30 +69,30 @@ impl Skew {
 
 /// Detects that this server's clock stepped backwards, and tracks until when it repeats earlier times.
 #[derive(Debug, Clone, Copy)]
-pub struct Setback {
-    seen: PgTimestamp,
+pub struct RegressionDetector {
+    last_reading: PgTimestamp,
     until: PgTimestamp,
 }
 
 /// The clock may lose this much between two readings without counting as a regression.
-const HARMLESS: Duration = Duration::from_secs(1);
+const REGRESSION_TOLERANCE: Duration = Duration::from_secs(1);
 
-impl Setback {
+impl RegressionDetector {
     /// The clock shows `now`, and has shown `floor` before.
-    pub fn new(now: PgTimestamp, floor: PgTimestamp) -> Setback {
-        Setback {
-            seen: now,
+    pub fn new(now: PgTimestamp, floor: PgTimestamp) -> RegressionDetector {
+        RegressionDetector {
+            last_reading: now,
             until: floor,
         }
     }
 
     /// Adds the reading `now`, taken after `elapsed` on a monotonic clock. Returns the size of the regression, if any.
-    pub fn read(&mut self, now: PgTimestamp, passed: Duration) -> Option<Duration> {
-        let passed = i64::try_from(passed.as_micros()).unwrap_or(i64::MAX);
-        let expected = PgTimestamp(self.seen.0.saturating_add(passed));
-        self.seen = now;
+    pub fn read(&mut self, now: PgTimestamp, elapsed: Duration) -> Option<Duration> {
+        let elapsed = i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX);
+        let expected = PgTimestamp(self.last_reading.0.saturating_add(elapsed));
+        self.last_reading = now;
         let lost = Duration::from_micros(u64::try_from(expected.0.saturating_sub(now.0)).ok()?);
-        (lost > HARMLESS).then(|| {
+        (lost > REGRESSION_TOLERANCE).then(|| {
             self.until = self.until.max(expected);
             lost
         })
@@ -100,7 +100,7 @@ impl Setback {
 
     /// Whether the clock may already have shown a later time than its last reading.
     pub fn is_behind(&self) -> bool {
-        self.seen < self.until
+        self.last_reading < self.until
     }
 }
 
@@ -111,30 +111,33 @@ mod tests {
 
     const HALF: Duration = Duration::from_millis(500);
 
-    fn at(now: i64, floor: i64) -> Verdict {
-        judge(PgTimestamp(now), PgTimestamp(floor), HALF)
+    fn at(now: i64, floor: i64) -> FloorCheck {
+        check(PgTimestamp(now), PgTimestamp(floor), HALF)
     }
 
     #[test]
     fn past_the_floor() {
-        assert_eq!(at(101, 100), Verdict::Go);
-        assert_eq!(at(100, 100), Verdict::Wait(Duration::from_micros(1)));
-        assert_eq!(at(0, 400_000), Verdict::Wait(Duration::from_micros(400_001)));
-        assert_eq!(at(0, 500_000), Verdict::TooFar(Duration::from_micros(500_001)));
+        assert_eq!(at(101, 100), FloorCheck::Proceed);
+        assert_eq!(at(100, 100), FloorCheck::Wait(Duration::from_micros(1)));
+        assert_eq!(at(0, 400_000), FloorCheck::Wait(Duration::from_micros(400_001)));
+        assert_eq!(
+            at(0, 500_000),
+            FloorCheck::TooFarBehind(Duration::from_micros(500_001))
+        );
         assert_eq!(
             at(i64::MIN, i64::MAX),
-            Verdict::TooFar(Duration::from_micros(1 << 63))
+            FloorCheck::TooFarBehind(Duration::from_micros(1 << 63))
         );
-        assert_eq!(at(i64::MAX, i64::MIN), Verdict::Go);
+        assert_eq!(at(i64::MAX, i64::MIN), FloorCheck::Proceed);
         assert_eq!(
-            judge(PgTimestamp(5), PgTimestamp(5), Duration::ZERO),
-            Verdict::TooFar(Duration::from_micros(1))
+            check(PgTimestamp(5), PgTimestamp(5), Duration::ZERO),
+            FloorCheck::TooFarBehind(Duration::from_micros(1))
         );
     }
 
     #[test]
-    fn the_quickest_message_tells_best() {
-        let mut skew = Skew::new();
+    fn fastest_message_gives_the_best_estimate() {
+        let mut skew = SkewEstimator::new();
         let mut read = |now: i64, sent: i64| skew.read(PgTimestamp(now), PgTimestamp(sent));
         assert_eq!(read(1_000, 5_900), 4_900);
         assert_eq!(read(2_000, 6_950), 4_950);
@@ -149,10 +152,10 @@ mod tests {
     #[test]
     fn a_clock_is_behind_until_it_shows_the_old_time_again() {
         let second = |number: i64| PgTimestamp(number * 1_000_000);
-        assert!(Setback::new(second(100), second(101)).is_behind());
-        let mut clock = Setback::new(second(100), second(99));
-        let mut read = |now, passed| {
-            let lost = clock.read(second(now), Duration::from_secs(passed));
+        assert!(RegressionDetector::new(second(100), second(101)).is_behind());
+        let mut clock = RegressionDetector::new(second(100), second(99));
+        let mut read = |now, elapsed| {
+            let lost = clock.read(second(now), Duration::from_secs(elapsed));
             (lost.map(|lost| lost.as_secs()), clock.is_behind())
         };
         assert_eq!(read(104, 5), (None, false), "drift");
@@ -169,13 +172,13 @@ mod tests {
         #[test]
         fn after_the_wait_a_commit_is_newer(now in -1_000_000i64..1_000_000, floor in -1_000_000i64..1_000_000) {
             match at(now, floor) {
-                Verdict::Go => prop_assert!(now > floor),
-                Verdict::Wait(wait) => {
+                FloorCheck::Proceed => prop_assert!(now > floor),
+                FloorCheck::Wait(wait) => {
                     let then = now + i64::try_from(wait.as_micros()).unwrap();
                     prop_assert!(then > floor && wait <= HALF);
-                    prop_assert_eq!(at(then, floor), Verdict::Go);
+                    prop_assert_eq!(at(then, floor), FloorCheck::Proceed);
                 }
-                Verdict::TooFar(wait) => prop_assert!(wait > HALF),
+                FloorCheck::TooFarBehind(wait) => prop_assert!(wait > HALF),
             }
         }
     }

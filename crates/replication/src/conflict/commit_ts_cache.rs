@@ -8,89 +8,94 @@
 use pg_ha_model::PgTimestamp;
 
 /// The number of transactions that one block summarizes.
-const RUN: u64 = 256;
+const BLOCK_XIDS: u64 = 256;
 
 /// The server's number for a replication origin, and a commit time.
-pub type Writer = (u16, PgTimestamp);
+pub type OriginAndTime = (u16, PgTimestamp);
 
 /// The summary of [`BLOCK_XIDS`] transactions with consecutive ids.
 #[derive(Debug, Clone)]
-struct Run {
+struct XidBlock {
     number: u64,
     /// The first three origins in the block, each with its latest commit time.
     origins: [u16; 3],
     latest: [PgTimestamp; 3],
     /// Two bits for each transaction: the index of its origin, from 1; 0 if unknown.
-    which: [u8; RUN as usize / 4],
+    which: [u8; BLOCK_XIDS as usize / 4],
 }
 
-impl Run {
-    fn read(number: u64, look_up: impl Fn(u64) -> Option<Writer>) -> Run {
-        let mut run = Run {
+impl XidBlock {
+    fn read(number: u64, look_up: impl Fn(u64) -> Option<OriginAndTime>) -> XidBlock {
+        let mut block = XidBlock {
             number,
             origins: [0; 3],
             latest: [PgTimestamp::BEGIN; 3],
-            which: [0; RUN as usize / 4],
+            which: [0; BLOCK_XIDS as usize / 4],
         };
-        let mut met = 0;
-        for offset in 0..RUN {
-            let Some((origin, time)) = look_up(number * RUN + offset) else {
+        let mut origin_count = 0;
+        for offset in 0..BLOCK_XIDS {
+            let Some((origin, time)) = look_up(number * BLOCK_XIDS + offset) else {
                 continue;
             };
-            let place = run
+            let index = block
                 .origins
                 .iter()
-                .take(met)
+                .take(origin_count)
                 .position(|known| *known == origin)
-                .unwrap_or(met);
+                .unwrap_or(origin_count);
             if let (Some(known), Some(latest), Some(bits)) = (
-                run.origins.get_mut(place),
-                run.latest.get_mut(place),
-                run.which.get_mut(offset as usize / 4),
+                block.origins.get_mut(index),
+                block.latest.get_mut(index),
+                block.which.get_mut(offset as usize / 4),
             ) {
                 (*known, *latest) = (origin, time.max(*latest));
-                *bits |= (place as u8 + 1) << (offset % 4 * 2);
-                met = met.max(place + 1);
+                *bits |= (index as u8 + 1) << (offset % 4 * 2);
+                origin_count = origin_count.max(index + 1);
             }
         }
-        run
+        block
     }
 
-    fn bound(&self, offset: u64) -> Option<Writer> {
+    fn bound(&self, offset: u64) -> Option<OriginAndTime> {
         let bits = self.which.get(offset as usize / 4)? >> (offset % 4 * 2) & 3;
-        let place = usize::from(bits).checked_sub(1)?;
-        Some((*self.origins.get(place)?, *self.latest.get(place)?))
+        let index = usize::from(bits).checked_sub(1)?;
+        Some((*self.origins.get(index)?, *self.latest.get(index)?))
     }
 }
 
 /// A direct-mapped cache of blocks. Of two blocks that map to one entry, the newer stays.
 #[derive(Debug)]
-pub struct Writers {
-    runs: Vec<Option<Box<Run>>>,
+pub struct CommitTsCache {
+    blocks: Vec<Option<Box<XidBlock>>>,
 }
 
-impl Writers {
+impl CommitTsCache {
     /// Creates a cache of at most about `bytes` bytes, allocated on demand.
-    pub fn new(bytes: usize) -> Writers {
-        let count = bytes / (size_of::<Run>() + 2 * size_of::<usize>());
-        Writers {
-            runs: vec![None; count],
+    pub fn new(bytes: usize) -> CommitTsCache {
+        let count = bytes / (size_of::<XidBlock>() + 2 * size_of::<usize>());
+        CommitTsCache {
+            blocks: vec![None; count],
         }
     }
 
     /// The origin of a committed transaction, given its full id, and an upper bound on its commit time. None: the
     /// caller must look it up. `look_up` returns the exact origin and time of a committed transaction.
-    pub fn bound(&mut self, transaction: u64, look_up: impl Fn(u64) -> Option<Writer>) -> Option<Writer> {
-        let number = transaction / RUN;
-        let place = number.checked_rem(self.runs.len() as u64)?;
-        let run = self.runs.get_mut(place as usize)?;
+    pub fn bound(
+        &mut self,
+        transaction: u64,
+        look_up: impl Fn(u64) -> Option<OriginAndTime>,
+    ) -> Option<OriginAndTime> {
+        let number = transaction / BLOCK_XIDS;
+        let index = number.checked_rem(self.blocks.len() as u64)?;
+        let block = self.blocks.get_mut(index as usize)?;
         // Never evict a newer block: two blocks that are used alternately would be read again and again.
-        if run.as_ref().is_none_or(|run| run.number < number) {
-            *run = Some(Box::new(Run::read(number, look_up)));
+        if block.as_ref().is_none_or(|block| block.number < number) {
+            *block = Some(Box::new(XidBlock::read(number, look_up)));
         }
-        run.as_ref()
-            .filter(|run| run.number == number)?
-            .bound(transaction % RUN)
+        block
+            .as_ref()
+            .filter(|block| block.number == number)?
+            .bound(transaction % BLOCK_XIDS)
     }
 }
 
@@ -113,9 +118,9 @@ mod tests {
             bytes in 0..600usize,
         ) {
             let truth = |xid: u64| store.get(xid as usize)?.map(|(origin, time)| (origin, PgTimestamp(time)));
-            let mut writers = Writers::new(bytes);
+            let mut cache = CommitTsCache::new(bytes);
             for xid in questions {
-                if let Some((origin, bound)) = writers.bound(xid, truth) {
+                if let Some((origin, bound)) = cache.bound(xid, truth) {
                     prop_assert!(truth(xid).is_some_and(|truth| truth.0 == origin && truth.1 <= bound));
                 }
             }
@@ -124,17 +129,17 @@ mod tests {
 
     #[test]
     fn each_transaction_is_looked_up_once_and_the_newer_ones_stay() {
-        let looks = Cell::new(0);
+        let lookups = Cell::new(0);
         let look_up = |xid: u64| {
-            looks.set(looks.get() + 1);
+            lookups.set(lookups.get() + 1);
             Some(((xid % 2) as u16, PgTimestamp(xid.cast_signed())))
         };
-        let mut writers = Writers::new(150);
-        assert_eq!(writers.bound(4, look_up), Some((0, PgTimestamp(254))));
+        let mut cache = CommitTsCache::new(150);
+        assert_eq!(cache.bound(4, look_up), Some((0, PgTimestamp(254))));
         for _ in 0..2 {
-            assert_eq!(writers.bound(301, look_up), Some((1, PgTimestamp(511))));
-            assert_eq!(writers.bound(4, look_up), None);
+            assert_eq!(cache.bound(301, look_up), Some((1, PgTimestamp(511))));
+            assert_eq!(cache.bound(4, look_up), None);
         }
-        assert_eq!(looks.get(), 2 * RUN);
+        assert_eq!(lookups.get(), 2 * BLOCK_XIDS);
     }
 }

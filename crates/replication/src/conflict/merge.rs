@@ -1,6 +1,6 @@
 //! Merge columns: the rules that combine concurrent changes to one column.
 
-use super::{Kind, Plan};
+use super::{ChangeKind, Plan};
 
 /// How a column's concurrent changes become one value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -43,7 +43,7 @@ impl MergeRule {
 
 /// One of the two sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whose {
+pub enum Side {
     /// The change's.
     Remote,
     /// The local row's.
@@ -52,7 +52,7 @@ pub enum Whose {
 
 /// How to make one column's new value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Take {
+pub enum ColumnAction {
     /// The remote value; the local one if the column was sent as unchanged.
     Remote,
     /// The local value.
@@ -73,18 +73,18 @@ pub enum Take {
 
 impl Plan {
     /// How to make the value of a column with this rule, for a change of this kind.
-    pub fn take(&self, kind: Kind, rule: MergeRule) -> Take {
+    pub fn column_action(&self, kind: ChangeKind, rule: MergeRule) -> ColumnAction {
         let local = self.merge_local;
         match (rule, self.plain) {
-            (MergeRule::LastUpdate, Whose::Local) => Take::Local,
-            (MergeRule::LastUpdate, Whose::Remote) => Take::Remote,
-            (MergeRule::Delta, _) => Take::Sum {
+            (MergeRule::LastUpdate, Side::Local) => ColumnAction::Local,
+            (MergeRule::LastUpdate, Side::Remote) => ColumnAction::Remote,
+            (MergeRule::Delta, _) => ColumnAction::Sum {
                 local,
-                minus_old: kind == Kind::Update,
+                minus_old: kind == ChangeKind::Update,
             },
-            (MergeRule::Max, _) if local => Take::Greater,
-            (MergeRule::Min, _) if local => Take::Lesser,
-            (MergeRule::Max | MergeRule::Min, _) => Take::Remote,
+            (MergeRule::Max, _) if local => ColumnAction::Greater,
+            (MergeRule::Min, _) if local => ColumnAction::Lesser,
+            (MergeRule::Max | MergeRule::Min, _) => ColumnAction::Remote,
         }
     }
 }
@@ -94,7 +94,7 @@ impl Plan {
 /// If the plan takes the remote plain columns, `newest_is_null` describes the remote new value. Otherwise it comes from
 /// `ha.row_versions`, or from the local value if there is no entry. The caller must record it in `ha.row_versions` if
 /// it is true and the sum is not 0.
-pub fn shown_sum<N>(sum: N, is_zero: bool, newest_is_null: bool) -> Option<N> {
+pub fn nullable_sum<N>(sum: N, is_zero: bool, newest_is_null: bool) -> Option<N> {
     (!(is_zero && newest_is_null)).then_some(sum)
 }
 

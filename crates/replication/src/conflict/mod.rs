@@ -33,11 +33,11 @@ use pg_ha_model::PgTimestamp;
 
 use types::{Conflict, ConflictType, Version};
 
-pub use merge::{MergeRule, Take, Whose, greater, lesser, shown_sum};
+pub use merge::{ColumnAction, MergeRule, Side, greater, lesser, nullable_sum};
 pub use resolve::resolve;
 pub use resolver::{Resolver, Resolvers};
 pub use seen::SeenHistory;
-pub use unique::{Placement, place, ranked, report};
+pub use unique::{Placement, placement, rank_version, unique_conflict_type};
 
 /// A tombstone: the recorded delete of a key. The golden files of protocol 1 contain this type's `Debug` output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -54,14 +54,14 @@ impl Death {
     /// greater than the step of any delete in between. This distinguishes 2,046 TRUNCATEs, and a million deletes of one
     /// key between two of them.
     pub fn step_of_truncate(before: Option<u32>) -> u32 {
-        const APART: u32 = 1 << 20;
-        (before.unwrap_or(0) / APART + 1).min(2046) * APART
+        const STEP_GAP: u32 = 1 << 20;
+        (before.unwrap_or(0) / STEP_GAP + 1).min(2046) * STEP_GAP
     }
 }
 
 /// The effect of a change on its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ChangeKind {
     /// A new row.
     Insert,
     /// A changed row with the same key.
@@ -76,18 +76,18 @@ pub enum Kind {
     Gone,
 }
 
-impl Kind {
+impl ChangeKind {
     /// Whether the key has no row afterwards.
     pub fn deletes(self) -> bool {
-        matches!(self, Kind::Delete | Kind::MoveAway | Kind::Gone)
+        matches!(self, ChangeKind::Delete | ChangeKind::MoveAway | ChangeKind::Gone)
     }
 }
 
 /// A remote change of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Change {
+pub struct RemoteChange {
     /// What it does.
-    pub kind: Kind,
+    pub kind: ChangeKind,
     /// Its transaction's version.
     pub version: Version,
     /// The version of its plain columns: `version`, or a later one if the row was fetched after [`Outcome::NeedRow`].
@@ -97,15 +97,15 @@ pub struct Change {
     /// The newest delete of the key that its writer knew. Only tables with merge columns need it.
     pub after: Option<Death>,
     /// The applied watermark of the writer's node. It knew all deletes up to this time, so `after` may omit them.
-    pub settled: PgTimestamp,
+    pub applied_watermark: PgTimestamp,
     /// Some of its columns are [`crate::protocol::codec::Column::Unchanged`].
     pub incomplete: bool,
 }
 
-impl Change {
+impl RemoteChange {
     /// The change with the row that the provider has now, after [`Outcome::NeedRow`], and that row's true version.
-    pub fn with_row(self, version: RowVersion) -> Change {
-        Change {
+    pub fn with_row(self, version: RowVersion) -> RemoteChange {
+        RemoteChange {
             row_version: version,
             incomplete: false,
             ..self
@@ -118,9 +118,9 @@ impl Change {
     /// Without merge columns the change acts as a delete. It cannot be skipped: a newer change may restore the row and
     /// claim to have seen this one. With merge columns it does nothing. Its generation cannot return, and the real
     /// delete may be older, so a tombstone at the change's version would end the next generation too.
-    pub fn gone(self) -> Change {
-        Change {
-            kind: Kind::Gone,
+    pub fn gone(self) -> RemoteChange {
+        RemoteChange {
+            kind: ChangeKind::Gone,
             incomplete: false,
             ..self
         }
@@ -148,11 +148,11 @@ impl RowVersion {
 
 /// The local state of a change's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Standing {
+pub struct LocalRowState {
     /// The row's version, if the row exists. A parked row counts, see [`unique`].
     pub row: Option<RowVersion>,
     /// The newest recorded delete of the key or TRUNCATE of the table.
-    pub death: Option<Death>,
+    pub tombstone: Option<Death>,
 }
 
 /// Which versions each writer had seen, and which tombstones this node may have pruned.
@@ -160,15 +160,15 @@ pub struct Standing {
 /// The first four fields decide only what is reported. `saw_row`, `complete` and `certain` together also prove that a
 /// column sent as unchanged has the same value here as at the writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Knowledge {
+pub struct CausalKnowledge {
     /// The change's writer had seen the local row's version.
     pub saw_row: bool,
     /// The change's writer had seen the tombstone's delete.
-    pub saw_death: bool,
+    pub saw_tombstone: bool,
     /// The writer of the local row's version had seen the change.
     pub row_saw: bool,
     /// The writer of the tombstone's delete had seen the change.
-    pub death_saw: bool,
+    pub tombstone_saw: bool,
     /// Everything that the change's writer had seen is applied here: its version vector and, for a fetched row, all
     /// changes of every origin up to [`RemoteChange::row_version`].
     pub complete: bool,
@@ -179,18 +179,18 @@ pub struct Knowledge {
     /// time. It is the minimum of this node's applied watermark and every origin's [`RemoteChange::applied_watermark`].
     /// Only tables with merge columns need it, and their tombstones may be pruned only up to it. Other tables' may be
     /// pruned as soon as nothing older can arrive. [`PgTimestamp::BEGIN`] if unknown.
-    pub acknowledged: PgTimestamp,
+    pub cluster_watermark: PgTimestamp,
     /// Tombstones up to this time were pruned *before* it was certain that nothing older could still arrive, because
     /// their limit was reached. [`PgTimestamp::BEGIN`] if that never happened.
-    pub forgotten: PgTimestamp,
+    pub force_pruned: PgTimestamp,
     /// Rows of the table were skipped here (see [`RemoteChange::gone`]) whose deletes are not newer than this. A change
     /// up to this time that finds no row does not indicate divergence. This affects only what is reported.
-    pub left_out: PgTimestamp,
+    pub skipped_until: PgTimestamp,
 }
 
 /// A table's rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Rules {
+pub struct TableRules {
     /// A column has a rule other than `last_update`.
     pub merges: bool,
     /// The resolver for each type of conflict.
@@ -199,7 +199,7 @@ pub struct Rules {
 
 /// What to do with the local table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Write {
+pub enum WriteAction {
     /// Insert a row.
     Insert,
     /// Update the local row.
@@ -214,23 +214,23 @@ pub enum Write {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
     /// What to write.
-    pub write: Write,
+    pub write: WriteAction,
     /// Whose plain columns the row has afterwards.
-    pub plain: Whose,
+    pub plain: Side,
     /// Whether the local row's merge columns count; if not, the remote ones start from nothing.
     pub merge_local: bool,
     /// The row's true version afterwards, none without a row. If it differs from [`RemoteChange::version`], it must be
     /// recorded in `ha.row_versions`.
     pub version: Option<RowVersion>,
     /// A tombstone to record, replacing the key's previous one.
-    pub death: Option<Death>,
+    pub tombstone: Option<Death>,
     /// The conflict to report.
     pub conflict: Option<Conflict>,
 }
 
 /// Why a change must be quarantined instead of applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RejectReason {
     /// It is not newer than tombstones that had to be pruned, so its row may have been deleted.
     BeyondHorizon,
     /// The table's resolver for this type is `error`.
@@ -241,7 +241,7 @@ pub enum Refusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// Execute this plan.
-    Do(Plan),
+    Execute(Plan),
     /// Columns sent as unchanged cannot be taken from the local row. Fetch the provider's current row (plain columns
     /// and true version) and resolve again with [`RemoteChange::with_row`], or [`RemoteChange::gone`] if it has none.
     /// The clock floor then rises to [`RemoteChange::row_version`], because later local writes have seen the fetched
@@ -249,7 +249,7 @@ pub enum Outcome {
     NeedRow,
     /// The table's resolver for this type is a function: call it, then [`Resolver::ApplyRemote`] or
     /// [`Resolver::KeepLocal`] take its place.
-    Ask(ConflictType),
+    CallResolver(ConflictType),
     /// Quarantine the change.
-    Refuse(Refusal),
+    Reject(RejectReason),
 }

@@ -4,88 +4,113 @@ use std::cmp::Ordering;
 
 use super::types::{Conflict, ConflictType, Resolution, Version};
 use super::{
-    Change, Death, Kind, Knowledge, Outcome, Plan, Refusal, Resolver, RowVersion, Rules, Standing, Whose,
-    Write,
+    CausalKnowledge, ChangeKind, Death, LocalRowState, Outcome, Plan, RejectReason, RemoteChange, Resolver,
+    RowVersion, Side, TableRules, WriteAction,
 };
 
 /// Resolves a change against the local state of its key.
-pub fn resolve(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge) -> Outcome {
-    if beyond_horizon(change, standing, rules, known) {
-        return Outcome::Refuse(Refusal::BeyondHorizon);
+pub fn resolve(
+    change: &RemoteChange,
+    local: &LocalRowState,
+    rules: &TableRules,
+    known: &CausalKnowledge,
+) -> Outcome {
+    if beyond_horizon(change, local, rules, known) {
+        return Outcome::Reject(RejectReason::BeyondHorizon);
     }
-    if change.kind == Kind::Gone && rules.merges {
-        return Outcome::Do(nothing(standing));
+    if change.kind == ChangeKind::Gone && rules.merges {
+        return Outcome::Execute(noop_plan(local));
     }
     if change.kind.deletes() {
-        return delete(change, standing, rules, known);
+        return delete(change, local, rules, known);
     }
-    match life(change, standing.death, rules, known) {
-        Ordering::Less => Outcome::Do(Plan {
-            conflict: concurrent_with_death(known)
+    match compare_generation(change, local.tombstone, rules, known) {
+        Ordering::Less => Outcome::Execute(Plan {
+            conflict: concurrent_with_delete(known)
                 .then(|| conflict(ConflictType::UpdateDeleted, Resolution::Skip)),
-            ..nothing(standing)
+            ..noop_plan(local)
         }),
-        Ordering::Greater => next_life(change, standing, known),
-        Ordering::Equal => match standing.row {
-            None => missing(change, standing, known),
+        Ordering::Greater => next_generation(change, local, known),
+        Ordering::Equal => match local.row {
+            None => missing(change, local, known),
             Some(row) => present(change, row, rules, known),
         },
     }
 }
 
 /// Whether the outcome could depend on a tombstone that had to be pruned.
-fn beyond_horizon(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge) -> bool {
+fn beyond_horizon(
+    change: &RemoteChange,
+    local: &LocalRowState,
+    rules: &TableRules,
+    known: &CausalKnowledge,
+) -> bool {
     if change.kind.deletes() {
         return false;
     }
     if rules.merges {
         // If the writer did not know all pruned deletes, the change may belong to a generation that has ended.
-        let later = |death: &Death| death.version.timestamp > known.forgotten;
-        let told = change.after.as_ref().is_some_and(later) || standing.death.as_ref().is_some_and(later);
-        return change.settled < known.forgotten && !told;
+        let later = |tombstone: &Death| tombstone.version.timestamp > known.force_pruned;
+        let has_later_delete =
+            change.after.as_ref().is_some_and(later) || local.tombstone.as_ref().is_some_and(later);
+        return change.applied_watermark < known.force_pruned && !has_later_delete;
     }
-    let dead = standing
-        .death
-        .is_some_and(|death| !not_older(change.row_version, RowVersion::Known(death.version)));
-    change.version.timestamp <= known.forgotten && standing.row.is_none() && !dead
+    let deleted = local
+        .tombstone
+        .is_some_and(|tombstone| !not_older(change.row_version, RowVersion::Known(tombstone.version)));
+    change.version.timestamp <= known.force_pruned && local.row.is_none() && !deleted
 }
 
 /// Compares the change's row generation with the local one.
-fn life(change: &Change, death: Option<Death>, rules: &Rules, known: &Knowledge) -> Ordering {
+fn compare_generation(
+    change: &RemoteChange,
+    tombstone: Option<Death>,
+    rules: &TableRules,
+    known: &CausalKnowledge,
+) -> Ordering {
     if !rules.merges {
         // Without merge columns the newest change wins, whatever happened in between. A tombstone with the same version
         // was written by the same transaction, before this change.
-        return match death {
-            Some(death) if !not_older(change.row_version, RowVersion::Known(death.version)) => Ordering::Less,
+        return match tombstone {
+            Some(tombstone) if !not_older(change.row_version, RowVersion::Known(tombstone.version)) => {
+                Ordering::Less
+            }
             _ => Ordering::Equal,
         };
     }
     // A delete that every writer knew no longer distinguishes generations; nodes prune it at different times.
-    let told = |death: &Death| death.version.timestamp > known.acknowledged;
-    let death = death.filter(told);
-    let after = match death {
-        Some(death) if death.version.timestamp <= change.settled => change.after.max(Some(death)),
+    let is_relevant = |tombstone: &Death| tombstone.version.timestamp > known.cluster_watermark;
+    let tombstone = tombstone.filter(is_relevant);
+    let after = match tombstone {
+        Some(tombstone) if tombstone.version.timestamp <= change.applied_watermark => {
+            change.after.max(Some(tombstone))
+        }
         _ => change.after,
     };
-    after.filter(told).cmp(&death)
+    after.filter(is_relevant).cmp(&tombstone)
 }
 
-fn delete(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge) -> Outcome {
-    let death = Death {
+fn delete(
+    change: &RemoteChange,
+    local: &LocalRowState,
+    rules: &TableRules,
+    known: &CausalKnowledge,
+) -> Outcome {
+    let tombstone = Death {
         version: change.version,
         step: change.step,
     };
-    let newest = Some(death) > standing.death;
-    let Some(row) = standing.row else {
-        let anomaly = match standing.death {
-            Some(_) => concurrent_with_death(known),
-            None => should_be_here(change, known) && change.version.timestamp > known.forgotten,
+    let newest = Some(tombstone) > local.tombstone;
+    let Some(row) = local.row else {
+        let anomaly = match local.tombstone {
+            Some(_) => concurrent_with_delete(known),
+            None => row_is_expected(change, known) && change.version.timestamp > known.force_pruned,
         };
-        return Outcome::Do(Plan {
-            death: newest.then_some(death),
-            conflict: (anomaly && change.kind != Kind::Gone)
+        return Outcome::Execute(Plan {
+            tombstone: newest.then_some(tombstone),
+            conflict: (anomaly && change.kind != ChangeKind::Gone)
                 .then(|| conflict(ConflictType::DeleteMissing, Resolution::Skip)),
-            ..nothing(standing)
+            ..noop_plan(local)
         });
     };
     let wins = if rules.merges {
@@ -93,7 +118,7 @@ fn delete(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge
     } else {
         not_older(RowVersion::Known(change.version), row)
     };
-    match decided(
+    match decide(
         ConflictType::DeleteOriginDiffers,
         wins,
         change.version,
@@ -101,96 +126,105 @@ fn delete(change: &Change, standing: &Standing, rules: &Rules, known: &Knowledge
         rules,
         known,
     ) {
-        Verdict::Ask(kind) => Outcome::Ask(kind),
-        Verdict::Refuse(kind) => Outcome::Refuse(Refusal::Resolver(kind)),
-        Verdict::Wins(conflict) => Outcome::Do(Plan {
-            write: Write::Delete,
-            plain: Whose::Remote,
+        Decision::CallResolver(kind) => Outcome::CallResolver(kind),
+        Decision::Reject(kind) => Outcome::Reject(RejectReason::Resolver(kind)),
+        Decision::Wins(conflict) => Outcome::Execute(Plan {
+            write: WriteAction::Delete,
+            plain: Side::Remote,
             merge_local: false,
             version: None,
-            death: newest.then_some(death),
+            tombstone: newest.then_some(tombstone),
             conflict,
         }),
-        Verdict::Loses(conflict) | Verdict::Ignored(conflict) => Outcome::Do(Plan {
+        Decision::Loses(conflict) | Decision::Ignored(conflict) => Outcome::Execute(Plan {
             conflict,
-            ..nothing(standing)
+            ..noop_plan(local)
         }),
     }
 }
 
 /// The writer knew of a delete that has not arrived here yet: the local row's generation has ended.
-fn next_life(change: &Change, standing: &Standing, known: &Knowledge) -> Outcome {
+fn next_generation(change: &RemoteChange, local: &LocalRowState, known: &CausalKnowledge) -> Outcome {
     if change.incomplete {
         return Outcome::NeedRow;
     }
     // The local row may have been fetched and belong to an even later generation. Then its writer had seen this change.
-    let lost = matches!(standing.row, Some(RowVersion::Known(_))) && !known.saw_row && !known.row_saw;
-    Outcome::Do(Plan {
-        write: match standing.row {
-            Some(_) => Write::Update,
-            None => Write::Insert,
+    let lost = matches!(local.row, Some(RowVersion::Known(_))) && !known.saw_row && !known.row_saw;
+    Outcome::Execute(Plan {
+        write: match local.row {
+            Some(_) => WriteAction::Update,
+            None => WriteAction::Insert,
         },
-        plain: Whose::Remote,
+        plain: Side::Remote,
         merge_local: false,
         version: Some(change.row_version),
-        death: change.after,
-        conflict: lost.then(|| conflict(meets(change.kind), Resolution::ApplyRemote)),
+        tombstone: change.after,
+        conflict: lost.then(|| conflict(conflict_type(change.kind), Resolution::ApplyRemote)),
     })
 }
 
 /// Whether the row that the change's writer had must have arrived here before the change.
-fn should_be_here(change: &Change, known: &Knowledge) -> bool {
-    known.complete && change.version.timestamp > known.left_out
+fn row_is_expected(change: &RemoteChange, known: &CausalKnowledge) -> bool {
+    known.complete && change.version.timestamp > known.skipped_until
 }
 
-fn missing(change: &Change, standing: &Standing, known: &Knowledge) -> Outcome {
+fn missing(change: &RemoteChange, local: &LocalRowState, known: &CausalKnowledge) -> Outcome {
     if change.incomplete {
         return Outcome::NeedRow;
     }
-    let report = match standing.death {
-        Some(_) => concurrent_with_death(known).then_some(ConflictType::UpdateDeleted),
-        None => (change.kind == Kind::Update && should_be_here(change, known))
+    let report = match local.tombstone {
+        Some(_) => concurrent_with_delete(known).then_some(ConflictType::UpdateDeleted),
+        None => (change.kind == ChangeKind::Update && row_is_expected(change, known))
             .then_some(ConflictType::UpdateMissing),
     };
-    Outcome::Do(Plan {
-        write: Write::Insert,
-        plain: Whose::Remote,
+    Outcome::Execute(Plan {
+        write: WriteAction::Insert,
+        plain: Side::Remote,
         merge_local: false,
         version: Some(change.row_version),
-        death: None,
+        tombstone: None,
         conflict: report.map(|kind| conflict(kind, Resolution::ApplyRemote)),
     })
 }
 
-fn present(change: &Change, row: RowVersion, rules: &Rules, known: &Knowledge) -> Outcome {
+fn present(change: &RemoteChange, row: RowVersion, rules: &TableRules, known: &CausalKnowledge) -> Outcome {
     let wins = not_older(change.row_version, row);
-    let verdict = decided(meets(change.kind), wins, change.version, row, rules, known);
-    match verdict {
-        Verdict::Ask(kind) => Outcome::Ask(kind),
-        Verdict::Refuse(kind) => Outcome::Refuse(Refusal::Resolver(kind)),
-        Verdict::Wins(_) if change.incomplete && !same_before(change, row, known) => Outcome::NeedRow,
-        Verdict::Wins(conflict) => Outcome::Do(Plan {
-            write: Write::Update,
-            plain: Whose::Remote,
+    let decision = decide(
+        conflict_type(change.kind),
+        wins,
+        change.version,
+        row,
+        rules,
+        known,
+    );
+    match decision {
+        Decision::CallResolver(kind) => Outcome::CallResolver(kind),
+        Decision::Reject(kind) => Outcome::Reject(RejectReason::Resolver(kind)),
+        Decision::Wins(_) if change.incomplete && !unchanged_columns_match(change, row, known) => {
+            Outcome::NeedRow
+        }
+        Decision::Wins(conflict) => Outcome::Execute(Plan {
+            write: WriteAction::Update,
+            plain: Side::Remote,
             merge_local: true,
             version: Some(change.row_version),
-            death: None,
+            tombstone: None,
             conflict: conflict.map(|conflict| merged(conflict, rules)),
         }),
-        Verdict::Loses(conflict) if rules.merges => Outcome::Do(Plan {
-            write: Write::Update,
-            plain: Whose::Local,
+        Decision::Loses(conflict) if rules.merges => Outcome::Execute(Plan {
+            write: WriteAction::Update,
+            plain: Side::Local,
             merge_local: true,
             version: Some(row),
-            death: None,
+            tombstone: None,
             conflict: conflict.map(|conflict| merged(conflict, rules)),
         }),
-        Verdict::Loses(conflict) | Verdict::Ignored(conflict) => Outcome::Do(Plan {
-            write: Write::Nothing,
-            plain: Whose::Local,
+        Decision::Loses(conflict) | Decision::Ignored(conflict) => Outcome::Execute(Plan {
+            write: WriteAction::Nothing,
+            plain: Side::Local,
             merge_local: true,
             version: Some(row),
-            death: None,
+            tombstone: None,
             conflict,
         }),
     }
@@ -198,9 +232,9 @@ fn present(change: &Change, row: RowVersion, rules: &Rules, known: &Knowledge) -
 
 /// Whether the columns sent as unchanged are the same here as at the writer. They are if the writer had seen the local
 /// row's version and everything that the writer had seen is applied here: both then have the same newest version.
-fn same_before(change: &Change, row: RowVersion, known: &Knowledge) -> bool {
+fn unchanged_columns_match(change: &RemoteChange, row: RowVersion, known: &CausalKnowledge) -> bool {
     // After a key change the unchanged columns belong to the row with the old key.
-    change.kind == Kind::Update
+    change.kind == ChangeKind::Update
         && (row == RowVersion::Known(change.version) || known.saw_row && known.complete && known.certain)
 }
 
@@ -214,60 +248,60 @@ fn not_older(change: RowVersion, row: RowVersion) -> bool {
     }
 }
 
-enum Verdict {
+enum Decision {
     Wins(Option<Conflict>),
     Loses(Option<Conflict>),
     /// Loses, and is not merged.
     Ignored(Option<Conflict>),
-    Ask(ConflictType),
-    Refuse(ConflictType),
+    CallResolver(ConflictType),
+    Reject(ConflictType),
 }
 
 /// Lets the table's resolver decide where the versions are concurrent.
-fn decided(
+fn decide(
     kind: ConflictType,
     wins: bool,
     change: Version,
     row: RowVersion,
-    rules: &Rules,
-    known: &Knowledge,
-) -> Verdict {
+    rules: &TableRules,
+    known: &CausalKnowledge,
+) -> Decision {
     let continues = row == RowVersion::Known(change);
     // A writer that had seen the row has a newer version, unless its clock went backwards: that is worth a report.
     // A row too old to have a version is also too old to be concurrent with a change that wins over it.
-    let settled = matches!(row, RowVersion::NotAfter(_));
-    let in_turn = continues || known.row_saw || wins && (known.saw_row || settled);
+    let too_old = matches!(row, RowVersion::NotAfter(_));
+    let in_turn = continues || known.row_saw || wins && (known.saw_row || too_old);
     if in_turn {
         return if wins {
-            Verdict::Wins(None)
+            Decision::Wins(None)
         } else {
-            Verdict::Loses(None)
+            Decision::Loses(None)
         };
     }
-    let won = Verdict::Wins(Some(conflict(kind, Resolution::ApplyRemote)));
-    let lost = Verdict::Loses(Some(conflict(kind, Resolution::KeepLocal)));
+    let won = Decision::Wins(Some(conflict(kind, Resolution::ApplyRemote)));
+    let lost = Decision::Loses(Some(conflict(kind, Resolution::KeepLocal)));
     match rules.resolvers.of(kind) {
         Resolver::LastUpdateWins if wins => won,
         Resolver::LastUpdateWins => lost,
         Resolver::FirstUpdateWins if wins && !known.saw_row => lost,
         Resolver::FirstUpdateWins | Resolver::ApplyRemote => won,
         Resolver::KeepLocal => lost,
-        Resolver::Skip => Verdict::Ignored(Some(conflict(kind, Resolution::Skip))),
-        Resolver::Error => Verdict::Refuse(kind),
-        Resolver::Function => Verdict::Ask(kind),
+        Resolver::Skip => Decision::Ignored(Some(conflict(kind, Resolution::Skip))),
+        Resolver::Error => Decision::Reject(kind),
+        Resolver::Function => Decision::CallResolver(kind),
     }
 }
 
-fn concurrent_with_death(known: &Knowledge) -> bool {
-    !known.saw_death && !known.death_saw
+fn concurrent_with_delete(known: &CausalKnowledge) -> bool {
+    !known.saw_tombstone && !known.tombstone_saw
 }
 
-fn meets(kind: Kind) -> ConflictType {
+fn conflict_type(kind: ChangeKind) -> ConflictType {
     match kind {
-        Kind::Insert => ConflictType::InsertExists,
-        Kind::MoveHere => ConflictType::UpdateExists,
-        Kind::Update => ConflictType::UpdateOriginDiffers,
-        Kind::Delete | Kind::MoveAway | Kind::Gone => ConflictType::DeleteOriginDiffers,
+        ChangeKind::Insert => ConflictType::InsertExists,
+        ChangeKind::MoveHere => ConflictType::UpdateExists,
+        ChangeKind::Update => ConflictType::UpdateOriginDiffers,
+        ChangeKind::Delete | ChangeKind::MoveAway | ChangeKind::Gone => ConflictType::DeleteOriginDiffers,
     }
 }
 
@@ -275,7 +309,7 @@ fn conflict(kind: ConflictType, resolution: Resolution) -> Conflict {
     Conflict { kind, resolution }
 }
 
-fn merged(conflict: Conflict, rules: &Rules) -> Conflict {
+fn merged(conflict: Conflict, rules: &TableRules) -> Conflict {
     if rules.merges {
         Conflict {
             resolution: Resolution::Merge,
@@ -286,13 +320,13 @@ fn merged(conflict: Conflict, rules: &Rules) -> Conflict {
     }
 }
 
-fn nothing(standing: &Standing) -> Plan {
+fn noop_plan(local: &LocalRowState) -> Plan {
     Plan {
-        write: Write::Nothing,
-        plain: Whose::Local,
+        write: WriteAction::Nothing,
+        plain: Side::Local,
         merge_local: true,
-        version: standing.row,
-        death: None,
+        version: local.row,
+        tombstone: None,
         conflict: None,
     }
 }

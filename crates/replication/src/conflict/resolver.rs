@@ -81,8 +81,8 @@ impl Resolvers {
 
     /// Sets the one for a type.
     pub fn set(&mut self, conflict: ConflictType, resolver: Resolver) {
-        if let Some(place) = self.0.get_mut(conflict as usize) {
-            *place = resolver;
+        if let Some(entry) = self.0.get_mut(conflict as usize) {
+            *entry = resolver;
         }
     }
 

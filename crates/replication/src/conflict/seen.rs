@@ -13,7 +13,7 @@ use pg_ha_model::PgTimestamp;
 #[derive(Debug, Clone)]
 pub struct SeenHistory {
     /// (from this commit of the node on, up to this commit of the origin), both rising.
-    told: VecDeque<(PgTimestamp, PgTimestamp)>,
+    entries: VecDeque<(PgTimestamp, PgTimestamp)>,
     limit: usize,
 }
 
@@ -22,35 +22,41 @@ impl SeenHistory {
     /// turn may then be reported as a conflict, but no conflict is ever missed.
     pub fn new(limit: usize) -> SeenHistory {
         SeenHistory {
-            told: VecDeque::new(),
+            entries: VecDeque::new(),
             limit: limit.max(1),
         }
     }
 
     /// Records that the node's transaction that committed at `at` was the first to report the origin as applied up to
     /// `reached`.
-    pub fn told(&mut self, at: PgTimestamp, reached: PgTimestamp) {
-        if self.told.back().is_some_and(|(_, known)| reached <= *known) {
+    pub fn record(&mut self, at: PgTimestamp, reached: PgTimestamp) {
+        if self.entries.back().is_some_and(|(_, known)| reached <= *known) {
             return;
         }
-        self.told.push_back((at, reached));
-        if self.told.len() > self.limit {
-            self.told.pop_front();
+        self.entries.push_back((at, reached));
+        if self.entries.len() > self.limit {
+            self.entries.pop_front();
         }
     }
 
     /// Whether the node, when it committed at `at`, had seen what the origin committed at `change`.
     pub fn saw(&self, at: PgTimestamp, change: PgTimestamp) -> bool {
-        let then = self.told.partition_point(|(told_at, _)| *told_at <= at);
+        let then = self
+            .entries
+            .partition_point(|(recorded_at, _)| *recorded_at <= at);
         then.checked_sub(1)
-            .and_then(|entry| self.told.get(entry))
+            .and_then(|entry| self.entries.get(entry))
             .is_some_and(|(_, reached)| change <= *reached)
     }
 
     /// Removes entries that are no longer needed: every change still to arrive is newer than `applied_watermark`.
-    pub fn forget(&mut self, settled: PgTimestamp) {
-        while self.told.front().is_some_and(|(_, reached)| *reached <= settled) {
-            self.told.pop_front();
+    pub fn prune(&mut self, applied_watermark: PgTimestamp) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|(_, reached)| *reached <= applied_watermark)
+        {
+            self.entries.pop_front();
         }
     }
 }
@@ -64,11 +70,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_applied_later_was_not_seen() {
+    fn changes_applied_later_were_not_seen() {
         let mut history = SeenHistory::new(10);
-        history.told(t(10), t(5));
-        history.told(t(20), t(15));
-        history.told(t(21), t(14));
+        history.record(t(10), t(5));
+        history.record(t(20), t(15));
+        history.record(t(21), t(14));
         assert!(history.saw(t(10), t(5)));
         assert!(!history.saw(t(10), t(6)));
         assert!(!history.saw(t(9), t(5)));
@@ -77,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    fn what_falls_out_counts_as_unseen() {
+    fn evicted_entries_count_as_unseen() {
         let mut history = SeenHistory::new(2);
         for at in 1..=3 {
-            history.told(t(at * 10), t(at * 10 - 5));
+            history.record(t(at * 10), t(at * 10 - 5));
         }
         assert!(!history.saw(t(15), t(5)));
         assert!(history.saw(t(25), t(5)));
-        history.forget(t(15));
+        history.prune(t(15));
         assert!(!history.saw(t(25), t(15)));
         assert!(history.saw(t(35), t(16)));
     }

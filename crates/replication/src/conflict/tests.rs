@@ -18,87 +18,92 @@ fn v(timestamp: i64, origin: u32) -> Version {
     }
 }
 
-fn change(kind: Kind, version: Version) -> Change {
-    Change {
+fn change(kind: ChangeKind, version: Version) -> RemoteChange {
+    RemoteChange {
         kind,
         version,
         row_version: RowVersion::Known(version),
         step: 0,
         after: None,
-        settled: PgTimestamp::BEGIN,
+        applied_watermark: PgTimestamp::BEGIN,
         incomplete: false,
     }
 }
 
 /// No writer had seen any other's change.
-const BLIND: Knowledge = Knowledge {
+const NOTHING_SEEN: CausalKnowledge = CausalKnowledge {
     saw_row: false,
-    saw_death: false,
+    saw_tombstone: false,
     row_saw: false,
-    death_saw: false,
+    tombstone_saw: false,
     complete: false,
     certain: false,
-    acknowledged: PgTimestamp::BEGIN,
-    forgotten: PgTimestamp::BEGIN,
-    left_out: PgTimestamp::BEGIN,
+    cluster_watermark: PgTimestamp::BEGIN,
+    force_pruned: PgTimestamp::BEGIN,
+    skipped_until: PgTimestamp::BEGIN,
 };
-const PLAIN: Rules = Rules {
+const PLAIN: TableRules = TableRules {
     merges: false,
     resolvers: Resolvers::LAST_UPDATE_WINS,
 };
-const MERGES: Rules = Rules {
+const MERGES: TableRules = TableRules {
     merges: true,
     ..PLAIN
 };
 
-fn plan(change: &Change, standing: Standing, rules: Rules, known: Knowledge) -> Plan {
-    match resolve(change, &standing, &rules, &known) {
-        Outcome::Do(plan) => plan,
+fn plan(change: &RemoteChange, local: LocalRowState, rules: TableRules, known: CausalKnowledge) -> Plan {
+    match resolve(change, &local, &rules, &known) {
+        Outcome::Execute(plan) => plan,
         other => panic!("{other:?}"),
     }
 }
 
 /// A key on one node: its row's version and value, its counter, and its tombstone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Held {
-    standing: Standing,
+struct KeyState {
+    local: LocalRowState,
     value: i64,
     count: i64,
 }
 
 /// A change, its plain value, and its delta.
-type Brings = (Change, i64, i64);
+type Delivery = (RemoteChange, i64, i64);
 
-fn apply(held: Held, (change, value, count): Brings, rules: Rules) -> Held {
-    let plan = plan(&change, held.standing, rules, BLIND);
-    let mut now = held;
-    if matches!(plan.write, Write::Insert | Write::Update) {
+fn apply(state: KeyState, (change, value, count): Delivery, rules: TableRules) -> KeyState {
+    let plan = plan(&change, state.local, rules, NOTHING_SEEN);
+    let mut now = state;
+    if matches!(plan.write, WriteAction::Insert | WriteAction::Update) {
         if rules.merges {
-            now.count = count + if plan.merge_local { held.count } else { 0 };
+            now.count = count + if plan.merge_local { state.count } else { 0 };
         }
-        if plan.plain == Whose::Remote {
+        if plan.plain == Side::Remote {
             now.value = value;
         }
     }
     if plan.version.is_none() {
         (now.value, now.count) = (0, 0);
     }
-    now.standing = Standing {
+    now.local = LocalRowState {
         row: plan.version,
-        death: plan.death.or(held.standing.death),
+        tombstone: plan.tombstone.or(state.local.tombstone),
     };
     now
 }
 
 /// The final states of all interleavings of the origins' changes, ignoring tombstones.
-fn ends(changes: &[Brings], rules: Rules) -> BTreeSet<(Option<Version>, i64, i64)> {
-    fn go(held: Held, left: &[Brings], rules: Rules, ends: &mut BTreeSet<(Option<Version>, i64, i64)>) {
+fn final_states(changes: &[Delivery], rules: TableRules) -> BTreeSet<(Option<Version>, i64, i64)> {
+    fn go(
+        state: KeyState,
+        left: &[Delivery],
+        rules: TableRules,
+        final_states: &mut BTreeSet<(Option<Version>, i64, i64)>,
+    ) {
         if left.is_empty() {
-            let version = held.standing.row.map(|row| match row {
+            let version = state.local.row.map(|row| match row {
                 RowVersion::Known(version) => version,
                 RowVersion::NotAfter(_) => panic!("unknown"),
             });
-            ends.insert((version, held.value, held.count));
+            final_states.insert((version, state.value, state.count));
         }
         for next in 0..left.len() {
             let origin = left[next].0.version.origin;
@@ -109,96 +114,113 @@ fn ends(changes: &[Brings], rules: Rules) -> BTreeSet<(Option<Version>, i64, i64
                 continue;
             }
             let mut rest = left.to_vec();
-            let brings = rest.remove(next);
-            go(apply(held, brings, rules), &rest, rules, ends);
+            let delivery = rest.remove(next);
+            go(apply(state, delivery, rules), &rest, rules, final_states);
         }
     }
     let mut found = BTreeSet::new();
-    go(Held::default(), changes, rules, &mut found);
+    go(KeyState::default(), changes, rules, &mut found);
     found
 }
 
-fn one_end(changes: &[Brings], rules: Rules) -> (Option<Version>, i64, i64) {
-    let ends = ends(changes, rules);
-    assert_eq!(ends.len(), 1, "{ends:?}");
-    ends.into_iter().next().unwrap()
+fn converged_state(changes: &[Delivery], rules: TableRules) -> (Option<Version>, i64, i64) {
+    let final_states = final_states(changes, rules);
+    assert_eq!(final_states.len(), 1, "{final_states:?}");
+    final_states.into_iter().next().unwrap()
 }
 
 #[test]
 fn c1_equal_timestamps_are_decided_by_the_rows_origin() {
     let (a, b, c) = (v(10, 1), v(10, 2), v(10, 3));
     let updates = [a, b, c].map(|version| {
-        let change = change(Kind::Update, version);
+        let change = change(ChangeKind::Update, version);
         (change, i64::from(version.origin.get()), 0)
     });
-    assert_eq!(one_end(&updates, PLAIN), (Some(c), 3, 0));
+    assert_eq!(converged_state(&updates, PLAIN), (Some(c), 3, 0));
 }
 
 #[test]
 fn c2_an_older_delete_loses_against_a_newer_update() {
-    let insert = (change(Kind::Insert, v(1, 1)), 1, 0);
-    let delete = (change(Kind::Delete, v(5, 2)), 0, 0);
-    let update = (change(Kind::Update, v(6, 1)), 6, 0);
-    assert_eq!(one_end(&[insert, delete, update], PLAIN), (Some(v(6, 1)), 6, 0));
+    let insert = (change(ChangeKind::Insert, v(1, 1)), 1, 0);
+    let delete = (change(ChangeKind::Delete, v(5, 2)), 0, 0);
+    let update = (change(ChangeKind::Update, v(6, 1)), 6, 0);
+    assert_eq!(
+        converged_state(&[insert, delete, update], PLAIN),
+        (Some(v(6, 1)), 6, 0)
+    );
 }
 
 #[test]
 fn c3_an_insert_that_comes_after_its_own_delete_stays_deleted() {
-    let insert = (change(Kind::Insert, v(1, 1)), 1, 7);
-    let delete = (change(Kind::Delete, v(5, 2)), 0, 0);
+    let insert = (change(ChangeKind::Insert, v(1, 1)), 1, 7);
+    let delete = (change(ChangeKind::Delete, v(5, 2)), 0, 0);
     for rules in [PLAIN, MERGES] {
-        assert_eq!(one_end(&[insert, delete], rules), (None, 0, 0));
+        assert_eq!(converged_state(&[insert, delete], rules), (None, 0, 0));
     }
     // No conflict: the deleting writer had seen the insert.
-    let gone = apply(Held::default(), delete, PLAIN).standing;
-    let known = Knowledge {
-        death_saw: true,
-        ..BLIND
+    let gone = apply(KeyState::default(), delete, PLAIN).local;
+    let known = CausalKnowledge {
+        tombstone_saw: true,
+        ..NOTHING_SEEN
     };
     assert_eq!(plan(&insert.0, gone, PLAIN, known).conflict, None);
 }
 
 #[test]
 fn c4_an_update_before_its_insert_is_kept() {
-    let insert = (change(Kind::Insert, v(1, 1)), 1, 100);
-    let update = (change(Kind::Update, v(5, 2)), 5, 3);
-    assert_eq!(one_end(&[insert, update], PLAIN).1, 5);
-    assert_eq!(one_end(&[insert, update], MERGES), (Some(v(5, 2)), 5, 103));
+    let insert = (change(ChangeKind::Insert, v(1, 1)), 1, 100);
+    let update = (change(ChangeKind::Update, v(5, 2)), 5, 3);
+    assert_eq!(converged_state(&[insert, update], PLAIN).1, 5);
+    assert_eq!(
+        converged_state(&[insert, update], MERGES),
+        (Some(v(5, 2)), 5, 103)
+    );
     // Nothing is reported unless the writer's row should be here.
     let report = |complete| {
-        let known = Knowledge { complete, ..BLIND };
-        plan(&update.0, Standing::default(), PLAIN, known).conflict
+        let known = CausalKnowledge {
+            complete,
+            ..NOTHING_SEEN
+        };
+        plan(&update.0, LocalRowState::default(), PLAIN, known).conflict
     };
     assert_eq!(report(false), None);
     assert_eq!(report(true).unwrap().kind, ConflictType::UpdateMissing);
 }
 
 #[test]
-fn c5_a_forgotten_delete_is_never_guessed_about() {
-    let update = change(Kind::Update, v(5, 2));
-    let known = Knowledge {
-        forgotten: PgTimestamp(5),
-        ..BLIND
+fn c5_a_change_older_than_pruned_tombstones_is_rejected() {
+    let update = change(ChangeKind::Update, v(5, 2));
+    let known = CausalKnowledge {
+        force_pruned: PgTimestamp(5),
+        ..NOTHING_SEEN
     };
     assert_eq!(
-        resolve(&update, &Standing::default(), &PLAIN, &known),
-        Outcome::Refuse(Refusal::BeyondHorizon)
+        resolve(&update, &LocalRowState::default(), &PLAIN, &known),
+        Outcome::Reject(RejectReason::BeyondHorizon)
     );
-    let later = change(Kind::Update, v(6, 2));
+    let later = change(ChangeKind::Update, v(6, 2));
     assert_eq!(
-        plan(&later, Standing::default(), PLAIN, known).write,
-        Write::Insert
+        plan(&later, LocalRowState::default(), PLAIN, known).write,
+        WriteAction::Insert
     );
 }
 
 #[test]
 fn c6_a_row_without_a_version_is_bounded_by_the_oldest_one_kept() {
-    let frozen = Standing {
+    let frozen = LocalRowState {
         row: Some(RowVersion::NotAfter(PgTimestamp(100))),
-        death: None,
+        tombstone: None,
     };
-    for (timestamp, write, reported) in [(100, Write::Nothing, true), (101, Write::Update, false)] {
-        let plan = plan(&change(Kind::Update, v(timestamp, 3)), frozen, PLAIN, BLIND);
+    for (timestamp, write, reported) in [
+        (100, WriteAction::Nothing, true),
+        (101, WriteAction::Update, false),
+    ] {
+        let plan = plan(
+            &change(ChangeKind::Update, v(timestamp, 3)),
+            frozen,
+            PLAIN,
+            NOTHING_SEEN,
+        );
         assert_eq!((plan.write, plan.conflict.is_some()), (write, reported));
     }
 }
@@ -207,44 +229,47 @@ fn c6_a_row_without_a_version_is_bounded_by_the_oldest_one_kept() {
 fn c7_concurrent_changes_of_a_key_leave_the_old_one_empty() {
     // Node 1 moves the row away at 5, node 2 at 6: whichever comes first, nothing stays at the old key, and each new
     // key has its row (`placement` and the simulation cover rows that exclude each other).
-    let insert = (change(Kind::Insert, v(1, 1)), 1, 0);
-    let away = |version| (change(Kind::MoveAway, version), 0, 0);
+    let insert = (change(ChangeKind::Insert, v(1, 1)), 1, 0);
+    let away = |version| (change(ChangeKind::MoveAway, version), 0, 0);
     assert_eq!(
-        one_end(&[insert, away(v(5, 1)), away(v(6, 2))], PLAIN),
+        converged_state(&[insert, away(v(5, 1)), away(v(6, 2))], PLAIN),
         (None, 0, 0)
     );
     // Two rows moved to one key: the newer stays, and an update_exists is reported.
-    let here = |version, value| (change(Kind::MoveHere, version), value, 0);
+    let here = |version, value| (change(ChangeKind::MoveHere, version), value, 0);
     assert_eq!(
-        one_end(&[here(v(5, 1), 5), here(v(6, 2), 6)], PLAIN),
+        converged_state(&[here(v(5, 1), 5), here(v(6, 2), 6)], PLAIN),
         (Some(v(6, 2)), 6, 0)
     );
-    let standing = apply(Held::default(), here(v(6, 2), 6), PLAIN).standing;
-    let conflict = plan(&here(v(5, 1), 5).0, standing, PLAIN, BLIND).conflict;
+    let local = apply(KeyState::default(), here(v(6, 2), 6), PLAIN).local;
+    let conflict = plan(&here(v(5, 1), 5).0, local, PLAIN, NOTHING_SEEN).conflict;
     assert_eq!(conflict.unwrap().kind, ConflictType::UpdateExists);
 }
 
 #[test]
 fn c8_a_row_against_two_holders_waits_for_the_newer() {
     let (older, row, newer) = ((v(5, 1), 1), (v(6, 2), 2), (v(7, 1), 3));
-    assert_eq!(place(&row, [older]), Placement::Stands);
-    assert_eq!(place(&row, [older, newer]), Placement::Waits);
-    assert_eq!(place(&row, []), Placement::Stands);
-    let reports = [0, 1, 2].map(|holders| report(Kind::Insert, holders));
+    assert_eq!(placement(&row, [older]), Placement::InTable);
+    assert_eq!(placement(&row, [older, newer]), Placement::Parked);
+    assert_eq!(placement(&row, []), Placement::InTable);
+    let reports = [0, 1, 2].map(|holders| unique_conflict_type(ChangeKind::Insert, holders));
     let wanted = [ConflictType::InsertExists, ConflictType::MultipleUniqueConflicts];
     assert_eq!(reports, [None, Some(wanted[0]), Some(wanted[1])]);
-    assert_eq!(report(Kind::Update, 1), Some(ConflictType::UpdateExists));
+    assert_eq!(
+        unique_conflict_type(ChangeKind::Update, 1),
+        Some(ConflictType::UpdateExists)
+    );
 }
 
 #[test]
 fn c9_an_unchanged_column_is_taken_only_from_the_row_that_the_writer_saw() {
-    let update = Change {
+    let update = RemoteChange {
         incomplete: true,
-        ..change(Kind::Update, v(9, 2))
+        ..change(ChangeKind::Update, v(9, 2))
     };
-    let standing = Standing {
+    let local = LocalRowState {
         row: Some(RowVersion::Known(v(1, 1))),
-        death: None,
+        tombstone: None,
     };
     // The last case: the commit times are too close to be certain.
     for (saw_row, complete, certain) in [
@@ -253,132 +278,138 @@ fn c9_an_unchanged_column_is_taken_only_from_the_row_that_the_writer_saw() {
         (false, true, true),
         (true, true, false),
     ] {
-        let known = Knowledge {
+        let known = CausalKnowledge {
             saw_row,
             complete,
             certain,
-            ..BLIND
+            ..NOTHING_SEEN
         };
-        assert_eq!(resolve(&update, &standing, &PLAIN, &known), Outcome::NeedRow);
+        assert_eq!(resolve(&update, &local, &PLAIN, &known), Outcome::NeedRow);
     }
-    let known = Knowledge {
+    let known = CausalKnowledge {
         saw_row: true,
         complete: true,
         certain: true,
-        ..BLIND
+        ..NOTHING_SEEN
     };
-    assert_eq!(plan(&update, standing, PLAIN, known).write, Write::Update);
+    assert_eq!(plan(&update, local, PLAIN, known).write, WriteAction::Update);
     // A losing change needs nothing.
-    let newer = Standing {
+    let newer = LocalRowState {
         row: Some(RowVersion::Known(v(10, 1))),
-        death: None,
+        tombstone: None,
     };
-    assert_eq!(plan(&update, newer, PLAIN, BLIND).write, Write::Nothing);
-    // The row as the provider has it now, newer than the change.
-    let told = update.with_row(RowVersion::Known(v(12, 3)));
     assert_eq!(
-        plan(&told, standing, PLAIN, BLIND).version,
+        plan(&update, newer, PLAIN, NOTHING_SEEN).write,
+        WriteAction::Nothing
+    );
+    // The row as the provider has it now, newer than the change.
+    let fetched = update.with_row(RowVersion::Known(v(12, 3)));
+    assert_eq!(
+        plan(&fetched, local, PLAIN, NOTHING_SEEN).version,
         Some(RowVersion::Known(v(12, 3)))
     );
     // If the provider no longer has the commit time, the bound is kept: anything not later is older than the row.
     let old = update.with_row(RowVersion::NotAfter(PgTimestamp(20)));
-    let told = plan(&old, standing, PLAIN, BLIND);
-    assert_eq!((told.write, told.version), (Write::Update, Some(old.row_version)));
-    let newer = Standing {
+    let fetched = plan(&old, local, PLAIN, NOTHING_SEEN);
+    assert_eq!(
+        (fetched.write, fetched.version),
+        (WriteAction::Update, Some(old.row_version))
+    );
+    let newer = LocalRowState {
         row: Some(RowVersion::Known(v(21, 1))),
-        death: None,
+        tombstone: None,
     };
-    assert_eq!(plan(&old, newer, PLAIN, BLIND).write, Write::Nothing);
+    assert_eq!(plan(&old, newer, PLAIN, NOTHING_SEEN).write, WriteAction::Nothing);
     // The provider no longer has the row: the local row is deleted too, and gets a tombstone.
     let gone = update.gone();
-    let plan = plan(&gone, standing, PLAIN, BLIND);
+    let plan = plan(&gone, local, PLAIN, NOTHING_SEEN);
     assert_eq!(
-        (plan.write, plan.death.unwrap().version),
-        (Write::Delete, v(9, 2))
+        (plan.write, plan.tombstone.unwrap().version),
+        (WriteAction::Delete, v(9, 2))
     );
 }
 
 #[test]
 fn c10_a_truncate_takes_what_is_older() {
-    let truncate = (change(Kind::Delete, v(5, 2)), 0, 0);
-    let older = (change(Kind::Insert, v(4, 1)), 4, 0);
-    let newer = (change(Kind::Insert, v(6, 1)), 6, 0);
-    assert_eq!(one_end(&[older, truncate], PLAIN), (None, 0, 0));
-    assert_eq!(one_end(&[newer, truncate], PLAIN), (Some(v(6, 1)), 6, 0));
+    let truncate = (change(ChangeKind::Delete, v(5, 2)), 0, 0);
+    let older = (change(ChangeKind::Insert, v(4, 1)), 4, 0);
+    let newer = (change(ChangeKind::Insert, v(6, 1)), 6, 0);
+    assert_eq!(converged_state(&[older, truncate], PLAIN), (None, 0, 0));
+    assert_eq!(converged_state(&[newer, truncate], PLAIN), (Some(v(6, 1)), 6, 0));
 }
 
 #[test]
 fn c12_a_version_below_what_its_writer_had_seen_is_reported() {
     // A version below what its writer had seen loses everywhere but at the writer: hence the clock floor. It is
     // reported, though its writer had seen the row.
-    let standing = Standing {
+    let local = LocalRowState {
         row: Some(RowVersion::Known(v(10, 1))),
-        death: None,
+        tombstone: None,
     };
-    let known = Knowledge {
+    let known = CausalKnowledge {
         saw_row: true,
         complete: true,
-        ..BLIND
+        ..NOTHING_SEEN
     };
-    let plan = plan(&change(Kind::Update, v(9, 2)), standing, PLAIN, known);
+    let plan = plan(&change(ChangeKind::Update, v(9, 2)), local, PLAIN, known);
     assert_eq!(plan.conflict.unwrap().resolution, Resolution::KeepLocal);
 }
 
 #[test]
-fn a_delete_ends_a_life_of_counting() {
-    let death = Death {
+fn a_delete_ends_the_row_generation() {
+    let tombstone = Death {
         version: v(5, 1),
         step: 0,
     };
-    let after = |change: Change| Change {
-        after: Some(death),
+    let after = |change: RemoteChange| RemoteChange {
+        after: Some(tombstone),
         ..change
     };
-    let insert = (change(Kind::Insert, v(1, 1)), 1, 100);
-    let delete = (change(Kind::Delete, v(5, 1)), 0, 0);
+    let insert = (change(ChangeKind::Insert, v(1, 1)), 1, 100);
+    let delete = (change(ChangeKind::Delete, v(5, 1)), 0, 0);
     // Its writer had not seen the delete; it is newer, but its generation has ended.
-    let lost = (change(Kind::Update, v(7, 3)), 7, 1000);
-    let again = (after(change(Kind::Insert, v(9, 2))), 9, 20);
-    let more = (after(change(Kind::Update, v(12, 2))), 12, 3);
+    let lost = (change(ChangeKind::Update, v(7, 3)), 7, 1000);
+    let again = (after(change(ChangeKind::Insert, v(9, 2))), 9, 20);
+    let more = (after(change(ChangeKind::Update, v(12, 2))), 12, 3);
     assert_eq!(
-        one_end(&[insert, delete, lost, again, more], MERGES),
+        converged_state(&[insert, delete, lost, again, more], MERGES),
         (Some(v(12, 2)), 12, 23)
     );
-    assert_eq!(one_end(&[insert, delete, lost], MERGES), (None, 0, 0));
+    assert_eq!(converged_state(&[insert, delete, lost], MERGES), (None, 0, 0));
 }
 
 #[test]
 fn two_inserts_count_together() {
     let inserts = [(v(5, 1), 10), (v(6, 2), 20), (v(6, 3), 30)]
-        .map(|(version, count)| (change(Kind::Insert, version), count, count));
-    assert_eq!(one_end(&inserts, MERGES), (Some(v(6, 3)), 30, 60));
+        .map(|(version, count)| (change(ChangeKind::Insert, version), count, count));
+    assert_eq!(converged_state(&inserts, MERGES), (Some(v(6, 3)), 30, 60));
 }
 
 #[test]
-fn what_was_seen_is_not_reported_and_decides_nothing() {
-    let standing = Standing {
+fn causal_knowledge_affects_only_reporting() {
+    let local = LocalRowState {
         row: Some(RowVersion::Known(v(5, 1))),
-        death: None,
+        tombstone: None,
     };
     for (timestamp, known) in [
         (
             6,
-            Knowledge {
+            CausalKnowledge {
                 saw_row: true,
-                ..BLIND
+                ..NOTHING_SEEN
             },
         ),
         (
             4,
-            Knowledge {
+            CausalKnowledge {
                 row_saw: true,
-                ..BLIND
+                ..NOTHING_SEEN
             },
         ),
     ] {
-        let change = change(Kind::Update, v(timestamp, 2));
-        let quiet = plan(&change, standing, PLAIN, known);
-        let loud = plan(&change, standing, PLAIN, BLIND);
+        let change = change(ChangeKind::Update, v(timestamp, 2));
+        let quiet = plan(&change, local, PLAIN, known);
+        let loud = plan(&change, local, PLAIN, NOTHING_SEEN);
         assert!(quiet.conflict.is_none() && loud.conflict.is_some());
         assert_eq!(
             Plan {
@@ -392,41 +423,45 @@ fn what_was_seen_is_not_reported_and_decides_nothing() {
 
 #[test]
 fn resolvers_are_asked_only_about_conflicts() {
-    let standing = Standing {
+    let local = LocalRowState {
         row: Some(RowVersion::Known(v(5, 1))),
-        death: None,
+        tombstone: None,
     };
-    let update = change(Kind::Update, v(6, 2));
-    let answer = |resolver, known| {
-        let rules = Rules {
+    let update = change(ChangeKind::Update, v(6, 2));
+    let write_for = |resolver, known| {
+        let rules = TableRules {
             resolvers: Resolvers::all(resolver),
             ..PLAIN
         };
-        match resolve(&update, &standing, &rules, &known) {
-            Outcome::Do(plan) => Some(plan.write),
+        match resolve(&update, &local, &rules, &known) {
+            Outcome::Execute(plan) => Some(plan.write),
             _ => None,
         }
     };
-    let seen = Knowledge {
+    let seen = CausalKnowledge {
         saw_row: true,
-        ..BLIND
+        ..NOTHING_SEEN
     };
     for (resolver, wanted) in [
-        (Resolver::LastUpdateWins, Some(Write::Update)),
-        (Resolver::FirstUpdateWins, Some(Write::Nothing)),
-        (Resolver::ApplyRemote, Some(Write::Update)),
-        (Resolver::KeepLocal, Some(Write::Nothing)),
-        (Resolver::Skip, Some(Write::Nothing)),
+        (Resolver::LastUpdateWins, Some(WriteAction::Update)),
+        (Resolver::FirstUpdateWins, Some(WriteAction::Nothing)),
+        (Resolver::ApplyRemote, Some(WriteAction::Update)),
+        (Resolver::KeepLocal, Some(WriteAction::Nothing)),
+        (Resolver::Skip, Some(WriteAction::Nothing)),
         (Resolver::Error, None),
         (Resolver::Function, None),
     ] {
-        assert_eq!(answer(resolver, BLIND), wanted, "{resolver:?}");
-        assert_eq!(answer(resolver, seen), Some(Write::Update), "{resolver:?}");
+        assert_eq!(write_for(resolver, NOTHING_SEEN), wanted, "{resolver:?}");
+        assert_eq!(
+            write_for(resolver, seen),
+            Some(WriteAction::Update),
+            "{resolver:?}"
+        );
     }
 }
 
 #[test]
-fn names_lead_back() {
+fn names_round_trip() {
     for rule in MergeRule::ALL {
         assert_eq!(MergeRule::from_name(rule.as_str()), Some(rule));
     }
@@ -443,9 +478,9 @@ fn names_lead_back() {
 
 #[test]
 fn null_counts_as_zero_and_shows_where_the_newest_has_it() {
-    assert_eq!(shown_sum(0, true, true), None);
-    assert_eq!(shown_sum(0, true, false), Some(0));
-    assert_eq!(shown_sum(4, false, true), Some(4));
+    assert_eq!(nullable_sum(0, true, true), None);
+    assert_eq!(nullable_sum(0, true, false), Some(0));
+    assert_eq!(nullable_sum(4, false, true), Some(4));
     assert_eq!(greater(None, Some(3)), Some(3));
     assert_eq!(lesser(None, Some(3)), Some(3));
     assert_eq!(lesser(Some(2), Some(3)), Some(2));
@@ -456,29 +491,29 @@ proptest! {
 
     /// Commutative and associative: all interleavings of up to five changes converge, with and without merging.
     #[test]
-    fn every_order_of_arrival_ends_alike(
+    fn every_order_of_arrival_converges(
         drawn in prop::collection::vec((0..3usize, 1..6i64, 1..4u32), 1..6),
         merges in any::<bool>(),
     ) {
         let mut drawn = drawn;
         drawn.sort_by_key(|(_, timestamp, origin)| (*origin, *timestamp));
         drawn.dedup_by_key(|(_, timestamp, origin)| (*origin, *timestamp));
-        let mut own_death = [None; 4];
-        let changes: Vec<Brings> = drawn
+        let mut own_tombstone = [None; 4];
+        let changes: Vec<Delivery> = drawn
             .into_iter()
             .map(|(kind, timestamp, origin)| {
-                let kind = [Kind::Insert, Kind::Update, Kind::Delete][kind];
+                let kind = [ChangeKind::Insert, ChangeKind::Update, ChangeKind::Delete][kind];
                 let version = v(timestamp, origin);
                 // A writer knows its own deletes.
-                let after = own_death[origin as usize];
+                let after = own_tombstone[origin as usize];
                 if kind.deletes() {
-                    own_death[origin as usize] = Some(Death { version, step: 0 });
+                    own_tombstone[origin as usize] = Some(Death { version, step: 0 });
                 }
-                let change = Change { after, ..change(kind, version) };
+                let change = RemoteChange { after, ..change(kind, version) };
                 (change, timestamp, 1 << (timestamp * 3 + i64::from(origin)))
             })
             .collect();
-        one_end(&changes, if merges { MERGES } else { PLAIN });
+        converged_state(&changes, if merges { MERGES } else { PLAIN });
     }
 
     /// Idempotent as far as versions go: a repeated change has no effect, whatever was applied in between.
@@ -488,16 +523,16 @@ proptest! {
             .prop_map(Vec::from_iter)
             .prop_shuffle(),
     ) {
-        let changes: Vec<Brings> = drawn
+        let changes: Vec<Delivery> = drawn
             .into_iter()
             .map(|((timestamp, origin), kind)| {
-                let kind = [Kind::Insert, Kind::Update, Kind::Delete][kind];
+                let kind = [ChangeKind::Insert, ChangeKind::Update, ChangeKind::Delete][kind];
                 (change(kind, v(timestamp, origin)), timestamp * 4 + i64::from(origin), 0)
             })
             .collect();
-        let held = changes.iter().fold(Held::default(), |held, brings| apply(held, *brings, PLAIN));
-        for brings in changes {
-            prop_assert_eq!(apply(held, brings, PLAIN), held);
+        let state = changes.iter().fold(KeyState::default(), |state, delivery| apply(state, *delivery, PLAIN));
+        for delivery in changes {
+            prop_assert_eq!(apply(state, delivery, PLAIN), state);
         }
     }
 }

@@ -81,7 +81,7 @@ pub enum Operation {
 
 /// The result of looking up a remote change's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Local {
+pub enum LocalLookup {
     /// No such row.
     Missing,
     /// A row.
@@ -134,11 +134,11 @@ pub struct Conflict {
 
 /// The distance in microseconds from which two commit times of one origin imply the order of the commits in the WAL.
 /// PostgreSQL takes the time shortly before it writes the record, and another commit may get in between.
-pub const COMMITS_APART: i64 = 1_000_000;
+pub const COMMIT_ORDER_MARGIN: i64 = 1_000_000;
 
 /// Whether a node that applied an origin's commit at `reached` has certainly applied its commit at `time` too.
 pub fn surely_before(time: PgTimestamp, reached: PgTimestamp) -> bool {
-    time == reached || reached.0.saturating_sub(time.0) >= COMMITS_APART
+    time == reached || reached.0.saturating_sub(time.0) >= COMMIT_ORDER_MARGIN
 }
 
 /// A remote writer's version vector: how far its node had applied each origin.
@@ -146,15 +146,15 @@ pub fn surely_before(time: PgTimestamp, reached: PgTimestamp) -> bool {
 /// A change of a row whose local version its writer had seen is no conflict. This decides what is reported, never who
 /// wins.
 #[derive(Debug, Clone)]
-pub struct SeenVersions {
+pub struct VersionVector {
     since: PgTimestamp,
     newest: HashMap<NodeId, PgTimestamp>,
 }
 
-impl SeenVersions {
+impl VersionVector {
     /// `since`: when the subscription was created; older versions count as seen.
-    pub fn new(since: PgTimestamp) -> SeenVersions {
-        SeenVersions {
+    pub fn new(since: PgTimestamp) -> VersionVector {
+        VersionVector {
             since,
             newest: HashMap::new(),
         }
@@ -185,12 +185,12 @@ impl SeenVersions {
 
     /// Whether the writer had seen this version of a row.
     pub fn covers(&self, version: Version) -> bool {
-        version.timestamp < self.since || self.was_told(version)
+        version.timestamp < self.since || self.explicitly_covers(version)
     }
 
     /// Like [`VersionVector::covers`], but by the received entries alone, even for versions older than the
     /// subscription.
-    pub fn was_told(&self, version: Version) -> bool {
+    pub fn explicitly_covers(&self, version: Version) -> bool {
         self.newest
             .get(&version.origin)
             .is_some_and(|newest| version.timestamp <= *newest)
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn seen_is_what_is_older_than_the_subscription_or_was_applied_by_the_writer() {
-        let mut seen = SeenVersions::new(PgTimestamp(100));
+        let mut seen = VersionVector::new(PgTimestamp(100));
         assert!(seen.covers(version(99, 3)));
         assert!(!seen.covers(version(100, 3)));
         seen.advance(version(0, 3).origin, PgTimestamp(150));
@@ -219,19 +219,19 @@ mod tests {
         assert!(seen.covers(version(150, 3)));
         assert!(!seen.covers(version(151, 3)));
         assert!(!seen.covers(version(150, 4)));
-        assert!(seen.was_told(version(99, 3)) && !seen.was_told(version(99, 4)));
+        assert!(seen.explicitly_covers(version(99, 3)) && !seen.explicitly_covers(version(99, 4)));
     }
 
     #[test]
     fn commits_that_are_close_may_have_come_the_other_way_round() {
-        let mut seen = SeenVersions::new(PgTimestamp(100));
-        seen.advance(version(0, 3).origin, PgTimestamp(101 + COMMITS_APART));
+        let mut seen = VersionVector::new(PgTimestamp(100));
+        seen.advance(version(0, 3).origin, PgTimestamp(101 + COMMIT_ORDER_MARGIN));
         assert!(seen.surely_covers(version(99, 3)));
         assert!(seen.surely_covers(version(101, 3)));
         assert!(!seen.surely_covers(version(102, 3)));
-        assert!(!seen.surely_covers(version(100 + COMMITS_APART, 3)));
-        assert!(seen.surely_covers(version(101 + COMMITS_APART, 3)));
-        assert!(!seen.surely_covers(version(102 + COMMITS_APART, 3)));
+        assert!(!seen.surely_covers(version(100 + COMMIT_ORDER_MARGIN, 3)));
+        assert!(seen.surely_covers(version(101 + COMMIT_ORDER_MARGIN, 3)));
+        assert!(!seen.surely_covers(version(102 + COMMIT_ORDER_MARGIN, 3)));
     }
 
     #[test]

@@ -10,16 +10,16 @@ use std::cmp::Ordering;
 use pg_ha_model::NodeId;
 
 use super::types::{ConflictType, Version};
-use super::{Kind, RowVersion};
+use super::{ChangeKind, RowVersion};
 
 /// Where a candidate belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
     /// In the table. The holders of its unique values, all older, are parked. Their other unique values become free,
     /// which may unpark other rows.
-    Stands,
+    InTable,
     /// Parked: a newer row holds one of its unique values. The values that it held before may unpark other rows.
-    Waits,
+    Parked,
 }
 
 /// Decides a candidate's placement, given the rows in the table that hold one of its unique values. Ranks are (version,
@@ -28,20 +28,20 @@ pub enum Placement {
 /// Whenever a row leaves the table or releases a unique value, the parked rows that need one of those values are placed
 /// again, from the highest rank to the lowest, until nothing moves. This terminates, because an unparked row displaces
 /// only rows of lower rank.
-pub fn place<R: Ord>(row: &R, holders: impl IntoIterator<Item = R>) -> Placement {
+pub fn placement<R: Ord>(row: &R, holders: impl IntoIterator<Item = R>) -> Placement {
     let beaten = holders
         .into_iter()
         .any(|holder| holder.cmp(row) == Ordering::Greater);
     if beaten {
-        Placement::Waits
+        Placement::Parked
     } else {
-        Placement::Stands
+        Placement::InTable
     }
 }
 
 /// A row's version for ranking. A row whose commit time is no longer known ranks below every change that can still
 /// arrive, and above the rows that are parked behind it.
-pub fn ranked(row: RowVersion) -> Version {
+pub fn rank_version(row: RowVersion) -> Version {
     match row {
         RowVersion::Known(version) => version,
         RowVersion::NotAfter(bound) => Version {
@@ -52,10 +52,10 @@ pub fn ranked(row: RowVersion) -> Version {
 }
 
 /// The conflict type to report for a change that conflicts with `holders` rows of other keys.
-pub fn report(kind: Kind, holders: usize) -> Option<ConflictType> {
+pub fn unique_conflict_type(kind: ChangeKind, holders: usize) -> Option<ConflictType> {
     match (holders, kind) {
         (0, _) => None,
-        (1, Kind::Insert) => Some(ConflictType::InsertExists),
+        (1, ChangeKind::Insert) => Some(ConflictType::InsertExists),
         (1, _) => Some(ConflictType::UpdateExists),
         _ => Some(ConflictType::MultipleUniqueConflicts),
     }

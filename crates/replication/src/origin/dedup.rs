@@ -14,18 +14,18 @@ mod row;
 
 use std::collections::{HashMap, HashSet};
 
-use crate::conflict::types::{Local, Operation, Version};
+use crate::conflict::types::{LocalLookup, Operation, Version};
 use crate::protocol::codec::{Column, OldKind, Tuple};
 
-pub use row::{Doubt, Left, Marks, Part, Passage, Row, moves_key};
+pub use row::{ChangedRow, DedupResult, DedupTable, KeyChangePart, MergeHazard, PathInfo, moves_key};
 
 /// The most digests recorded for one transaction, 8 bytes each. Further changes are applied again, as late changes, if
 /// they arrive again.
-pub const MAX_NOTED: usize = 1 << 22;
+pub const MAX_DIGESTS: usize = 1 << 22;
 
 /// The operation on a row or on a whole table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DigestKind {
     /// A row is inserted, updated or deleted.
     Row(Operation),
     /// A table is truncated.
@@ -34,7 +34,7 @@ pub enum Kind {
 
 /// Identifies one change. The digest is the same on all paths, whichever other columns they deliver.
 #[derive(Debug, Clone, Copy)]
-pub struct Change {
+pub struct ChangeDigest {
     /// Of the table's name, the operation and the row's key, or of the whole row where there is no key.
     pub digest: u64,
     /// The table's number in the stream.
@@ -42,55 +42,55 @@ pub struct Change {
     /// The table has a key, by which rows are found again.
     pub keyed: bool,
     /// The operation.
-    pub kind: Kind,
+    pub kind: DigestKind,
 }
 
 /// The action for one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DedupAction {
     /// Apply it as if there were no other path.
     Apply,
     /// Apply it unless [`is_superseded`]: it is new here, but later changes of its origin may have been applied.
     Late,
     /// Reapply it unless [`is_superseded`], reporting no conflict: it was applied before, but may have been undone.
-    Again,
+    Reapply,
     /// A delete that was applied before. If an older version of the row exists, delete it, reporting no conflict.
-    Remains,
+    RecheckDelete,
     /// It has been applied.
     Skip,
 }
 
 /// The deduplication state of one incoming transaction.
 #[derive(Debug, Default)]
-pub struct Arrival {
+pub struct DedupState {
     late: bool,
     /// How often each change was applied in earlier deliveries of the transaction.
     earlier: HashMap<u64, u32>,
     /// Tables for which this path delivered a change that other paths did not. Their remaining changes in this
     /// transaction are not skipped, because the late change may have undone the changes that follow it.
-    mended: HashSet<u32>,
+    reapplied_tables: HashSet<u32>,
     /// How many deletes (by key digest) and TRUNCATEs (by table) this path has delivered in this transaction.
     deletes: HashMap<u64, u64>,
     truncates: HashMap<u32, u64>,
     applied: Vec<u64>,
 }
 
-impl Arrival {
+impl DedupState {
     /// The state for a transaction that no other path can have delivered yet.
-    pub fn first() -> Arrival {
-        Arrival::default()
+    pub fn first() -> DedupState {
+        DedupState::default()
     }
 
     /// The state for a transaction that may have been delivered before. `recorded`: the digests of its applied changes.
-    pub fn late(noted: impl IntoIterator<Item = u64>) -> Arrival {
+    pub fn late(recorded: impl IntoIterator<Item = u64>) -> DedupState {
         let mut earlier: HashMap<u64, u32> = HashMap::new();
-        for digest in noted {
+        for digest in recorded {
             *earlier.entry(digest).or_default() += 1;
         }
-        Arrival {
+        DedupState {
             late: true,
             earlier,
-            ..Arrival::default()
+            ..DedupState::default()
         }
     }
 
@@ -100,33 +100,33 @@ impl Arrival {
     }
 
     /// Checks the transaction's next change.
-    pub fn meet(&mut self, change: Change) -> Verdict {
-        if change.kind == Kind::Truncate {
+    pub fn check_duplicate(&mut self, change: ChangeDigest) -> DedupAction {
+        if change.kind == DigestKind::Truncate {
             *self.truncates.entry(change.relation).or_default() += 1;
         }
         if !self.late {
-            self.note(change.digest);
-            return Verdict::Apply;
+            self.record(change.digest);
+            return DedupAction::Apply;
         }
         let known = self.earlier.get_mut(&change.digest).filter(|count| **count > 0);
         match known {
             Some(count) => {
                 *count -= 1;
-                let mended = change.keyed && self.mended.contains(&change.relation);
+                let reapply = change.keyed && self.reapplied_tables.contains(&change.relation);
                 // An insert of an earlier transaction that only this path delivered may have restored the row.
-                let delete = change.keyed && change.kind == Kind::Row(Operation::Delete);
-                match (mended, delete) {
-                    (true, _) => Verdict::Again,
-                    (false, true) => Verdict::Remains,
-                    (false, false) => Verdict::Skip,
+                let delete = change.keyed && change.kind == DigestKind::Row(Operation::Delete);
+                match (reapply, delete) {
+                    (true, _) => DedupAction::Reapply,
+                    (false, true) => DedupAction::RecheckDelete,
+                    (false, false) => DedupAction::Skip,
                 }
             }
             None => {
-                self.note(change.digest);
+                self.record(change.digest);
                 if change.keyed {
-                    self.mended.insert(change.relation);
+                    self.reapplied_tables.insert(change.relation);
                 }
-                Verdict::Late
+                DedupAction::Late
             }
         }
     }
@@ -136,20 +136,20 @@ impl Arrival {
     /// Such a change must not count twice, but paths differ in its operation: an insert that found an existing row on a
     /// forwarder is an update from there on, and changes to an ended generation are missing. Deletes that end a
     /// generation arrive on all paths. The change is therefore identified by its key and the deletes before it.
-    fn meet_merged(&mut self, relation: u32, key: u64, deletes: bool) -> Verdict {
+    fn check_merged(&mut self, relation: u32, key: u64, deletes: bool) -> DedupAction {
         let mut digest = Digest::new();
         digest.number(key);
         digest.number(u64::from(deletes));
         digest.number(self.deletes.get(&key).copied().unwrap_or_default());
         digest.number(self.truncates.get(&relation).copied().unwrap_or_default());
-        if deletes && self.deletes.len() < MAX_NOTED {
+        if deletes && self.deletes.len() < MAX_DIGESTS {
             *self.deletes.entry(key).or_default() += 1;
         }
-        self.meet(Change {
+        self.check_duplicate(ChangeDigest {
             digest: digest.finish(),
             relation,
             keyed: false,
-            kind: Kind::Row(if deletes {
+            kind: DigestKind::Row(if deletes {
                 Operation::Delete
             } else {
                 Operation::Update
@@ -162,8 +162,8 @@ impl Arrival {
         &self.applied
     }
 
-    fn note(&mut self, digest: u64) {
-        if self.applied.len() < MAX_NOTED {
+    fn record(&mut self, digest: u64) {
+        if self.applied.len() < MAX_DIGESTS {
             self.applied.push(digest);
         }
     }
@@ -171,32 +171,36 @@ impl Arrival {
 
 /// Whether a late change must be skipped because the row already has a later change of the same origin. If not, the
 /// change is resolved like any other.
-pub fn overtaken(verdict: Verdict, remote: Version, local: Local) -> bool {
-    match (verdict, local) {
-        (Verdict::Late | Verdict::Again, Local::Present(row)) => {
+pub fn is_superseded(action: DedupAction, remote: Version, local: LocalLookup) -> bool {
+    match (action, local) {
+        (DedupAction::Late | DedupAction::Reapply, LocalLookup::Present(row)) => {
             row.version.origin == remote.origin && row.version.timestamp > remote.timestamp
         }
         // A row with the same transaction's version was written after the delete.
-        (Verdict::Remains, Local::Present(row)) => {
+        (DedupAction::RecheckDelete, LocalLookup::Present(row)) => {
             row.version.origin == remote.origin && row.version.timestamp >= remote.timestamp
         }
-        (Verdict::Remains, Local::SameTransaction) | (Verdict::Skip, _) => true,
+        (DedupAction::RecheckDelete, LocalLookup::SameTransaction) | (DedupAction::Skip, _) => true,
         _ => false,
     }
 }
 
 /// A table's name and columns, prepared for computing digests. Built once, when the provider describes the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shape {
+pub struct TableShape {
     table: u64,
     /// Digests of the columns' names, and which columns are the key.
     columns: Vec<(u64, bool)>,
     keyed: bool,
 }
 
-impl Shape {
+impl TableShape {
     /// A table of this name with these columns, in the stream's order; true: the column belongs to the key.
-    pub fn new<'c>(namespace: &str, name: &str, columns: impl IntoIterator<Item = (&'c str, bool)>) -> Shape {
+    pub fn new<'c>(
+        namespace: &str,
+        name: &str,
+        columns: impl IntoIterator<Item = (&'c str, bool)>,
+    ) -> TableShape {
         let mut table = Digest::new();
         table.value(namespace.as_bytes());
         table.value(name.as_bytes());
@@ -208,7 +212,7 @@ impl Shape {
                 (digest.finish(), key)
             })
             .collect();
-        Shape {
+        TableShape {
             table: table.finish(),
             keyed: columns.iter().any(|(_, key)| *key),
             columns,
@@ -216,11 +220,11 @@ impl Shape {
     }
 
     /// The same table with these columns as its key, for a provider that sends whole old rows and marks no key.
-    fn keyed_by(&self, places: &[usize]) -> Shape {
+    fn keyed_by(&self, col_idxs: &[usize]) -> TableShape {
         let columns = (0..)
             .zip(&self.columns)
-            .map(|(place, (name, _))| (*name, places.contains(&place)));
-        Shape {
+            .map(|(col_idx, (name, _))| (*name, col_idxs.contains(&col_idx)));
+        TableShape {
             table: self.table,
             columns: columns.collect(),
             keyed: true,
@@ -276,24 +280,26 @@ impl Shape {
     /// taken from `old`.
     fn key_at(
         &self,
-        places: &[usize],
+        col_idxs: &[usize],
         row: (OldKind, &Tuple<'_>),
         old: Option<(OldKind, &Tuple<'_>)>,
     ) -> u64 {
-        let values = places.iter().filter_map(|&place| {
-            let value = self.value_at(place, row).or_else(|| self.value_at(place, old?))?;
-            Some(named_value(self.columns.get(place)?.0, value))
+        let values = col_idxs.iter().filter_map(|&col_idx| {
+            let value = self
+                .value_at(col_idx, row)
+                .or_else(|| self.value_at(col_idx, old?))?;
+            Some(named_value(self.columns.get(col_idx)?.0, value))
         });
         let mut digest = self.begin(b'K');
         digest.number(values.fold(0, u64::wrapping_add));
         digest.finish()
     }
 
-    fn value_at<'a>(&self, place: usize, (kind, row): (OldKind, &Tuple<'a>)) -> Option<Column<'a>> {
+    fn value_at<'a>(&self, col_idx: usize, (kind, row): (OldKind, &Tuple<'a>)) -> Option<Column<'a>> {
         let before = self
             .columns
             .iter()
-            .take(place)
+            .take(col_idx)
             .filter(|(_, key)| *key || kind == OldKind::Full);
         row.columns()
             .nth(before.count())

@@ -11,60 +11,63 @@ pub const ALL: &str = "all";
 
 /// The origins whose transactions a subscriber asked for besides the provider's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
+pub enum ForwardOrigins {
     /// Those of these groups.
     Only(BTreeSet<NodeId>),
     /// Whatever the provider has, also what it got by other means of replication.
     All,
 }
 
-impl Wanted {
+impl ForwardOrigins {
     /// From `forward_origins`; `id_of` knows nodes by their names.
     ///
     /// # Errors
     /// The name that stands for no known node.
-    pub fn from_names(names: &[String], id_of: impl Fn(&str) -> Option<NodeId>) -> Result<Wanted, &str> {
+    pub fn from_names(
+        names: &[String],
+        id_of: impl Fn(&str) -> Option<NodeId>,
+    ) -> Result<ForwardOrigins, &str> {
         if names.iter().any(|name| name == ALL) {
-            return Ok(Wanted::All);
+            return Ok(ForwardOrigins::All);
         }
         let ids = names.iter().map(|name| id_of(name).ok_or(name.as_str()));
-        ids.collect::<Result<_, _>>().map(Wanted::Only)
+        ids.collect::<Result<_, _>>().map(ForwardOrigins::Only)
     }
 
     /// Whether nothing but the provider's own transactions is wanted.
-    pub fn is_nothing(&self) -> bool {
-        matches!(self, Wanted::Only(ids) if ids.is_empty())
+    pub fn is_empty(&self) -> bool {
+        matches!(self, ForwardOrigins::Only(ids) if ids.is_empty())
     }
 
     /// Whether transactions of this origin are wanted.
     pub fn includes(&self, origin: NodeId) -> bool {
         match self {
-            Wanted::All => true,
-            Wanted::Only(ids) => ids.contains(&origin),
+            ForwardOrigins::All => true,
+            ForwardOrigins::Only(ids) => ids.contains(&origin),
         }
     }
 }
 
 /// The origins that one subscription delivers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sources {
+pub struct SubscriptionOrigins {
     /// Its provider's own.
     pub provider: NodeId,
     /// Those that it forwards.
-    pub wanted: Wanted,
+    pub wanted: ForwardOrigins,
 }
 
-impl Sources {
+impl SubscriptionOrigins {
     /// Whether the subscription delivers changes of this origin.
-    pub fn brings(&self, origin: NodeId) -> bool {
+    pub fn delivers(&self, origin: NodeId) -> bool {
         self.provider == origin || self.wanted.includes(origin)
     }
 
     /// Whether both subscriptions deliver some origin.
-    pub fn overlaps(&self, other: &Sources) -> bool {
+    pub fn overlaps(&self, other: &SubscriptionOrigins) -> bool {
         match &self.wanted {
-            Wanted::All => true,
-            Wanted::Only(ids) => ids.iter().chain([&self.provider]).any(|id| other.brings(*id)),
+            ForwardOrigins::All => true,
+            ForwardOrigins::Only(ids) => ids.iter().chain([&self.provider]).any(|id| other.delivers(*id)),
         }
     }
 }
@@ -90,9 +93,9 @@ pub enum Route {
 ///
 /// A transaction is never sent to its origin or to a node that forwarded it, since those have it already. That alone
 /// keeps changes from circling, and it keeps the number of paths finite.
-pub fn route(wanted: &Wanted, subscriber: NodeId, name: Option<&str>) -> Route {
+pub fn route(wanted: &ForwardOrigins, subscriber: NodeId, name: Option<&str>) -> Route {
     match name.and_then(OriginName::parse) {
-        None if *wanted == Wanted::All => Route::AsOwn,
+        None if *wanted == ForwardOrigins::All => Route::AsOwn,
         None => Route::Withheld,
         Some(name) if !wanted.includes(name.node) || name.has_passed(subscriber) => Route::Withheld,
         Some(OriginName { kind, node }) => match kind {
@@ -121,29 +124,32 @@ mod tests {
             name.strip_prefix('n')
                 .and_then(|id| NodeId::new(id.parse().ok()?).ok())
         };
-        assert!(Wanted::from_names(&[], id_of).unwrap().is_nothing());
+        assert!(ForwardOrigins::from_names(&[], id_of).unwrap().is_empty());
         assert_eq!(
-            Wanted::from_names(&names(&["n2", "n1", "n2"]), id_of),
-            Ok(Wanted::Only([node(1), node(2)].into()))
+            ForwardOrigins::from_names(&names(&["n2", "n1", "n2"]), id_of),
+            Ok(ForwardOrigins::Only([node(1), node(2)].into()))
         );
-        assert_eq!(Wanted::from_names(&names(&["n1", "all"]), id_of), Ok(Wanted::All));
-        assert_eq!(Wanted::from_names(&names(&["n1", "m"]), id_of), Err("m"));
+        assert_eq!(
+            ForwardOrigins::from_names(&names(&["n1", "all"]), id_of),
+            Ok(ForwardOrigins::All)
+        );
+        assert_eq!(ForwardOrigins::from_names(&names(&["n1", "m"]), id_of), Err("m"));
     }
 
     #[test]
-    fn ways_overlap_where_an_origin_comes_by_both() {
-        let of = |provider, wanted| Sources {
+    fn subscriptions_overlap_if_both_deliver_an_origin() {
+        let of = |provider, wanted| SubscriptionOrigins {
             provider: node(provider),
             wanted,
         };
-        let only = |ids: &[u32]| Wanted::Only(ids.iter().map(|id| node(*id)).collect());
+        let only = |ids: &[u32]| ForwardOrigins::Only(ids.iter().map(|id| node(*id)).collect());
         for (one, other, overlap) in [
             (of(1, only(&[])), of(2, only(&[])), false),
             (of(1, only(&[])), of(2, only(&[1])), true),
             (of(1, only(&[])), of(2, only(&[3])), false),
             (of(1, only(&[3])), of(2, only(&[3, 4])), true),
             (of(1, only(&[3])), of(2, only(&[4])), false),
-            (of(1, only(&[])), of(2, Wanted::All), true),
+            (of(1, only(&[])), of(2, ForwardOrigins::All), true),
         ] {
             assert_eq!(
                 [one.overlaps(&other), other.overlaps(&one)],
@@ -155,7 +161,7 @@ mod tests {
 
     #[test]
     fn every_route() {
-        let some = Wanted::Only([node(1)].into());
+        let some = ForwardOrigins::Only([node(1)].into());
         let forwarded = |origin, via: &[u32]| Route::Forwarded {
             origin: node(origin),
             via: via.iter().map(|id| node(*id)).collect(),
@@ -171,12 +177,12 @@ mod tests {
             (&some, Some("pg_ha_2_copy"), Route::Withheld),
             (&some, Some("pg_16389"), Route::Withheld),
             (&some, None, Route::Withheld),
-            (&Wanted::All, Some("pg_ha_2"), forwarded(2, &[])),
-            (&Wanted::All, Some("pg_ha_3"), Route::Withheld),
-            (&Wanted::All, Some("pg_ha_3_copy"), Route::Withheld),
-            (&Wanted::All, Some("pg_ha_1_via_3_0"), Route::Withheld),
-            (&Wanted::All, Some("pg_16389"), Route::AsOwn),
-            (&Wanted::All, None, Route::AsOwn),
+            (&ForwardOrigins::All, Some("pg_ha_2"), forwarded(2, &[])),
+            (&ForwardOrigins::All, Some("pg_ha_3"), Route::Withheld),
+            (&ForwardOrigins::All, Some("pg_ha_3_copy"), Route::Withheld),
+            (&ForwardOrigins::All, Some("pg_ha_1_via_3_0"), Route::Withheld),
+            (&ForwardOrigins::All, Some("pg_16389"), Route::AsOwn),
+            (&ForwardOrigins::All, None, Route::AsOwn),
         ] {
             assert_eq!(route(wanted, node(3), name), route_to_3, "{name:?} of {wanted:?}");
         }

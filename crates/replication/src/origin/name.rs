@@ -141,7 +141,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn what_is_written_is_read(
+        fn names_round_trip(
             id in 1..1024u32,
             path in prop::collection::vec(1..1024u32, 0..5),
             ordinal: u32,
@@ -155,7 +155,7 @@ mod tests {
         }
 
         #[test]
-        fn anything_may_be_asked(name: String) {
+        fn parsing_never_panics(name: String) {
             let _ = OriginName::parse(&name);
             let _ = OriginName::parse(&format!("pg_ha_{name}"));
         }

@@ -8,11 +8,11 @@ use pg_ha_model::{Lsn, NodeId};
 
 /// For each node, the position in its WAL up to which the copy includes its commits.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Came(pub Vec<(NodeId, Lsn)>);
+pub struct SyncProgress(pub Vec<(NodeId, Lsn)>);
 
-impl Came {
+impl SyncProgress {
     /// Whether the copy includes the node's transaction that ends at this position.
-    pub fn has(&self, origin: NodeId, position: Lsn) -> bool {
+    pub fn covers(&self, origin: NodeId, position: Lsn) -> bool {
         self.0
             .iter()
             .any(|(node, up_to)| *node == origin && position <= *up_to)
@@ -23,18 +23,22 @@ impl Came {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppliedAfter {
     /// It was received directly from its origin, and therefore in order, rather than from a forwarder.
-    pub itself: bool,
+    pub direct: bool,
     /// Its end position at the origin.
     pub position: Lsn,
 }
 
 /// How far the provider had applied an origin at the snapshot. `before` and `now`: its progress some time before and
 /// some time after the snapshot. `applied_after`: the transactions that it applied after the snapshot.
-pub fn had_applied(before: Option<Lsn>, now: Lsn, behind: impl IntoIterator<Item = AppliedAfter>) -> Lsn {
-    behind
+pub fn applied_at_snapshot(
+    before: Option<Lsn>,
+    now: Lsn,
+    applied_after: impl IntoIterator<Item = AppliedAfter>,
+) -> Lsn {
+    applied_after
         .into_iter()
         // A forwarded transaction may have been received directly long ago.
-        .filter(|applied| applied.itself || before.is_none_or(|before| applied.position > before))
+        .filter(|applied| applied.direct || before.is_none_or(|before| applied.position > before))
         .map(|applied| Lsn(applied.position.0.saturating_sub(1)))
         .fold(now, Lsn::min)
 }
@@ -45,32 +49,41 @@ mod tests {
 
     #[test]
     fn a_copy_holds_what_was_applied_before_it() {
-        let itself = |position| AppliedAfter {
-            itself: true,
+        let direct = |position| AppliedAfter {
+            direct: true,
             position: Lsn(position),
         };
         let forwarded = |position| AppliedAfter {
-            itself: false,
+            direct: false,
             position: Lsn(position),
         };
-        let had = |behind: &[AppliedAfter]| had_applied(Some(Lsn(100)), Lsn(300), behind.iter().copied());
+        let had = |applied_after: &[AppliedAfter]| {
+            applied_at_snapshot(Some(Lsn(100)), Lsn(300), applied_after.iter().copied())
+        };
         assert_eq!(had(&[]), Lsn(300));
-        assert_eq!(had(&[itself(250), itself(280)]), Lsn(249));
+        assert_eq!(had(&[direct(250), direct(280)]), Lsn(249));
         // Its position has moved on though nothing was committed for it.
-        assert_eq!(had(&[itself(400)]), Lsn(300));
+        assert_eq!(had(&[direct(400)]), Lsn(300));
         // Forwarded a second time, and a first time before the node itself sent it.
-        assert_eq!(had(&[forwarded(90), itself(250)]), Lsn(249));
-        assert_eq!(had(&[forwarded(90), forwarded(200), itself(250)]), Lsn(199));
+        assert_eq!(had(&[forwarded(90), direct(250)]), Lsn(249));
+        assert_eq!(had(&[forwarded(90), forwarded(200), direct(250)]), Lsn(199));
     }
 
     #[test]
-    fn what_the_copy_holds_does_not_come_again() {
+    fn copied_changes_are_covered() {
         let (one, other) = (NodeId::new(1).unwrap(), NodeId::MAX);
-        let came = Came(vec![(one, Lsn(100))]);
-        assert!(came.has(one, Lsn(99)) && came.has(one, Lsn(100)) && !came.has(one, Lsn(101)));
-        assert!(!came.has(other, Lsn(99)), "positions are of one node's WAL");
+        let progress = SyncProgress(vec![(one, Lsn(100))]);
         assert!(
-            !Came::default().has(one, Lsn(1)),
+            progress.covers(one, Lsn(99))
+                && progress.covers(one, Lsn(100))
+                && !progress.covers(one, Lsn(101))
+        );
+        assert!(
+            !progress.covers(other, Lsn(99)),
+            "positions are of one node's WAL"
+        );
+        assert!(
+            !SyncProgress::default().covers(one, Lsn(1)),
             "without a copy everything comes"
         );
     }

@@ -224,7 +224,7 @@ impl ProviderVersions {
 
 /// The result of the negotiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Agreed {
+pub struct Negotiated {
     /// The protocol version: the highest that both speak.
     pub protocol: u16,
     /// Whether values without a plain form may go in their type's binary form: both servers are of one major version.
@@ -232,7 +232,7 @@ pub struct Agreed {
 }
 
 /// Agrees with a subscriber, on the provider.
-pub fn negotiate(subscriber: &PluginOptions, provider: &ProviderVersions) -> Result<Agreed, OptionError> {
+pub fn negotiate(subscriber: &PluginOptions, provider: &ProviderVersions) -> Result<Negotiated, OptionError> {
     let protocol = subscriber.proto_max.min(provider.proto_max);
     if protocol < subscriber.proto_min.max(provider.proto_min) {
         return Err(OptionError::NoCommonProtocol {
@@ -245,7 +245,7 @@ pub fn negotiate(subscriber: &PluginOptions, provider: &ProviderVersions) -> Res
         });
     }
     let binary = subscriber.server_version_num / 10_000 == provider.server_version_num / 10_000;
-    Ok(Agreed { protocol, binary })
+    Ok(Negotiated { protocol, binary })
 }
 
 fn required<'p>(name: &'static str, value: Option<&'p str>) -> Result<&'p str, OptionError> {
@@ -470,7 +470,7 @@ mod tests {
         };
         assert_eq!(
             negotiate(&subscriber, &provider),
-            Ok(Agreed {
+            Ok(Negotiated {
                 protocol: 3,
                 binary: true
             })
@@ -482,7 +482,7 @@ mod tests {
         };
         assert_eq!(
             negotiate(&subscriber, &provider),
-            Ok(Agreed {
+            Ok(Negotiated {
                 protocol: 4,
                 binary: false
             })
@@ -511,7 +511,7 @@ mod tests {
         }
 
         #[test]
-        fn any_pairs_are_judged(
+        fn parsing_never_panics(
             pairs in prop::collection::vec((prop::sample::select(&NAMES[..]), any::<String>()), 0..12),
         ) {
             let _ = PluginOptions::from_pairs(pairs.iter().map(|(name, value)| (*name, value.as_str())));

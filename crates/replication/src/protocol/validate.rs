@@ -111,19 +111,19 @@ pub enum StreamError {
 /// A streamed transaction is checked at its commit, as if it had been sent whole; see [`crate::apply::spool`].
 #[derive(Debug, Clone, Default)]
 pub struct StreamCheck {
-    greeted: bool,
+    hello_received: bool,
     /// The values from Begin that the Commit must repeat.
     transaction: Option<(Lsn, Lsn, PgTimestamp)>,
     last_commit: Lsn,
-    relations: HashMap<u32, Shape>,
+    relations: HashMap<u32, ColumnCounts>,
     /// The relation of the latest row: most rows are of the same relation as the one before.
-    latest: Option<(u32, Shape)>,
+    latest: Option<(u32, ColumnCounts)>,
     /// The relation of which an insert or update must follow.
     prior: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Shape {
+struct ColumnCounts {
     columns: u16,
     key_columns: u16,
 }
@@ -135,9 +135,9 @@ impl StreamCheck {
     }
 
     /// For one transaction that was stored by an earlier session: no Hello is expected.
-    pub fn greeted() -> StreamCheck {
+    pub fn after_hello() -> StreamCheck {
         StreamCheck {
-            greeted: true,
+            hello_received: true,
             ..StreamCheck::default()
         }
     }
@@ -154,36 +154,36 @@ impl StreamCheck {
 
     /// Checks the next message. After an error the session should be ended.
     pub fn observe(&mut self, message: &Message<'_>) -> Result<(), StreamError> {
-        if !self.greeted {
-            return self.greet(message);
+        if !self.hello_received {
+            return self.check_hello(message);
         }
         if let Some(relation) = self.prior.take() {
             follows(relation, message)?;
         }
         match message {
             Message::Prior(prior) => {
-                let shape = self.row("Prior", prior.relation)?;
+                let counts = self.row("Prior", prior.relation)?;
                 if let Some(old) = &prior.old {
-                    fits(prior.relation, old, shape.columns)?;
+                    fits(prior.relation, old, counts.columns)?;
                 }
                 self.prior = Some(prior.relation);
                 Ok(())
             }
             Message::Insert(insert) => {
-                let shape = self.row("Insert", insert.relation)?;
-                fits(insert.relation, &insert.new, shape.columns)
+                let counts = self.row("Insert", insert.relation)?;
+                fits(insert.relation, &insert.new, counts.columns)
             }
             Message::Update(update) => {
-                let shape = self.row("Update", update.relation)?;
+                let counts = self.row("Update", update.relation)?;
                 if let Some((kind, old)) = &update.old {
-                    fits(update.relation, old, shape.of(*kind))?;
+                    fits(update.relation, old, counts.of(*kind))?;
                 }
-                fits(update.relation, &update.new, shape.columns)
+                fits(update.relation, &update.new, counts.columns)
             }
             Message::Delete(delete) => {
-                let shape = self.row("Delete", delete.relation)?;
+                let counts = self.row("Delete", delete.relation)?;
                 let (kind, old) = &delete.old;
-                fits(delete.relation, old, shape.of(*kind))
+                fits(delete.relation, old, counts.of(*kind))
             }
             Message::Begin(begin) => self.begin(begin),
             Message::Commit(commit) => self.commit(commit),
@@ -225,18 +225,18 @@ impl StreamCheck {
     }
 
     /// Abandons the current transaction.
-    pub fn give_up(&mut self) {
+    pub fn abandon_transaction(&mut self) {
         self.prior = None;
         self.transaction = None;
     }
 
-    fn greet(&mut self, message: &Message<'_>) -> Result<(), StreamError> {
+    fn check_hello(&mut self, message: &Message<'_>) -> Result<(), StreamError> {
         match message {
             Message::Hello(Hello { protocol, .. }) if !(PROTOCOL_MIN..=PROTOCOL_MAX).contains(protocol) => {
                 Err(StreamError::Protocol { found: *protocol })
             }
             Message::Hello(_) => {
-                self.greeted = true;
+                self.hello_received = true;
                 Ok(())
             }
             other => Err(StreamError::HelloMissing { found: other.name() }),
@@ -293,30 +293,30 @@ impl StreamCheck {
         }
         let key_columns = relation.columns.iter().filter(|column| column.is_key()).count();
         // Both are at most MAX_COLUMNS: the codec has checked.
-        let shape = Shape {
+        let counts = ColumnCounts {
             columns: relation.columns.len() as u16,
             key_columns: key_columns as u16,
         };
-        self.relations.insert(relation.id, shape);
-        self.latest = Some((relation.id, shape));
+        self.relations.insert(relation.id, counts);
+        self.latest = Some((relation.id, counts));
         Ok(())
     }
 
-    fn row(&mut self, message: &'static str, relation: u32) -> Result<Shape, StreamError> {
+    fn row(&mut self, message: &'static str, relation: u32) -> Result<ColumnCounts, StreamError> {
         self.inside(message)?;
         match self.latest {
-            Some((id, shape)) if id == relation => Ok(shape),
+            Some((id, counts)) if id == relation => Ok(counts),
             _ => {
                 let known = self.relations.get(&relation).copied();
-                let shape = known.ok_or(StreamError::UnknownRelation { message, relation })?;
-                self.latest = Some((relation, shape));
-                Ok(shape)
+                let counts = known.ok_or(StreamError::UnknownRelation { message, relation })?;
+                self.latest = Some((relation, counts));
+                Ok(counts)
             }
         }
     }
 }
 
-impl Shape {
+impl ColumnCounts {
     fn of(self, kind: OldKind) -> u16 {
         match kind {
             OldKind::Key => self.key_columns,

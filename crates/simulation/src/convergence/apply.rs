@@ -3,50 +3,50 @@
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::conflict::{
-    Change, Death, Kind, Knowledge, MergeRule, Outcome, Plan, RowVersion, Rules, Standing, Take, Whose,
-    Write, greater, lesser, resolve, shown_sum,
+    CausalKnowledge, ChangeKind, ColumnAction, Death, LocalRowState, MergeRule, Outcome, Plan, RemoteChange,
+    RowVersion, Side, TableRules, WriteAction, greater, lesser, nullable_sum, resolve,
 };
 
 use super::history::World;
 use super::node::Candidate;
-use super::{Breakage, Key, Row, RowStep, Step, Transaction, place_of, version};
+use super::{Breakage, Key, Row, RowStep, Step, Transaction, index_of, version};
 
 impl World {
     /// Applies a transaction of node `from` on node `index`.
-    pub(super) fn apply(&mut self, place: usize, from: usize, number: usize) {
+    pub(super) fn apply(&mut self, index: usize, from: usize, number: usize) {
         let Some(transaction) = self.logs.get(from).and_then(|log| log.get(number)).cloned() else {
             return;
         };
         for step in &transaction.steps {
             match step {
-                Step::Row(step) => self.apply_row(place, from, number, &transaction, step),
-                Step::Truncate => self.apply_truncate(place, from, number, &transaction),
+                Step::Row(step) => self.apply_row(index, from, number, &transaction, step),
+                Step::Truncate => self.apply_truncate(index, from, number, &transaction),
             }
         }
         // Rows are unparked with this transaction or later. No random draw, so that seeds keep their histories.
-        let returns = transaction.version.timestamp.0 % 2 == 0;
-        let Some(node) = self.nodes.get_mut(place) else {
+        let unparks = transaction.version.timestamp.0 % 2 == 0;
+        let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
-        if returns {
-            node.settle(transaction.version);
+        if unparks {
+            node.unpark(transaction.version);
         } else {
-            node.give_way();
+            node.park_losers();
         }
-        if let Some(limit) = self.settings.death_limit {
-            node.bound_deaths(limit);
+        if let Some(limit) = self.settings.tombstone_limit {
+            node.limit_tombstones(limit);
         }
         let state = &mut node.state;
         let timestamp = transaction.version.timestamp.0;
         if let Some(progress) = state.progress.get_mut(from) {
             *progress = (*progress).max(number + 1);
         }
-        for (place, value) in [
+        for (index, value) in [
             (&mut state.applied, timestamp),
-            (&mut state.heard, timestamp),
-            (&mut state.told, transaction.settled),
+            (&mut state.applied_until, timestamp),
+            (&mut state.reported_watermarks, transaction.applied_watermark),
         ] {
-            if let Some(known) = place.get_mut(from) {
+            if let Some(known) = index.get_mut(from) {
                 *known = value.max(*known);
             }
         }
@@ -54,22 +54,22 @@ impl World {
     }
 
     /// A TRUNCATE deletes older rows; newer rows and rows of a later generation stay.
-    fn apply_truncate(&mut self, place: usize, from: usize, number: usize, transaction: &Transaction) {
-        let death = Death {
+    fn apply_truncate(&mut self, index: usize, from: usize, number: usize, transaction: &Transaction) {
+        let tombstone = Death {
             version: transaction.version,
             step: 0,
         };
-        let keys = self.nodes.get(place).map(|node| node.keys()).unwrap_or_default();
+        let keys = self.nodes.get(index).map(|node| node.keys()).unwrap_or_default();
         for key in keys {
             if self.broken == Breakage::TruncateTakesAll {
-                if let Some(node) = self.nodes.get_mut(place) {
+                if let Some(node) = self.nodes.get_mut(index) {
                     node.remove(key);
                 }
                 continue;
             }
             let step = RowStep {
                 key,
-                kind: Kind::Delete,
+                kind: ChangeKind::Delete,
                 step: 0,
                 after: None,
                 true_after: None,
@@ -83,101 +83,101 @@ impl World {
                 old_count: None,
                 unchanged: false,
             };
-            self.apply_row(place, from, number, transaction, &step);
+            self.apply_row(index, from, number, transaction, &step);
         }
-        if let Some(node) = self.nodes.get_mut(place) {
-            node.truncate(death, self.settings.keys);
+        if let Some(node) = self.nodes.get_mut(index) {
+            node.truncate(tombstone, self.settings.keys);
         }
     }
 
     fn apply_row(
         &mut self,
-        place: usize,
+        index: usize,
         from: usize,
         number: usize,
         transaction: &Transaction,
         step: &RowStep,
     ) {
-        let Some(node) = self.nodes.get(place) else { return };
-        let rules = Rules {
+        let Some(node) = self.nodes.get(index) else { return };
+        let rules = TableRules {
             merges: self.settings.merges.is_some(),
-            ..Rules::default()
+            ..TableRules::default()
         };
-        let mut change = Change {
+        let mut change = RemoteChange {
             kind: step.kind,
             version: transaction.version,
             row_version: RowVersion::Known(transaction.version),
             step: step.step,
             after: step.after,
-            settled: PgTimestamp(transaction.settled),
+            applied_watermark: PgTimestamp(transaction.applied_watermark),
             incomplete: step.unchanged,
         };
-        let standing = self.standing(place, step.key, transaction.version);
-        let known = self.knowledge(place, from, number, transaction, &standing);
-        if self.broken == Breakage::OneLife && !step.kind.deletes() {
-            change.after = standing.death;
+        let local_state = self.local_state(index, step.key, transaction.version);
+        let known = self.knowledge(index, from, number, transaction, &local_state);
+        if self.broken == Breakage::OneGeneration && !step.kind.deletes() {
+            change.after = local_state.tombstone;
         }
         let local = node.candidate(step.key);
-        let mut brought = Candidate {
+        let mut remote_row = Candidate {
             row: step.new.clone(),
             version: RowVersion::Known(transaction.version),
             null_in_newest: step.new.count.is_none(),
         };
-        let mut outcome = resolve(&change, &standing, &rules, &known);
+        let mut outcome = resolve(&change, &local_state, &rules, &known);
         if outcome == Outcome::NeedRow {
-            self.asked += 1;
-            let there = self.nodes.get(from);
-            match there.and_then(|node| node.candidate(step.key)) {
+            self.fetched += 1;
+            let provider = self.nodes.get(from);
+            match provider.and_then(|node| node.candidate(step.key)) {
                 Some(row) => {
                     change = change.with_row(row.version);
-                    brought = row;
+                    remote_row = row;
                 }
                 None => {
                     change = change.gone();
-                    let deleted_by = there.map_or(i64::MIN, |node| node.state.floor);
-                    if let Some(node) = self.nodes.get_mut(place) {
-                        node.state.left_out = node.state.left_out.max(deleted_by);
+                    let deleted_by = provider.map_or(i64::MIN, |node| node.state.floor);
+                    if let Some(node) = self.nodes.get_mut(index) {
+                        node.state.skipped_until = node.state.skipped_until.max(deleted_by);
                     }
                 }
             }
             // Later local writes have seen the fetched row.
             let learned = change.row_version.timestamp().0;
-            if let Some(node) = self.nodes.get_mut(place)
-                && self.broken != Breakage::AnswerNotTold
+            if let Some(node) = self.nodes.get_mut(index)
+                && self.broken != Breakage::FetchNotAnnounced
             {
-                node.state.ahead = node.state.ahead.max(learned);
+                node.state.fetched_until = node.state.fetched_until.max(learned);
             }
-            if let Some(node) = self.nodes.get_mut(place)
-                && self.broken != Breakage::AnswerBelowFloor
+            if let Some(node) = self.nodes.get_mut(index)
+                && self.broken != Breakage::FetchBelowFloor
             {
                 node.state.floor = node.state.floor.max(learned);
             }
-            outcome = resolve(&change, &standing, &rules, &known);
+            outcome = resolve(&change, &local_state, &rules, &known);
         }
         match outcome {
-            Outcome::Do(plan) => {
+            Outcome::Execute(plan) => {
                 if let Some(conflict) = plan.conflict {
                     self.conflicts.push((conflict.kind, conflict.resolution));
                 }
-                self.carry_out(place, &change, step, plan, local, brought);
+                self.execute_plan(index, &change, step, plan, local, remote_row);
             }
-            Outcome::Refuse(_) | Outcome::NeedRow | Outcome::Ask(_) => self.refused += 1,
+            Outcome::Reject(_) | Outcome::NeedRow | Outcome::CallResolver(_) => self.quarantined += 1,
         }
     }
 
     /// The local state of a key, as it is passed to the rule.
-    fn standing(&self, place: usize, key: Key, remote: Version) -> Standing {
-        let Some(node) = self.nodes.get(place) else {
-            return Standing::default();
+    fn local_state(&self, index: usize, key: Key, remote: Version) -> LocalRowState {
+        let Some(node) = self.nodes.get(index) else {
+            return LocalRowState::default();
         };
-        let mut standing = node.standing(key);
-        standing.row = standing.row.map(|row| match (row, self.broken) {
+        let mut local_state = node.local_state(key);
+        local_state.row = local_state.row.map(|row| match (row, self.broken) {
             (RowVersion::Known(local), Breakage::TieByNode)
                 if local.timestamp == remote.timestamp && local.origin != remote.origin =>
             {
                 RowVersion::Known(version(local.timestamp.0, pg_ha_model::NodeId::MAX))
             }
-            (RowVersion::Known(local), Breakage::LastToCome) if local.origin != remote.origin => {
+            (RowVersion::Known(local), Breakage::LastArrivalWins) if local.origin != remote.origin => {
                 RowVersion::Known(version(i64::MIN, local.origin))
             }
             (RowVersion::NotAfter(_), Breakage::FrozenIsNewest) => {
@@ -185,23 +185,23 @@ impl World {
             }
             _ => row,
         });
-        standing
+        local_state
     }
 
     /// Which versions each writer had seen. A server knows this from its streams; the model reads the logs.
     fn knowledge(
         &self,
-        place: usize,
+        index: usize,
         from: usize,
         number: usize,
         transaction: &Transaction,
-        standing: &Standing,
-    ) -> Knowledge {
+        local_state: &LocalRowState,
+    ) -> CausalKnowledge {
         let saw = |version: Version| {
-            let reached = if place_of(version.origin) == from {
+            let reached = if index_of(version.origin) == from {
                 Some(&transaction.version.timestamp.0)
             } else {
-                transaction.seen_times.get(place_of(version.origin))
+                transaction.seen_times.get(index_of(version.origin))
             };
             reached.is_some_and(|reached| version.timestamp.0 <= *reached)
         };
@@ -210,94 +210,94 @@ impl World {
                 .and_then(|writer| writer.seen.get(from))
                 .is_some_and(|seen| *seen > number)
         };
-        let node = self.nodes.get(place);
+        let node = self.nodes.get(index);
         let complete = node.is_some_and(|node| {
             let progress = node.state.progress.iter().enumerate();
             let seen = transaction.seen.iter();
             progress
                 .zip(seen)
-                .all(|((origin, here), there)| origin == from || here >= there)
-                && node.has_all_but(from) >= transaction.ahead
+                .all(|((origin, here), provider)| origin == from || here >= provider)
+                && node.has_all_but(from) >= transaction.fetched_until
         });
-        let (saw_row, row_saw) = match standing.row {
+        let (saw_row, row_saw) = match local_state.row {
             Some(RowVersion::Known(version)) => (saw(version), seen_by(version)),
-            Some(RowVersion::NotAfter(bound)) => (bound.0 <= transaction.settled, false),
+            Some(RowVersion::NotAfter(bound)) => (bound.0 <= transaction.applied_watermark, false),
             None => (false, false),
         };
-        let death = standing.death.map(|death| death.version);
-        Knowledge {
+        let tombstone = local_state.tombstone.map(|tombstone| tombstone.version);
+        CausalKnowledge {
             saw_row,
-            saw_death: death.is_some_and(saw),
+            saw_tombstone: tombstone.is_some_and(saw),
             row_saw,
-            death_saw: death.is_some_and(seen_by),
+            tombstone_saw: tombstone.is_some_and(seen_by),
             complete: complete || self.broken == Breakage::UnchangedFromAnywhere,
             // Its logs are in the order of their times, and progress is counted in transactions.
             certain: true,
-            acknowledged: PgTimestamp(node.map_or(i64::MIN, |node| node.acknowledged())),
-            forgotten: PgTimestamp(node.map_or(i64::MIN, |node| node.state.forgotten)),
-            left_out: PgTimestamp(node.map_or(i64::MIN, |node| node.state.left_out)),
+            cluster_watermark: PgTimestamp(node.map_or(i64::MIN, |node| node.cluster_watermark())),
+            force_pruned: PgTimestamp(node.map_or(i64::MIN, |node| node.state.force_pruned)),
+            skipped_until: PgTimestamp(node.map_or(i64::MIN, |node| node.state.skipped_until)),
         }
     }
 
     /// The transaction of a version.
     fn written(&self, version: Version) -> Option<&Transaction> {
-        let log = self.logs.get(place_of(version.origin))?;
-        let place = log
+        let log = self.logs.get(index_of(version.origin))?;
+        let index = log
             .binary_search_by_key(&version.timestamp, |transaction| transaction.version.timestamp)
             .ok()?;
-        log.get(place)
+        log.get(index)
     }
 
-    fn carry_out(
+    fn execute_plan(
         &mut self,
-        place: usize,
-        change: &Change,
+        index: usize,
+        change: &RemoteChange,
         step: &RowStep,
         plan: Plan,
         local: Option<Candidate>,
-        brought: Candidate,
+        remote_row: Candidate,
     ) {
-        let Some(node) = self.nodes.get_mut(place) else {
+        let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
         match plan.write {
-            Write::Nothing => {}
-            Write::Delete => node.remove(step.key),
-            Write::Insert | Write::Update => {
-                if plan.plain == Whose::Local && self.broken == Breakage::LosersNotMerged {
+            WriteAction::Nothing => {}
+            WriteAction::Delete => node.remove(step.key),
+            WriteAction::Insert | WriteAction::Update => {
+                if plan.plain == Side::Local && self.broken == Breakage::LosersNotMerged {
                     return;
                 }
-                let candidate = compose(
+                let candidate = build_row(
                     change,
                     step,
                     plan,
                     local.as_ref(),
-                    &brought,
+                    &remote_row,
                     self.settings.merges,
                     self.broken,
                 );
                 node.put(step.key, candidate, change.version);
             }
         }
-        if let Some(death) = plan.death {
-            node.remember(step.key, death);
+        if let Some(tombstone) = plan.tombstone {
+            node.record_tombstone(step.key, tombstone);
         }
     }
 }
 
 /// The row that a plan makes.
-fn compose(
-    change: &Change,
+fn build_row(
+    change: &RemoteChange,
     step: &RowStep,
     plan: Plan,
     local: Option<&Candidate>,
-    brought: &Candidate,
+    remote_row: &Candidate,
     merges: Option<MergeRule>,
     broken: Breakage,
 ) -> Candidate {
-    let here = local.unwrap_or(brought);
-    let plain = if plan.plain == Whose::Remote {
-        brought
+    let here = local.unwrap_or(remote_row);
+    let plain = if plan.plain == Side::Remote {
+        remote_row
     } else {
         here
     };
@@ -308,19 +308,19 @@ fn compose(
     };
     let null_in_newest = plain.null_in_newest && broken != Breakage::NoNull;
     let number =
-        |rule, here: Option<i64>, brought: Option<i64>, new: Option<i64>, old: Option<i64>| match plan
-            .take(change.kind, rule)
+        |rule, here: Option<i64>, remote_row: Option<i64>, new: Option<i64>, old: Option<i64>| match plan
+            .column_action(change.kind, rule)
         {
-            Take::Remote if rule == MergeRule::LastUpdate => brought,
-            Take::Remote => new,
-            Take::Local => here,
-            Take::Sum { local, minus_old } => {
+            ColumnAction::Remote if rule == MergeRule::LastUpdate => remote_row,
+            ColumnAction::Remote => new,
+            ColumnAction::Local => here,
+            ColumnAction::Sum { local, minus_old } => {
                 let zero = |value: Option<i64>, counts| value.filter(|_| counts).unwrap_or(0);
                 let sum = zero(here, local) + zero(new, true) - zero(old, minus_old);
-                shown_sum(sum, sum == 0, null_in_newest)
+                nullable_sum(sum, sum == 0, null_in_newest)
             }
-            Take::Greater => greater(here, new),
-            Take::Lesser => lesser(here, new),
+            ColumnAction::Greater => greater(here, new),
+            ColumnAction::Lesser => lesser(here, new),
         };
     let count_rule = merges.map_or(MergeRule::LastUpdate, |_| MergeRule::Delta);
     let bound_rule = merges.unwrap_or_default();
@@ -333,11 +333,11 @@ fn compose(
             count: number(
                 count_rule,
                 here.row.count,
-                brought.row.count,
+                remote_row.row.count,
                 new.count,
                 step.old_count,
             ),
-            bound: number(bound_rule, here.row.bound, brought.row.bound, new.bound, None),
+            bound: number(bound_rule, here.row.bound, remote_row.row.bound, new.bound, None),
         },
         version: plan.version.unwrap_or(RowVersion::Known(change.version)),
         null_in_newest,

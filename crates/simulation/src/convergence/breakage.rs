@@ -8,7 +8,7 @@ pub enum Breakage {
     /// Of two versions with equal times the one that is there wins, on each node.
     TieByNode,
     /// No tombstones are recorded.
-    ForgottenDeletes,
+    NoTombstones,
     /// A row whose version is no longer known counts as the newest.
     FrozenIsNewest,
     /// `ha.row_versions` is not consulted.
@@ -16,7 +16,7 @@ pub enum Breakage {
     /// A column sent as unchanged is taken from whatever row is there.
     UnchangedFromAnywhere,
     /// Every change counts in the local row's generation.
-    OneLife,
+    OneGeneration,
     /// A repeated transaction is applied again.
     AppliedTwice,
     /// The row that comes first keeps a unique value.
@@ -30,36 +30,36 @@ pub enum Breakage {
     /// A TRUNCATE empties the table, newer rows included.
     TruncateTakesAll,
     /// Tombstones are pruned at the applied watermark, as in tables without merge columns.
-    ForgetsBeforeAcknowledged,
+    PrunesBeforeClusterWatermark,
     /// A writer prunes a tombstone that all others know before it has announced that it knows it too.
-    ForgetsBeforeTelling,
+    PrunesBeforeAnnouncing,
     /// A fetched row does not raise the clock floor.
-    AnswerBelowFloor,
+    FetchBelowFloor,
     /// A writer does not announce that it has fetched rows.
-    AnswerNotTold,
+    FetchNotAnnounced,
     /// Versions are not compared: the last to arrive wins.
-    LastToCome,
+    LastArrivalWins,
 }
 
 impl Breakage {
     /// All that are broken.
     pub const ALL: [Breakage; 17] = [
         Breakage::TieByNode,
-        Breakage::ForgottenDeletes,
+        Breakage::NoTombstones,
         Breakage::FrozenIsNewest,
         Breakage::NoRowVersions,
         Breakage::UnchangedFromAnywhere,
-        Breakage::OneLife,
+        Breakage::OneGeneration,
         Breakage::AppliedTwice,
         Breakage::FirstKeepsUnique,
         Breakage::NoClockFloor,
         Breakage::NoNull,
         Breakage::LosersNotMerged,
         Breakage::TruncateTakesAll,
-        Breakage::ForgetsBeforeAcknowledged,
-        Breakage::ForgetsBeforeTelling,
-        Breakage::AnswerBelowFloor,
-        Breakage::AnswerNotTold,
-        Breakage::LastToCome,
+        Breakage::PrunesBeforeClusterWatermark,
+        Breakage::PrunesBeforeAnnouncing,
+        Breakage::FetchBelowFloor,
+        Breakage::FetchNotAnnounced,
+        Breakage::LastArrivalWins,
     ];
 }

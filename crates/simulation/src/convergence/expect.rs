@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_replication::conflict::types::Version;
-use pg_ha_replication::conflict::{Death, Kind, MergeRule, greater, lesser};
+use pg_ha_replication::conflict::{ChangeKind, Death, MergeRule, greater, lesser};
 
 use super::{Key, Row, RowStep, Settings, Step, Transaction};
 
@@ -12,12 +12,12 @@ use super::{Key, Row, RowStep, Settings, Step, Transaction};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Expected {
     pub(super) visible: BTreeMap<Key, (Row, Version)>,
-    pub(super) waiting: BTreeMap<Key, (Row, Version)>,
+    pub(super) parked: BTreeMap<Key, (Row, Version)>,
 }
 
 enum Event<'a> {
     Change(&'a RowStep),
-    Death(Death),
+    Delete(Death),
 }
 
 /// Computes it.
@@ -31,16 +31,19 @@ pub(super) fn expect(logs: &[Vec<Transaction>], settings: &Settings) -> Expected
     candidates.sort_by_key(|(version, key, _)| (*version, *key));
     let mut expected = Expected {
         visible: BTreeMap::new(),
-        waiting: BTreeMap::new(),
+        parked: BTreeMap::new(),
     };
     for (version, key, row) in candidates.into_iter().rev() {
-        let taken = expected.visible.values().any(|(other, _)| other.rivals(&row));
-        let place = if taken {
-            &mut expected.waiting
+        let taken = expected
+            .visible
+            .values()
+            .any(|(other, _)| other.conflicts_with(&row));
+        let rows = if taken {
+            &mut expected.parked
         } else {
             &mut expected.visible
         };
-        place.insert(key, (row, version));
+        rows.insert(key, (row, version));
     }
     expected
 }
@@ -52,9 +55,9 @@ fn history(logs: &[Vec<Transaction>], key: Key) -> Vec<(Version, Event<'_>)> {
         let version = transaction.version;
         for step in &transaction.steps {
             let event = match step {
-                Step::Truncate => Event::Death(Death { version, step: 0 }),
+                Step::Truncate => Event::Delete(Death { version, step: 0 }),
                 Step::Row(step) if step.key != key => continue,
-                Step::Row(step) if step.kind.deletes() => Event::Death(Death {
+                Step::Row(step) if step.kind.deletes() => Event::Delete(Death {
                     version,
                     step: step.step,
                 }),
@@ -72,32 +75,32 @@ fn of_key(events: &[(Version, Event<'_>)], merges: Option<MergeRule>) -> Option<
     let Some(bound_rule) = merges else {
         return match events.last()? {
             (version, Event::Change(step)) => Some((*version, step.new.clone())),
-            (_, Event::Death(_)) => None,
+            (_, Event::Delete(_)) => None,
         };
     };
-    let last_death = events
+    let last_delete = events
         .iter()
         .filter_map(|(_, event)| match event {
-            Event::Death(death) => Some(*death),
+            Event::Delete(tombstone) => Some(*tombstone),
             Event::Change(_) => None,
         })
         .max();
-    let living: Vec<(Version, &RowStep)> = events
+    let current_generation: Vec<(Version, &RowStep)> = events
         .iter()
         .filter_map(|(version, event)| match event {
-            Event::Change(step) if step.true_after == last_death => Some((*version, *step)),
+            Event::Change(step) if step.true_after == last_delete => Some((*version, *step)),
             _ => None,
         })
         .collect();
-    let (version, newest) = living.last()?;
-    let sum: i64 = living
+    let (version, newest) = current_generation.last()?;
+    let sum: i64 = current_generation
         .iter()
         .map(|(_, step)| {
-            let before = step.old_count.filter(|_| step.kind == Kind::Update);
+            let before = step.old_count.filter(|_| step.kind == ChangeKind::Update);
             step.new.count.unwrap_or(0) - before.unwrap_or(0)
         })
         .sum();
-    let bounds = living.iter().map(|(_, step)| step.new.bound);
+    let bounds = current_generation.iter().map(|(_, step)| step.new.bound);
     let row = Row {
         count: (sum != 0 || newest.new.count.is_some()).then_some(sum),
         bound: match bound_rule {

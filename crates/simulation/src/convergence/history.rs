@@ -21,11 +21,11 @@ pub struct World {
     pub(super) next_value: u32,
     pub(super) conflicts: Vec<(ConflictType, Resolution)>,
     /// Changes that were quarantined.
-    pub(super) refused: usize,
+    pub(super) quarantined: usize,
     /// Transactions that were not newer than a row which their node had.
     pub(super) backdated: usize,
     /// Rows that were fetched from a provider.
-    pub(super) asked: usize,
+    pub(super) fetched: usize,
 }
 
 /// Statistics of a history.
@@ -36,11 +36,11 @@ pub struct Summary {
     /// Reported conflicts.
     pub conflicts: usize,
     /// Changes that were quarantined.
-    pub refused: usize,
+    pub quarantined: usize,
     /// Rows that were fetched from a provider.
-    pub asked: usize,
+    pub fetched: usize,
     /// Rows that are parked at the end, on all nodes.
-    pub waiting: usize,
+    pub parked: usize,
     /// How often each type of conflict was reported, in the order of [`ConflictType::ALL`].
     pub types: [usize; ConflictType::ALL.len()],
 }
@@ -51,7 +51,7 @@ pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     let settings = Settings::draw(&mut random);
     let mut world = World::new(settings, random, broken);
     world.play();
-    world.arrive_everywhere();
+    world.deliver_all();
     world
         .check()
         .map_err(|difference| format!("{:#?}\n{difference}", world.settings))?;
@@ -67,15 +67,15 @@ impl World {
             broken,
             random,
             nodes: (0..nodes)
-                .map(|place| Node::new(node_id(place), nodes, broken))
+                .map(|index| Node::new(node_id(index), nodes, broken))
                 .collect(),
             logs: vec![Vec::new(); nodes],
             now: 1000,
             next_value: 0,
             conflicts: Vec::new(),
-            refused: 0,
+            quarantined: 0,
             backdated: 0,
-            asked: 0,
+            fetched: 0,
         }
     }
 
@@ -84,10 +84,10 @@ impl World {
         Summary {
             transactions: self.logs.iter().map(Vec::len).sum(),
             conflicts: self.conflicts.len(),
-            refused: self.refused,
-            asked: self.asked,
-            waiting: (self.nodes.iter())
-                .map(|node| node.keys().into_iter().filter(|key| node.waits(*key)).count())
+            quarantined: self.quarantined,
+            fetched: self.fetched,
+            parked: (self.nodes.iter())
+                .map(|node| node.keys().into_iter().filter(|key| node.is_parked(*key)).count())
                 .sum(),
             types: ConflictType::ALL
                 .map(|wanted| self.conflicts.iter().filter(|(kind, _)| *kind == wanted).count()),
@@ -98,32 +98,32 @@ impl World {
     pub fn play(&mut self) {
         for _ in 0..self.settings.events {
             self.now += self.random.between(0, self.settings.tick);
-            let place = self.random.below(self.nodes.len());
+            let index = self.random.below(self.nodes.len());
             let happens = self.random.below(100);
             if happens < self.settings.crashes {
-                self.crash(place);
+                self.crash(index);
             } else if happens < self.settings.crashes + self.settings.vacuums {
                 let merges = self.settings.merges.is_some();
-                if let Some(node) = self.nodes.get_mut(place) {
+                if let Some(node) = self.nodes.get_mut(index) {
                     node.vacuum(merges);
                 }
             } else {
-                self.ordinary(place);
+                self.ordinary(index);
             }
         }
     }
 
-    fn ordinary(&mut self, place: usize) {
+    fn ordinary(&mut self, index: usize) {
         let other = self.random.below(self.nodes.len());
         match self.random.below(10) {
-            0..=3 => self.write(place),
-            4..=7 => self.deliver(other, place),
+            0..=3 => self.write(index),
+            4..=7 => self.deliver(other, index),
             8 => match self.random.below(4) {
-                0 => self.repeat(other, place),
-                1 => self.heartbeat(other, place),
-                2 => self.settle(place),
+                0 => self.repeat(other, index),
+                1 => self.heartbeat(other, index),
+                2 => self.unpark(index),
                 _ => {
-                    if let Some(node) = self.nodes.get_mut(place) {
+                    if let Some(node) = self.nodes.get_mut(index) {
                         node.durable = node.state.clone();
                     }
                 }
@@ -131,7 +131,7 @@ impl World {
             _ => {
                 let error = self.settings.clock_error;
                 let jump = self.random.between(-error, error);
-                if let Some(node) = self.nodes.get_mut(place) {
+                if let Some(node) = self.nodes.get_mut(index) {
                     node.clock_error = jump;
                 }
             }
@@ -167,9 +167,9 @@ impl World {
         };
         // Only what a crash cannot take back.
         let floor = sender.durable.floor;
-        let settled = node::settled(&sender.durable, sender.id);
+        let watermark = node::applied_watermark(&sender.durable, sender.id);
         for state in [&mut sender.state, &mut sender.durable] {
-            state.announced = settled.max(state.announced);
+            state.announced = watermark.max(state.announced);
         }
         let sent = log.len();
         let Some(receiver) = self.nodes.get_mut(to) else {
@@ -179,8 +179,8 @@ impl World {
             return;
         }
         for (known, value) in [
-            (&mut receiver.state.heard, floor),
-            (&mut receiver.state.told, settled),
+            (&mut receiver.state.applied_until, floor),
+            (&mut receiver.state.reported_watermarks, watermark),
         ] {
             if let Some(known) = known.get_mut(from) {
                 *known = value.max(*known);
@@ -189,39 +189,39 @@ impl World {
     }
 
     /// Loses the unflushed state; local commits flush everything before them.
-    fn crash(&mut self, place: usize) {
-        if let Some(node) = self.nodes.get_mut(place) {
+    fn crash(&mut self, index: usize) {
+        if let Some(node) = self.nodes.get_mut(index) {
             node.state = node.durable.clone();
         }
     }
 
-    fn settle(&mut self, place: usize) {
-        if let Some(node) = self.nodes.get_mut(place) {
-            node.settle(version(node.state.floor, node.id));
+    fn unpark(&mut self, index: usize) {
+        if let Some(node) = self.nodes.get_mut(index) {
+            node.unpark(version(node.state.floor, node.id));
         }
     }
 
     /// Whether a node has applied all transactions of all nodes.
-    pub(super) fn has_everything(&self, place: usize) -> bool {
-        self.nodes.get(place).is_some_and(|node| {
+    pub(super) fn has_everything(&self, index: usize) -> bool {
+        self.nodes.get(index).is_some_and(|node| {
             let lengths = self.logs.iter().map(Vec::len);
             node.state.progress.iter().copied().eq(lengths)
         })
     }
 
     /// Everything arrives, still in random order.
-    pub fn arrive_everywhere(&mut self) {
-        while let Some(place) = (0..self.nodes.len()).find(|place| !self.has_everything(*place)) {
+    pub fn deliver_all(&mut self) {
+        while let Some(index) = (0..self.nodes.len()).find(|index| !self.has_everything(*index)) {
             let from = self.random.below(self.nodes.len());
             let to = if self.random.percent(50) {
-                place
+                index
             } else {
                 self.random.below(self.nodes.len())
             };
             self.deliver(from, to);
         }
-        for place in 0..self.nodes.len() {
-            self.settle(place);
+        for index in 0..self.nodes.len() {
+            self.unpark(index);
         }
     }
 
@@ -233,11 +233,11 @@ impl World {
                 self.backdated
             ));
         }
-        if self.refused > 0 {
+        if self.quarantined > 0 {
             // Quarantined changes are visible to the operator, and the nodes differ by them.
-            return match self.settings.death_limit {
+            return match self.settings.tombstone_limit {
                 Some(_) => Ok(()),
-                None => Err(format!("{} changes were quarantined", self.refused)),
+                None => Err(format!("{} changes were quarantined", self.quarantined)),
             };
         }
         if self.settings.in_turn && !self.conflicts.is_empty() {
@@ -249,7 +249,7 @@ impl World {
         let expected = expect(&self.logs, &self.settings);
         for node in &self.nodes {
             for key in 0..self.settings.keys as Key {
-                let (place, wanted) = match (expected.visible.get(&key), expected.waiting.get(&key)) {
+                let (parked, wanted) = match (expected.visible.get(&key), expected.parked.get(&key)) {
                     (Some(wanted), _) => (false, Some(wanted)),
                     (None, Some(wanted)) => (true, Some(wanted)),
                     (None, None) => (false, None),
@@ -261,19 +261,19 @@ impl World {
                         // A version at or below the applied watermark may have been pruned.
                         let known = match found.version {
                             RowVersion::Known(known) => {
-                                known == *version || version.timestamp.0 <= node.settled()
+                                known == *version || version.timestamp.0 <= node.applied_watermark()
                             }
                             RowVersion::NotAfter(bound) => version.timestamp <= bound,
                         };
-                        found.row == *row && known && node.waits(key) == place
+                        found.row == *row && known && node.is_parked(key) == parked
                     }
                     _ => false,
                 };
                 if !fits {
                     return Err(format!(
-                        "node {} has {found:?} at key {key} (parked: {}), expected {wanted:?} (parked: {place})",
+                        "node {} has {found:?} at key {key} (parked: {}), expected {wanted:?} (parked: {parked})",
                         node.id,
-                        node.waits(key)
+                        node.is_parked(key)
                     ));
                 }
             }

@@ -14,7 +14,7 @@ mod write;
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
-use pg_ha_replication::conflict::{Death, Kind};
+use pg_ha_replication::conflict::{ChangeKind, Death};
 
 pub use breakage::Breakage;
 pub use history::{Summary, World, run};
@@ -41,7 +41,7 @@ pub struct Row {
 
 impl Row {
     /// Whether these rows violate a unique constraint together.
-    pub fn rivals(&self, other: &Row) -> bool {
+    pub fn conflicts_with(&self, other: &Row) -> bool {
         self.unique
             .iter()
             .zip(&other.unique)
@@ -64,7 +64,7 @@ pub struct RowStep {
     /// The key.
     pub key: Key,
     /// The operation.
-    pub kind: Kind,
+    pub kind: ChangeKind,
     /// Which delete of the key in its transaction.
     pub step: u32,
     /// The key's tombstone on the writer's node.
@@ -89,20 +89,20 @@ pub struct Transaction {
     /// When the newest of them committed.
     pub seen_times: Vec<i64>,
     /// The applied watermark that its writer's node had announced.
-    pub settled: i64,
+    pub applied_watermark: i64,
     /// The newest version that its writer's node had fetched; `i64::MIN` where `seen` covers it.
-    pub ahead: i64,
+    pub fetched_until: i64,
     /// Its changes.
     pub steps: Vec<Step>,
 }
 
 /// The id of the node with this index.
-fn node_id(place: usize) -> NodeId {
-    NodeId::new(place as u32 + 1).unwrap_or(NodeId::MAX)
+fn node_id(index: usize) -> NodeId {
+    NodeId::new(index as u32 + 1).unwrap_or(NodeId::MAX)
 }
 
 /// The index of the node with this id.
-fn place_of(node: NodeId) -> usize {
+fn index_of(node: NodeId) -> usize {
     usize::from(node.get()) - 1
 }
 

@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
-use pg_ha_replication::conflict::{Death, Placement, RowVersion, Standing, place, ranked};
+use pg_ha_replication::conflict::{Death, LocalRowState, Placement, RowVersion, placement, rank_version};
 
 use super::breakage::Breakage;
-use super::{Key, Row, place_of, version};
+use super::{Key, Row, index_of, version};
 
 /// A row in the table.
 #[derive(Debug, Clone)]
-struct Stored {
+struct StoredRow {
     row: Row,
     /// The commit timestamp and origin of its xmin.
     written: Version,
     /// Identifies this tuple.
-    stamp: u64,
+    tuple_id: u64,
 }
 
 /// A row of `ha.row_versions`.
 #[derive(Debug, Clone)]
-struct Entry {
+struct VersionEntry {
     /// The tuple that it is about; another one has its version from its xmin.
-    stamp: u64,
+    tuple_id: u64,
     version: RowVersion,
     /// `count` is NULL in the newest version.
     null_in_newest: bool,
@@ -43,34 +43,34 @@ pub struct Candidate {
 /// A node's state; a crash resets it to its durable copy.
 #[derive(Debug, Clone)]
 pub(super) struct State {
-    rows: BTreeMap<Key, Stored>,
-    waiting: BTreeMap<Key, Candidate>,
-    entries: BTreeMap<Key, Entry>,
-    pub(super) deaths: BTreeMap<Key, Death>,
+    rows: BTreeMap<Key, StoredRow>,
+    parked: BTreeMap<Key, Candidate>,
+    entries: BTreeMap<Key, VersionEntry>,
+    pub(super) tombstones: BTreeMap<Key, Death>,
     pub(super) truncated: Option<Death>,
     /// The newest delete of each key ever known: for the expectation only.
-    pub(super) all_deaths: BTreeMap<Key, Death>,
+    pub(super) all_tombstones: BTreeMap<Key, Death>,
     /// How many transactions of each node are applied.
     pub(super) progress: Vec<usize>,
     /// When the newest of them committed.
     pub(super) applied: Vec<i64>,
     /// Up to here everything of each node is applied.
-    pub(super) heard: Vec<i64>,
+    pub(super) applied_until: Vec<i64>,
     /// The applied watermark that each node has reported.
-    pub(super) told: Vec<i64>,
+    pub(super) reported_watermarks: Vec<i64>,
     /// The applied watermark that this node last announced in its stream, which it does seldom.
     pub(super) announced: i64,
     /// The newest commit time on this node, local or applied.
     pub(super) floor: i64,
     /// The newest version of a fetched row.
-    pub(super) ahead: i64,
+    pub(super) fetched_until: i64,
     /// Rows that were gone when they were fetched had been deleted by this time.
-    pub(super) left_out: i64,
+    pub(super) skipped_until: i64,
     /// The commit-timestamp store knows nothing older.
     frozen: i64,
     /// Tombstones up to this time were pruned early because there were too many.
-    pub(super) forgotten: i64,
-    next_stamp: u64,
+    pub(super) force_pruned: i64,
+    next_tuple_id: u64,
 }
 
 /// A node.
@@ -87,22 +87,22 @@ impl Node {
     pub(super) fn new(id: NodeId, nodes: usize, broken: Breakage) -> Node {
         let state = State {
             rows: BTreeMap::new(),
-            waiting: BTreeMap::new(),
+            parked: BTreeMap::new(),
             entries: BTreeMap::new(),
-            deaths: BTreeMap::new(),
+            tombstones: BTreeMap::new(),
             truncated: None,
-            all_deaths: BTreeMap::new(),
+            all_tombstones: BTreeMap::new(),
             progress: vec![0; nodes],
             applied: vec![i64::MIN; nodes],
-            heard: vec![i64::MIN; nodes],
-            told: vec![i64::MIN; nodes],
+            applied_until: vec![i64::MIN; nodes],
+            reported_watermarks: vec![i64::MIN; nodes],
             announced: i64::MIN,
             floor: 0,
-            ahead: i64::MIN,
-            left_out: i64::MIN,
+            fetched_until: i64::MIN,
+            skipped_until: i64::MIN,
             frozen: i64::MIN,
-            forgotten: i64::MIN,
-            next_stamp: 0,
+            force_pruned: i64::MIN,
+            next_tuple_id: 0,
         };
         Node {
             id,
@@ -120,15 +120,15 @@ impl Node {
 
     /// The row of a key, in the table or parked.
     pub fn candidate(&self, key: Key) -> Option<Candidate> {
-        if let Some(waiting) = self.state.waiting.get(&key) {
-            return Some(waiting.clone());
+        if let Some(parked) = self.state.parked.get(&key) {
+            return Some(parked.clone());
         }
         let stored = self.state.rows.get(&key)?;
         let entry = self
             .state
             .entries
             .get(&key)
-            .filter(|entry| entry.stamp == stored.stamp && self.broken != Breakage::NoRowVersions);
+            .filter(|entry| entry.tuple_id == stored.tuple_id && self.broken != Breakage::NoRowVersions);
         Some(Candidate {
             row: stored.row.clone(),
             version: match entry {
@@ -140,8 +140,8 @@ impl Node {
         })
     }
 
-    pub(super) fn waits(&self, key: Key) -> bool {
-        self.state.waiting.contains_key(&key)
+    pub(super) fn is_parked(&self, key: Key) -> bool {
+        self.state.parked.contains_key(&key)
     }
 
     pub(super) fn row(&self, key: Key) -> Option<&Row> {
@@ -155,33 +155,33 @@ impl Node {
         })
     }
 
-    pub(super) fn standing(&self, key: Key) -> Standing {
-        Standing {
+    pub(super) fn local_state(&self, key: Key) -> LocalRowState {
+        LocalRowState {
             row: self.candidate(key).map(|candidate| candidate.version),
-            death: self.death(key),
+            tombstone: self.tombstone(key),
         }
     }
 
-    pub(super) fn death(&self, key: Key) -> Option<Death> {
-        self.state.deaths.get(&key).copied().max(self.state.truncated)
+    pub(super) fn tombstone(&self, key: Key) -> Option<Death> {
+        self.state.tombstones.get(&key).copied().max(self.state.truncated)
     }
 
-    pub(super) fn remember(&mut self, key: Key, death: Death) {
-        let known = self.state.all_deaths.entry(key).or_insert(death);
-        *known = death.max(*known);
-        if self.broken != Breakage::ForgottenDeletes {
-            self.state.deaths.insert(key, death);
+    pub(super) fn record_tombstone(&mut self, key: Key, tombstone: Death) {
+        let known = self.state.all_tombstones.entry(key).or_insert(tombstone);
+        *known = tombstone.max(*known);
+        if self.broken != Breakage::NoTombstones {
+            self.state.tombstones.insert(key, tombstone);
         }
     }
 
     /// A TRUNCATE is a delete of each key.
-    pub(super) fn truncate(&mut self, death: Death, keys: usize) {
+    pub(super) fn truncate(&mut self, tombstone: Death, keys: usize) {
         for key in 0..keys as Key {
-            let known = self.state.all_deaths.entry(key).or_insert(death);
-            *known = death.max(*known);
+            let known = self.state.all_tombstones.entry(key).or_insert(tombstone);
+            *known = tombstone.max(*known);
         }
-        if self.broken != Breakage::ForgottenDeletes {
-            self.state.truncated = self.state.truncated.max(Some(death));
+        if self.broken != Breakage::NoTombstones {
+            self.state.truncated = self.state.truncated.max(Some(tombstone));
         }
     }
 
@@ -190,7 +190,7 @@ impl Node {
             .state
             .rows
             .keys()
-            .chain(self.state.waiting.keys())
+            .chain(self.state.parked.keys())
             .copied()
             .collect();
         keys.sort_unstable();
@@ -200,7 +200,7 @@ impl Node {
     pub(super) fn remove(&mut self, key: Key) {
         self.state.rows.remove(&key);
         self.state.entries.remove(&key);
-        self.state.waiting.remove(&key);
+        self.state.parked.remove(&key);
     }
 
     /// Writes a row in a transaction of version `written`.
@@ -210,54 +210,61 @@ impl Node {
     }
 
     fn store(&mut self, key: Key, candidate: Candidate, written: Version) {
-        let stamp = self.state.next_stamp;
-        self.state.next_stamp += 1;
+        let tuple_id = self.state.next_tuple_id;
+        self.state.next_tuple_id += 1;
         if candidate.version != RowVersion::Known(written)
             || candidate.null_in_newest != candidate.row.count.is_none()
         {
-            let entry = Entry {
-                stamp,
+            let entry = VersionEntry {
+                tuple_id,
                 version: candidate.version,
                 null_in_newest: candidate.null_in_newest,
             };
             self.state.entries.insert(key, entry);
         }
         let row = candidate.row;
-        self.state.rows.insert(key, Stored { row, written, stamp });
+        self.state.rows.insert(
+            key,
+            StoredRow {
+                row,
+                written,
+                tuple_id,
+            },
+        );
     }
 
     /// Parks the rows that share a unique value with a newer row in the table. A server does this when it applies the
     /// newer row; rows are unparked later.
-    pub(super) fn give_way(&mut self) {
+    pub(super) fn park_losers(&mut self) {
         loop {
             let beaten = self
                 .state
                 .rows
                 .iter()
-                .find(|(key, stored)| !self.stands(**key, &stored.row))
+                .find(|(key, stored)| !self.belongs_in_table(**key, &stored.row))
                 .map(|(key, _)| *key);
             let Some(key) = beaten else { break };
             if let Some(candidate) = self.candidate(key) {
                 self.remove(key);
-                self.state.waiting.insert(key, candidate);
+                self.state.parked.insert(key, candidate);
             }
         }
         self.pin_versions();
     }
 
     /// Gives unique values to the newest rows that want them; rows move in a transaction of version `written`.
-    pub(super) fn settle(&mut self, written: Version) {
+    pub(super) fn unpark(&mut self, written: Version) {
         loop {
-            self.give_way();
+            self.park_losers();
             let returns = self
                 .state
-                .waiting
+                .parked
                 .iter()
-                .filter(|(key, waiting)| self.stands(**key, &waiting.row))
-                .map(|(key, waiting)| (ranked(waiting.version), *key))
+                .filter(|(key, parked)| self.belongs_in_table(**key, &parked.row))
+                .map(|(key, parked)| (rank_version(parked.version), *key))
                 .max();
             let Some((_, key)) = returns else { break };
-            if let Some(candidate) = self.state.waiting.remove(&key) {
+            if let Some(candidate) = self.state.parked.remove(&key) {
                 self.store(key, candidate, written);
             }
         }
@@ -271,13 +278,13 @@ impl Node {
             .rows
             .keys()
             .copied()
-            .filter(|key| self.is_waited_for(*key));
+            .filter(|key| self.blocks_parked_row(*key));
         for key in wanted.collect::<Vec<Key>>() {
             let (Some(candidate), Some(stored)) = (self.candidate(key), self.state.rows.get(&key)) else {
                 continue;
             };
-            let entry = Entry {
-                stamp: stored.stamp,
+            let entry = VersionEntry {
+                tuple_id: stored.tuple_id,
                 version: candidate.version,
                 null_in_newest: candidate.null_in_newest,
             };
@@ -285,112 +292,128 @@ impl Node {
         }
     }
 
-    fn is_waited_for(&self, key: Key) -> bool {
-        let mut waiting = self.state.waiting.values();
+    fn blocks_parked_row(&self, key: Key) -> bool {
+        let mut parked = self.state.parked.values();
         self.row(key)
-            .is_some_and(|row| waiting.any(|waiting| waiting.row.rivals(row)))
+            .is_some_and(|row| parked.any(|parked| parked.row.conflicts_with(row)))
     }
 
-    fn stands(&self, key: Key, row: &Row) -> bool {
-        let rivals = self.state.rows.iter();
-        let mut rivals = rivals.filter(|(other, stored)| **other != key && stored.row.rivals(row));
+    fn belongs_in_table(&self, key: Key, row: &Row) -> bool {
+        let holders = self.state.rows.iter();
+        let mut holders = holders.filter(|(other, stored)| **other != key && stored.row.conflicts_with(row));
         if self.broken == Breakage::FirstKeepsUnique {
-            let stamp = |key| self.state.rows.get(key).map_or(u64::MAX, |stored| stored.stamp);
-            return rivals.all(|(rival, _)| stamp(rival) > stamp(&key));
+            let tuple_id = |key| {
+                self.state
+                    .rows
+                    .get(key)
+                    .map_or(u64::MAX, |stored| stored.tuple_id)
+            };
+            return holders.all(|(holder, _)| tuple_id(holder) > tuple_id(&key));
         }
         let rank = |key: Key| {
             self.candidate(key)
-                .map(|candidate| (ranked(candidate.version), key))
+                .map(|candidate| (rank_version(candidate.version), key))
         };
-        place(&rank(key), rivals.map(|(rival, _)| rank(*rival))) == Placement::Stands
+        placement(&rank(key), holders.map(|(holder, _)| rank(*holder))) == Placement::InTable
     }
 
     /// The applied watermark: no change of another node that is as old as this can still arrive.
-    pub(super) fn settled(&self) -> i64 {
-        settled(&self.state, self.id)
+    pub(super) fn applied_watermark(&self) -> i64 {
+        applied_watermark(&self.state, self.id)
     }
 
     /// The applied watermark over all other nodes except one.
-    pub(super) fn has_all_but(&self, place: usize) -> i64 {
-        let heard = self.others().filter(|other| *other != place);
-        let heard = heard.filter_map(|other| self.state.heard.get(other));
-        heard.min().copied().unwrap_or(i64::MAX)
+    pub(super) fn has_all_but(&self, index: usize) -> i64 {
+        let applied_until = self.others().filter(|other| *other != index);
+        let applied_until = applied_until.filter_map(|other| self.state.applied_until.get(other));
+        applied_until.min().copied().unwrap_or(i64::MAX)
     }
 
     /// Announces the applied watermark in the node's stream.
     pub(super) fn announce(&mut self) {
-        self.state.announced = self.state.announced.max(self.settled());
+        self.state.announced = self.state.announced.max(self.applied_watermark());
     }
 
     /// The cluster watermark: every change that can still arrive was written by a node that knew all deletes up to this
     /// time, and the other nodes know the same of this one.
-    pub(super) fn acknowledged(&self) -> i64 {
+    pub(super) fn cluster_watermark(&self) -> i64 {
         let announced = match self.broken {
-            Breakage::ForgetsBeforeTelling => i64::MAX,
+            Breakage::PrunesBeforeAnnouncing => i64::MAX,
             _ => self.state.announced,
         };
-        let told = self.others().map(|other| self.state.told.get(other).copied());
-        told.map(|told| told.unwrap_or(i64::MIN))
+        let reported_watermarks = self
+            .others()
+            .map(|other| self.state.reported_watermarks.get(other).copied());
+        reported_watermarks
+            .map(|reported_watermarks| reported_watermarks.unwrap_or(i64::MIN))
             .min()
             .unwrap_or(i64::MIN)
-            .min(self.settled())
+            .min(self.applied_watermark())
             .min(announced)
     }
 
     fn others(&self) -> impl Iterator<Item = usize> {
-        let here = place_of(self.id);
-        (0..self.state.heard.len()).filter(move |other| *other != here)
+        let here = index_of(self.id);
+        (0..self.state.applied_until.len()).filter(move |other| *other != here)
     }
 
     /// Prunes metadata that is no longer needed, and freezes rows.
     pub(super) fn vacuum(&mut self, merges: bool) {
-        self.settle(version(self.state.floor, self.id));
-        let settled = self.settled();
-        let horizon = if merges && self.broken != Breakage::ForgetsBeforeAcknowledged {
-            self.acknowledged()
+        self.unpark(version(self.state.floor, self.id));
+        let applied_watermark = self.applied_watermark();
+        let horizon = if merges && self.broken != Breakage::PrunesBeforeClusterWatermark {
+            self.cluster_watermark()
         } else {
-            settled
+            applied_watermark
         };
         let state = &mut self.state;
         state
-            .deaths
-            .retain(|_, death| death.version.timestamp.0 > horizon);
+            .tombstones
+            .retain(|_, tombstone| tombstone.version.timestamp.0 > horizon);
         state.truncated = state
             .truncated
-            .filter(|death| death.version.timestamp.0 > horizon);
-        state.frozen = state.frozen.max(settled);
-        let forgettable: Vec<Key> = (self.state.entries.iter())
+            .filter(|tombstone| tombstone.version.timestamp.0 > horizon);
+        state.frozen = state.frozen.max(applied_watermark);
+        let prunable: Vec<Key> = (self.state.entries.iter())
             .filter(|(key, entry)| {
-                !self.is_waited_for(**key)
+                !self.blocks_parked_row(**key)
                     && self.state.rows.get(key).is_none_or(|stored| {
-                        stored.stamp != entry.stamp
-                            || stored.written.timestamp.max(entry.version.timestamp()).0 <= settled
+                        stored.tuple_id != entry.tuple_id
+                            || stored.written.timestamp.max(entry.version.timestamp()).0 <= applied_watermark
                     })
             })
             .map(|(key, _)| *key)
             .collect();
-        for key in forgettable {
+        for key in prunable {
             self.state.entries.remove(&key);
         }
     }
 
     /// Prunes the oldest tombstones if there are more than the limit.
-    pub(super) fn bound_deaths(&mut self, limit: usize) {
-        while self.state.deaths.len() > limit {
-            let oldest = self.state.deaths.iter().map(|(key, death)| (*death, *key)).min();
-            let Some((death, key)) = oldest else { return };
-            self.state.deaths.remove(&key);
-            self.state.forgotten = self.state.forgotten.max(death.version.timestamp.0);
+    pub(super) fn limit_tombstones(&mut self, limit: usize) {
+        while self.state.tombstones.len() > limit {
+            let oldest = self
+                .state
+                .tombstones
+                .iter()
+                .map(|(key, tombstone)| (*tombstone, *key))
+                .min();
+            let Some((tombstone, key)) = oldest else { return };
+            self.state.tombstones.remove(&key);
+            self.state.force_pruned = self.state.force_pruned.max(tombstone.version.timestamp.0);
         }
     }
 }
 
 /// The applied watermark of a state.
-pub(super) fn settled(state: &State, here: NodeId) -> i64 {
+pub(super) fn applied_watermark(state: &State, here: NodeId) -> i64 {
     let others = state
-        .heard
+        .applied_until
         .iter()
         .enumerate()
-        .filter(|(place, _)| *place != place_of(here));
-    others.map(|(_, heard)| *heard).min().unwrap_or(i64::MIN)
+        .filter(|(index, _)| *index != index_of(here));
+    others
+        .map(|(_, applied_until)| *applied_until)
+        .min()
+        .unwrap_or(i64::MIN)
 }

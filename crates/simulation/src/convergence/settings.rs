@@ -38,7 +38,7 @@ pub struct Settings {
     /// Nodes write only when they have applied everything: nothing is concurrent.
     pub in_turn: bool,
     /// At most this many tombstones are kept.
-    pub death_limit: Option<usize>,
+    pub tombstone_limit: Option<usize>,
 }
 
 impl Settings {
@@ -67,7 +67,7 @@ impl Settings {
             vacuums: *random.choose(&[0, 5, 20]).unwrap_or(&0),
             in_turn: random.percent(10),
             // With merge columns a writer that pruned a tombstone early looks like one that never knew the delete.
-            death_limit: (merges.is_none() && random.percent(10)).then(|| random.below(3)),
+            tombstone_limit: (merges.is_none() && random.percent(10)).then(|| random.below(3)),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Local transactions: plain SQL of a node's users, of which pg_ha knows only what a trigger or the WAL shows.
 
 use pg_ha_replication::conflict::types::Version;
-use pg_ha_replication::conflict::{Death, Kind, MergeRule, RowVersion, greater, lesser};
+use pg_ha_replication::conflict::{ChangeKind, Death, MergeRule, RowVersion, greater, lesser};
 
 use super::history::World;
 use super::node::Candidate;
@@ -9,9 +9,9 @@ use super::{Breakage, Key, Row, RowStep, Step, Transaction, version};
 
 impl World {
     /// A transaction on one node, unless its clock forbids it or it would change nothing.
-    pub(super) fn write(&mut self, place: usize) {
-        let Some(node) = self.nodes.get(place) else { return };
-        if self.settings.in_turn && !self.has_everything(place) {
+    pub(super) fn write(&mut self, index: usize) {
+        let Some(node) = self.nodes.get(index) else { return };
+        if self.settings.in_turn && !self.has_everything(index) {
             return;
         }
         let clock = self.now + node.clock_error;
@@ -25,103 +25,112 @@ impl World {
             return;
         };
         let own = version(timestamp, node.id);
-        let is_newer = |key| matches!(node.standing(key).row, Some(RowVersion::Known(row)) if row > own);
+        let is_newer = |key| matches!(node.local_state(key).row, Some(RowVersion::Known(row)) if row > own);
         self.backdated += usize::from(node.keys().into_iter().any(is_newer));
         // No random draw, so that seeds keep their histories.
         if timestamp % 3 == 0
-            && let Some(node) = self.nodes.get_mut(place)
+            && let Some(node) = self.nodes.get_mut(index)
         {
             node.announce();
         }
-        let Some(node) = self.nodes.get(place) else { return };
+        let Some(node) = self.nodes.get(index) else { return };
         let mut transaction = Transaction {
             version: own,
             seen: node.state.progress.clone(),
             seen_times: node.state.applied.clone(),
-            settled: node.state.announced,
-            ahead: if node.state.ahead > node.settled() {
-                node.state.ahead
+            applied_watermark: node.state.announced,
+            fetched_until: if node.state.fetched_until > node.applied_watermark() {
+                node.state.fetched_until
             } else {
                 i64::MIN
             },
             steps: Vec::new(),
         };
         if self.random.percent(self.settings.truncates) {
-            self.truncate(place, own, &mut transaction.steps);
+            self.truncate(index, own, &mut transaction.steps);
         }
         for _ in 0..1 + self.random.below(3) {
-            self.statement(place, own, &mut transaction.steps);
+            self.statement(index, own, &mut transaction.steps);
         }
         if transaction.steps.is_empty() {
             return;
         }
-        let settles = self.random.percent(50);
-        if let (Some(node), Some(log)) = (self.nodes.get_mut(place), self.logs.get_mut(place)) {
+        let unparks = self.random.percent(50);
+        if let (Some(node), Some(log)) = (self.nodes.get_mut(index), self.logs.get_mut(index)) {
             log.push(transaction);
             if let (Some(progress), Some(applied)) = (
-                node.state.progress.get_mut(place),
-                node.state.applied.get_mut(place),
+                node.state.progress.get_mut(index),
+                node.state.applied.get_mut(index),
             ) {
                 *progress = log.len();
                 *applied = timestamp;
             }
             node.state.floor = node.state.floor.max(timestamp);
             node.durable = node.state.clone();
-            if settles {
-                node.settle(own);
+            if unparks {
+                node.unpark(own);
             }
         }
     }
 
-    fn truncate(&mut self, place: usize, own: Version, steps: &mut Vec<Step>) {
-        let Some(node) = self.nodes.get_mut(place) else {
+    fn truncate(&mut self, index: usize, own: Version, steps: &mut Vec<Step>) {
+        let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
-        let death = Death {
+        let tombstone = Death {
             version: own,
             step: 0,
         };
         for key in node.keys() {
             node.remove(key);
         }
-        node.truncate(death, self.settings.keys);
+        node.truncate(tombstone, self.settings.keys);
         steps.push(Step::Truncate);
     }
 
-    fn statement(&mut self, place: usize, own: Version, steps: &mut Vec<Step>) {
+    fn statement(&mut self, index: usize, own: Version, steps: &mut Vec<Step>) {
         let key = self.random.below(self.settings.keys) as Key;
-        let Some(node) = self.nodes.get(place) else { return };
+        let Some(node) = self.nodes.get(index) else { return };
         match node.row(key).cloned() {
             None => {
-                if let Some(row) = self.new_row(place, key, None) {
-                    self.arrive(place, own, key, Kind::Insert, row, None, false, steps);
+                if let Some(row) = self.new_row(index, key, None) {
+                    self.write_row(index, own, key, ChangeKind::Insert, row, None, false, steps);
                 }
             }
             Some(_) if self.random.percent(self.settings.deletes) => {
-                self.leave(place, own, key, Kind::Delete, steps);
+                self.delete_row(index, own, key, ChangeKind::Delete, steps);
             }
             Some(old) => {
-                let Some(row) = self.new_row(place, key, Some(&old)) else {
+                let Some(row) = self.new_row(index, key, Some(&old)) else {
                     return;
                 };
                 let unchanged = row.large == old.large;
                 if !self.random.percent(self.settings.moves) {
                     let old_count = old.count;
-                    self.arrive(place, own, key, Kind::Update, row, old_count, unchanged, steps);
+                    self.write_row(
+                        index,
+                        own,
+                        key,
+                        ChangeKind::Update,
+                        row,
+                        old_count,
+                        unchanged,
+                        steps,
+                    );
                     return;
                 }
                 let to = self.random.below(self.settings.keys) as Key;
-                if to != key && self.may_arrive(place, to) {
-                    self.leave(place, own, key, Kind::MoveAway, steps);
-                    self.arrive(place, own, to, Kind::MoveHere, row, None, unchanged, steps);
+                if to != key && self.may_insert(index, to) {
+                    self.delete_row(index, own, key, ChangeKind::MoveAway, steps);
+                    self.write_row(index, own, to, ChangeKind::MoveHere, row, None, unchanged, steps);
                 }
             }
         }
     }
 
     /// A row to write, if it is allowed.
-    fn new_row(&mut self, place: usize, key: Key, old: Option<&Row>) -> Option<Row> {
-        if old.is_none() && !self.may_arrive(place, key) {
+    fn new_row(&mut self, index: usize, key: Key, old: Option<&Row>) -> Option<Row> {
+        if old.is_none() && !self.may_insert(index, key) {
             return None;
         }
         self.next_value += 1;
@@ -134,7 +143,7 @@ impl World {
             }
             let wanted = (self.settings.unique > 0 && self.random.percent(70))
                 .then(|| self.random.below(self.settings.unique) as u8);
-            if !self.nodes.get(place)?.is_taken(column, wanted, key) {
+            if !self.nodes.get(index)?.is_taken(column, wanted, key) {
                 *value = wanted;
             }
         }
@@ -162,33 +171,33 @@ impl World {
     }
 
     /// Whether a user may create a row with this key. If the key's row is parked, an insert would hide its counter.
-    fn may_arrive(&self, place: usize, key: Key) -> bool {
-        self.nodes.get(place).is_some_and(|node| {
-            node.row(key).is_none() && !(self.settings.merges.is_some() && node.waits(key))
+    fn may_insert(&self, index: usize, key: Key) -> bool {
+        self.nodes.get(index).is_some_and(|node| {
+            node.row(key).is_none() && !(self.settings.merges.is_some() && node.is_parked(key))
         })
     }
 
     #[expect(clippy::too_many_arguments)]
-    fn arrive(
+    fn write_row(
         &mut self,
-        place: usize,
+        index: usize,
         own: Version,
         key: Key,
-        kind: Kind,
+        kind: ChangeKind,
         row: Row,
         old_count: Option<i64>,
         unchanged: bool,
         steps: &mut Vec<Step>,
     ) {
-        let Some(node) = self.nodes.get_mut(place) else {
+        let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
         steps.push(Step::Row(RowStep {
             key,
             kind,
             step: 0,
-            after: node.death(key),
-            true_after: node.state.all_deaths.get(&key).copied(),
+            after: node.tombstone(key),
+            true_after: node.state.all_tombstones.get(&key).copied(),
             new: row.clone(),
             old_count,
             unchanged,
@@ -201,25 +210,25 @@ impl World {
         node.put(key, candidate, own);
     }
 
-    fn leave(&mut self, place: usize, own: Version, key: Key, kind: Kind, steps: &mut Vec<Step>) {
-        let Some(node) = self.nodes.get_mut(place) else {
+    fn delete_row(&mut self, index: usize, own: Version, key: Key, kind: ChangeKind, steps: &mut Vec<Step>) {
+        let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
-        let before = node.death(key).filter(|death| death.version == own);
-        let step = before.map_or(0, |death| death.step + 1);
-        let true_after = node.state.all_deaths.get(&key).copied();
+        let before = node.tombstone(key).filter(|tombstone| tombstone.version == own);
+        let step = before.map_or(0, |tombstone| tombstone.step + 1);
+        let true_after = node.state.all_tombstones.get(&key).copied();
         let Some(row) = node.row(key).cloned() else { return };
         steps.push(Step::Row(RowStep {
             key,
             kind,
             step,
-            after: node.death(key),
+            after: node.tombstone(key),
             true_after,
             old_count: row.count,
             new: row,
             unchanged: false,
         }));
         node.remove(key);
-        node.remember(key, Death { version: own, step });
+        node.record_tombstone(key, Death { version: own, step });
     }
 }

@@ -7,7 +7,7 @@ pub enum Breakage {
     /// Nothing.
     None,
     /// A standby counts as detached while it still streams for a while.
-    ReportBeforeCut,
+    ReportBeforeDetach,
     /// The disk says that records are durable when they are not.
     LyingDisk,
     /// A promoted server takes the next timeline that it knows of, not the reserved one.
@@ -45,7 +45,7 @@ pub enum Breakage {
 impl Breakage {
     /// All that are broken.
     pub const ALL: [Breakage; 17] = [
-        Breakage::ReportBeforeCut,
+        Breakage::ReportBeforeDetach,
         Breakage::LyingDisk,
         Breakage::OwnTimeline,
         Breakage::NamesBeforeLog,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_consensus::Record;
-use pg_ha_model::group::{GroupState, MemberId, MemberKind, Reign, SyncRule};
+use pg_ha_model::group::{GroupState, MemberId, MemberKind, PrimaryState, SyncRule};
 use pg_ha_model::{Epoch, NodeId};
 
 use super::server::Server;
@@ -65,7 +65,7 @@ impl Checks {
     }
 
     /// A server has become primary, or has begun to accept commits, in this epoch.
-    pub(super) fn reigns(&mut self, node: NodeId, epoch: Epoch, server: &Server, now: u64) {
+    pub(super) fn check_new_primary(&mut self, node: NodeId, epoch: Epoch, server: &Server, now: u64) {
         let lost = self
             .acks
             .iter()
@@ -132,7 +132,7 @@ impl Checks {
             }
             Some((known, _)) if *known > index => {}
             _ => {
-                let clean = matches!(state.reign, Reign::Vacant { clean: Some(_), .. });
+                let clean = matches!(state.primary_state, PrimaryState::Vacant { clean: Some(_), .. });
                 let new = self
                     .global
                     .as_ref()
@@ -145,9 +145,11 @@ impl Checks {
 
     /// The chosen or confirmed primary, and its epoch.
     pub(super) fn epoch_of(state: &GroupState) -> Option<(NodeId, Epoch)> {
-        match &state.reign {
-            Reign::Chosen { node, .. } | Reign::Confirmed { node, .. } => Some((*node, state.epoch)),
-            Reign::Vacant { .. } => None,
+        match &state.primary_state {
+            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => {
+                Some((*node, state.epoch))
+            }
+            PrimaryState::Vacant { .. } => None,
         }
     }
 }

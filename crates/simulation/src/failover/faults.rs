@@ -5,14 +5,14 @@ use pg_ha_model::group::{Command, MemberChange};
 
 use super::World;
 use super::breakage::Breakage;
-use super::node::{Around, Node};
+use super::node::{Environment, Node};
 use super::server::Role;
 
 /// The active and scheduled faults.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     /// Partitions, with the time at which they end.
-    cuts: Vec<(u64, NodeId, NodeId)>,
+    partitions: Vec<(u64, NodeId, NodeId)>,
     next: u64,
     next_order: u64,
     /// Scheduled crashes: when, which member, and when it is back.
@@ -36,13 +36,13 @@ impl World {
             .unwrap_or(NodeId::MIN)
     }
 
-    fn cut(&mut self, from: NodeId, to: NodeId, until: u64) {
-        self.net.cuts.insert((from, to));
-        self.faults.cuts.push((until, from, to));
+    fn partition(&mut self, from: NodeId, to: NodeId, until: u64) {
+        self.net.partitions.insert((from, to));
+        self.faults.partitions.push((until, from, to));
     }
 
     /// Injects the next fault and operator action if they are due.
-    pub(super) fn disturb(&mut self) {
+    pub(super) fn inject_faults(&mut self) {
         if self.settings.operator && self.now >= self.faults.next_order {
             self.faults.next_order = self.now + 500 + self.random.below(4_000) as u64;
             self.operate();
@@ -74,8 +74,8 @@ impl World {
             }
             5 => {
                 for other in self.ids() {
-                    self.cut(node, other, until);
-                    self.cut(other, node, until);
+                    self.partition(node, other, until);
+                    self.partition(other, node, until);
                 }
             }
             6 => {
@@ -85,19 +85,19 @@ impl World {
                     } else {
                         (other, node)
                     };
-                    self.cut(from, to, until);
+                    self.partition(from, to, until);
                 }
             }
             7 => {
                 let other = self.any();
-                self.cut(node, other, until);
+                self.partition(node, other, until);
             }
             8 | 9 => {
                 if let Some(node) = self.nodes.get_mut(&node) {
                     node.slow_until = until + 2_000;
                 }
             }
-            12 | 13 => self.spite(),
+            12 | 13 => self.lose_fastest_standby(),
             14 => self.tamper(),
             10 => {
                 // A postmaster and its workers are killed; its backends go on as long as shared memory lets them.
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Slows all standbys but one, then crashes that one and the primary.
-    fn spite(&mut self) {
+    fn lose_fastest_standby(&mut self) {
         let (now, ids) = (self.now, self.ids());
         let Some((_, state)) = &self.checks.global else {
             return;
@@ -150,7 +150,7 @@ impl World {
             // Long enough for commits to stop waiting for the first one.
             0 => first + 2_000 + self.random.below(1_000) as u64,
             1 => {
-                let command = Command::BeginHandover { epoch, target: None };
+                let command = Command::BeginSwitchover { epoch, target: None };
                 if let Some(node) = self.nodes.get_mut(&primary) {
                     node.propose(command);
                 }
@@ -216,20 +216,25 @@ impl World {
         if self.broken != Breakage::StartsOpen {
             node.fence = None;
         }
-        self.net.forget(id);
+        self.net.drop_packets_to(id);
     }
 
     /// Ends the faults that have expired, and performs scheduled crashes and restarts.
-    pub(super) fn mend_world(&mut self) {
+    pub(super) fn expire_faults(&mut self) {
         let now = self.now;
-        let (over, cuts) = std::mem::take(&mut self.faults.cuts)
+        let (over, partitions) = std::mem::take(&mut self.faults.partitions)
             .into_iter()
             .partition(|(until, _, _)| *until <= now);
-        self.faults.cuts = cuts;
+        self.faults.partitions = partitions;
         let over: Vec<(u64, NodeId, NodeId)> = over;
         for (_, from, to) in over {
-            if !self.faults.cuts.iter().any(|(_, a, b)| (*a, *b) == (from, to)) {
-                self.net.cuts.remove(&(from, to));
+            if !self
+                .faults
+                .partitions
+                .iter()
+                .any(|(_, a, b)| (*a, *b) == (from, to))
+            {
+                self.net.partitions.remove(&(from, to));
             }
         }
         let (due, restarts) = std::mem::take(&mut self.faults.restarts)
@@ -238,9 +243,9 @@ impl World {
         self.faults.restarts = restarts;
         let due: Vec<(u64, NodeId)> = due;
         for (_, id) in due {
-            self.with(id, |node, around| {
+            self.with(id, |node, env| {
                 if node.up() && node.consensus.is_none() && node.orphaned_until.is_none() {
-                    node.boot_controller(around);
+                    node.boot_controller(env);
                 }
             });
         }
@@ -266,20 +271,20 @@ impl World {
             {
                 continue;
             }
-            self.with(id, |node, around: &mut Around<'_>| {
+            self.with(id, |node, env: &mut Environment<'_>| {
                 node.down_until = None;
                 if let Some(server) = &mut node.server
                     && let Role::Down { until, .. } = &mut server.role
                 {
-                    *until = now + 50 + around.random.below(500) as u64;
+                    *until = now + 50 + env.random.below(500) as u64;
                 }
-                if around.broken == Breakage::StartsOpen {
+                if env.broken == Breakage::StartsOpen {
                     let clock = node.clock(now);
                     if let Some((_, until)) = &mut node.fence {
                         *until = clock + 5_000;
                     }
                 }
-                node.boot_controller(around);
+                node.boot_controller(env);
             });
         }
     }
@@ -289,8 +294,8 @@ impl World {
         self.net.loss = 0;
         self.net.twice = 0;
         let now = self.now;
-        for cut in &mut self.faults.cuts {
-            cut.0 = now;
+        for partition in &mut self.faults.partitions {
+            partition.0 = now;
         }
         self.faults.crashes.clear();
         for restart in &mut self.faults.restarts {
@@ -310,7 +315,7 @@ impl World {
     }
 
     /// Reverts the operator's changes that would prevent recovery, as often as it takes.
-    pub(super) fn put_right(&mut self) {
+    pub(super) fn revert_operator_changes(&mut self) {
         let Some((_, state)) = self
             .checks
             .global
@@ -357,7 +362,7 @@ impl World {
         };
         let change = |change| Command::SetMember { node: target, change };
         let command = match self.random.below(10) {
-            0..=2 => Command::BeginHandover {
+            0..=2 => Command::BeginSwitchover {
                 epoch,
                 target: Some(target).filter(|_| self.random.percent(50)),
             },
@@ -376,7 +381,7 @@ impl World {
                 set("lease_duration", lease)
             }
             8 => Command::SetPaused(self.random.percent(50)),
-            _ => Command::CancelHandover { epoch },
+            _ => Command::CancelSwitchover { epoch },
         };
         let at = if ids.contains(&at) { at } else { target };
         if let Some(node) = self.nodes.get_mut(&at) {

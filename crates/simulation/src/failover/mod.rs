@@ -29,9 +29,9 @@ mod tampering;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_ha_consensus::{Founding, apply, found, founding_records};
+use pg_ha_consensus::{Bootstrap, apply, bootstrap, bootstrap_records};
 use pg_ha_failover::{Probe, Upstream};
-use pg_ha_model::group::{Command, GroupState, Member, MemberId, MemberKind, Standing, SyncPolicy, WalEnd};
+use pg_ha_model::group::{Command, GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, WalEnd};
 use pg_ha_model::{Lsn, NodeId, PgTimestamp, Timeline};
 
 pub use breakage::Breakage;
@@ -42,7 +42,7 @@ use check::{Ack, Checks};
 use disk::Disk;
 use faults::Faults;
 use network::{Network, Packet, Payload};
-use node::{Around, Node};
+use node::{Environment, Node};
 use server::{Commit, Rec, Role, Server};
 
 /// Milliseconds of true time in one step.
@@ -58,7 +58,7 @@ pub struct Summary {
     /// Changes of epoch.
     pub epochs: usize,
     /// Confirmed primaries.
-    pub reigns: usize,
+    pub primaries: usize,
     /// Planned changes that ended with the last record on a standby.
     pub clean: usize,
     /// Members that crashed.
@@ -68,9 +68,9 @@ pub struct Summary {
     /// Members that lost their records for good.
     pub lost: usize,
     /// Servers that were rewound or cloned.
-    pub mended: usize,
+    pub rejoined: usize,
     /// Commits that the second fence check left unacknowledged.
-    pub second_look: usize,
+    pub second_check: usize,
     /// Foreign standbys that took a member's slot.
     pub foreign_standbys: usize,
     /// Edits of `synchronous_standby_names` on a primary.
@@ -84,13 +84,13 @@ impl Summary {
     pub fn add(&mut self, other: &Summary) {
         self.acknowledged += other.acknowledged;
         self.epochs += other.epochs;
-        self.reigns += other.reigns;
+        self.primaries += other.primaries;
         self.clean += other.clean;
         self.crashes += other.crashes;
         self.torn += other.torn;
         self.lost += other.lost;
-        self.mended += other.mended;
-        self.second_look += other.second_look;
+        self.rejoined += other.rejoined;
+        self.second_check += other.second_check;
         self.foreign_standbys += other.foreign_standbys;
         self.edited_settings += other.edited_settings;
         self.recovery = self.recovery.max(other.recovery);
@@ -116,7 +116,7 @@ pub struct World {
 pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     let mut random = Random::new(seed);
     let settings = Settings::draw(&mut random);
-    let told = format!("{settings:?}");
+    let description = format!("{settings:?}");
     let mut world = World::new(random, settings, broken);
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.play()));
     let ended = match result {
@@ -128,23 +128,23 @@ pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     };
     match ended {
         Ok(()) => Ok(world.summary),
-        Err(what) => Err(format!("{what}\nat {} ms in {told}", world.now)),
+        Err(what) => Err(format!("{what}\nat {} ms in {description}", world.now)),
     }
 }
 
-fn node_id(place: usize) -> NodeId {
-    NodeId::new(place as u32 + 1).unwrap_or(NodeId::MAX)
+fn node_id(index: usize) -> NodeId {
+    NodeId::new(index as u32 + 1).unwrap_or(NodeId::MAX)
 }
 
-fn member(place: usize, kind: MemberKind) -> Member {
+fn member(index: usize, kind: MemberKind) -> Member {
     Member {
         id: MemberId {
-            node: node_id(place),
+            node: node_id(index),
             incarnation: 1,
         },
-        name: format!("n{}", place + 1),
+        name: format!("n{}", index + 1),
         kind,
-        standing: Standing::Learner,
+        raft_role: RaftRole::Learner,
         dsn: String::new(),
         region: String::new(),
         priority: 100,
@@ -160,7 +160,7 @@ fn group(settings: &Settings) -> Result<GroupState, String> {
         timeline: Timeline(1),
         lsn: Lsn(1),
     };
-    let mut state = found(Founding {
+    let mut state = bootstrap(Bootstrap {
         group: 1,
         generation: 1,
         member: member(0, MemberKind::Data),
@@ -168,7 +168,7 @@ fn group(settings: &Settings) -> Result<GroupState, String> {
         at: PgTimestamp(0),
         reason: "founded".to_owned(),
     })
-    .map_err(|refusal| refusal.to_string())?;
+    .map_err(|error| error.to_string())?;
     let mut commands = vec![
         ("sync_policy", settings.policy.as_str().to_owned()),
         ("sync_count", settings.count.to_string()),
@@ -183,18 +183,18 @@ fn group(settings: &Settings) -> Result<GroupState, String> {
         value,
     })
     .collect::<Vec<_>>();
-    for place in 1..settings.data + usize::from(settings.witness) {
-        let kind = if place < settings.data {
+    for index in 1..settings.data + usize::from(settings.witness) {
+        let kind = if index < settings.data {
             MemberKind::Data
         } else {
             MemberKind::Witness
         };
-        let member = member(place, kind);
+        let member = member(index, kind);
         commands.push(Command::AddLearner(member.clone()));
         commands.push(Command::PromoteLearner(member.id));
     }
     for command in commands {
-        apply(&mut state, &command).map_err(|refusal| refusal.to_string())?;
+        apply(&mut state, &command).map_err(|error| error.to_string())?;
     }
     Ok(state)
 }
@@ -214,7 +214,7 @@ impl World {
                     };
                     let server = (member.kind == MemberKind::Data)
                         .then(|| Server::new(vec![first], state.primary(), member.id.node));
-                    let disk = Disk::of(&founding_records(&state));
+                    let disk = Disk::of(&bootstrap_records(&state));
                     let mut node = Node::new(member.id, disk, server, settings.compact_after);
                     node.rate = random.between(-settings.drift, settings.drift);
                     node.offset = random.below(1_000_000) as u64;
@@ -239,10 +239,10 @@ impl World {
     }
 
     /// Runs `act` on a member, with access to the rest of the world.
-    fn with<T>(&mut self, id: NodeId, act: impl FnOnce(&mut Node, &mut Around<'_>) -> T) -> Option<T> {
+    fn with<T>(&mut self, id: NodeId, act: impl FnOnce(&mut Node, &mut Environment<'_>) -> T) -> Option<T> {
         let probe = self.probe(id);
         let mut node = self.nodes.remove(&id)?;
-        let mut around = Around {
+        let mut env = Environment {
             now: self.now,
             random: &mut self.random,
             net: &mut self.net,
@@ -252,7 +252,7 @@ impl World {
             probe,
             next_id: &mut self.next_id,
         };
-        let result = act(&mut node, &mut around);
+        let result = act(&mut node, &mut env);
         self.nodes.insert(id, node);
         Some(result)
     }
@@ -276,7 +276,7 @@ impl World {
         } else {
             match server.role {
                 Role::Down { .. } | Role::Stopping { .. } => Probe::Starting,
-                Role::Mending { .. } => Probe::Refused,
+                Role::Rejoining { .. } => Probe::Refused,
                 Role::Standby | Role::Primary => Probe::Accepting,
             }
         };
@@ -289,7 +289,7 @@ impl World {
 
     fn play(&mut self) -> Result<(), String> {
         for id in self.ids() {
-            self.with(id, |node, around| node.boot_controller(around));
+            self.with(id, |node, env| node.boot_controller(env));
         }
         let calm_from = 3_000 + self.settings.faults_for;
         let mut healed = false;
@@ -297,21 +297,21 @@ impl World {
             self.now += STEP;
             if self.now < calm_from {
                 if self.now > 3_000 {
-                    self.disturb();
+                    self.inject_faults();
                 }
             } else if !healed {
                 self.heal();
                 healed = true;
             }
             if healed {
-                self.put_right();
+                self.revert_operator_changes();
             }
-            self.mend_world();
+            self.expire_faults();
             self.step();
             if let Some(what) = self.checks.violation.take() {
                 return Err(what);
             }
-            if healed && self.now > calm_from + 1_000 && self.is_well(calm_from) {
+            if healed && self.now > calm_from + 1_000 && self.has_recovered(calm_from) {
                 self.summary.recovery = self.now - calm_from;
                 self.summarize();
                 return Ok(());
@@ -343,19 +343,19 @@ impl World {
                 .get(&packet.to)
                 .is_some_and(|node| node.controller_paused_until > now || node.pending.is_some());
             if frozen {
-                self.net.keep(now + STEP, packet);
+                self.net.defer(now + STEP, packet);
                 continue;
             }
-            self.with(packet.to, |node, around| node.receive(packet, around));
+            self.with(packet.to, |node, env| node.receive(packet, env));
         }
         for id in self.ids() {
             let now = self.now;
             if !self.nodes.get(&id).is_some_and(|node| node.runs(now)) {
                 continue;
             }
-            self.with(id, |node, around| {
-                node.turn(around);
-                node.serve(around);
+            self.with(id, |node, env| {
+                node.iterate(env);
+                node.serve(env);
             });
             self.check_lease(id);
             self.verify_streams(id);
@@ -378,7 +378,7 @@ impl World {
         let vouching = state
             .voters()
             .filter_map(|member| self.nodes.get(&member.id.node))
-            .filter(|voter| voter.vouches_for(now).is_none_or(|left| left >= open))
+            .filter(|voter| voter.granted_for(now).is_none_or(|left| left >= open))
             .count();
         if vouching < state.majority() {
             self.checks.violated(format!(
@@ -392,7 +392,7 @@ impl World {
         let now = self.now;
         let source = match self.nodes.get(&id).and_then(|node| node.server.as_ref()) {
             Some(Server {
-                role: Role::Mending { until, source, .. },
+                role: Role::Rejoining { until, source, .. },
                 ..
             }) if *until <= now => Some(*source),
             _ => None,
@@ -429,22 +429,22 @@ impl World {
             Role::Stopping { until, .. } if until <= now => {
                 server.role = Role::Standby;
                 server.flushed = server.wal.len();
-                server.upstream = Upstream::Nobody;
+                server.upstream = Upstream::Detached;
                 server.names = None;
                 server.flush_of.clear();
             }
-            Role::Mending { until, clone, .. } if until <= now => {
+            Role::Rejoining { until, clone, .. } if until <= now => {
                 server.role = Role::Standby;
                 match copy.filter(|_| !fails && (clone || server.comparable)) {
                     Some(wal) => {
                         server.wal = wal;
                         server.flushed = server.wal.len();
                         server.comparable = true;
-                        server.mend_failures = 0;
-                        self.summary.mended += 1;
+                        server.rejoin_failures = 0;
+                        self.summary.rejoined += 1;
                     }
                     None => {
-                        server.mend_failures += 1;
+                        server.rejoin_failures += 1;
                         server.comparable &= half && !clone;
                     }
                 }
@@ -504,7 +504,7 @@ impl World {
             }
             let second = open.is_some() || self.broken == Breakage::NoSecondCheck;
             if !second {
-                self.summary.second_look += 1;
+                self.summary.second_check += 1;
                 continue;
             }
             self.summary.acknowledged += 1;
@@ -541,7 +541,7 @@ impl World {
                 .as_ref()
                 .filter(|sender| sender.sends() && !sender.tampering.occupies(id))?;
             // A connection over which nothing comes back is given up before long.
-            if !self.net.connects(id, upstream) || !server.is_beginning_of(sender) {
+            if !self.net.connects(id, upstream) || !server.is_prefix_of(sender) {
                 return None;
             }
             let end = sender.flushed.min(server.wal.len() + most);
@@ -583,7 +583,7 @@ impl World {
     }
 
     /// Whether the group has fully recovered.
-    fn is_well(&self, since: u64) -> bool {
+    fn has_recovered(&self, since: u64) -> bool {
         let Some((_, state)) = &self.checks.global else {
             return false;
         };
@@ -603,11 +603,11 @@ impl World {
             && state
                 .members
                 .values()
-                .all(|member| member.standing == Standing::Voter)
+                .all(|member| member.raft_role == RaftRole::Voter)
             && self.nodes.values().all(|node| !node.stateless)
             && node.open(self.now).is_some()
             && state.coverage.len() == 1
-            && state.handover.is_none()
+            && state.switchover.is_none()
             && self.nodes.iter().all(|(id, other)| {
                 *id == primary
                     || other.server.as_ref().is_none_or(|standby| {
@@ -623,7 +623,7 @@ impl World {
     fn summarize(&mut self) {
         if let Some((_, state)) = &self.checks.global {
             self.summary.epochs = state.epoch.number as usize - 1;
-            self.summary.reigns = state.history.len();
+            self.summary.primaries = state.history.len();
             self.summary.clean = self.checks.clean;
         }
     }
@@ -633,7 +633,12 @@ impl World {
         if let Some((index, state)) = &self.checks.global {
             lines.push(format!(
                 "log {index}: epoch {} {:?}\n  coverage {:?}\n  switchover {:?} paused {} {:?}",
-                state.epoch, state.reign, state.coverage, state.handover, state.paused, state.settings
+                state.epoch,
+                state.primary_state,
+                state.coverage,
+                state.switchover,
+                state.paused,
+                state.settings
             ));
         }
         for node in self.nodes.values() {
@@ -656,10 +661,10 @@ impl World {
                 format!(
                     "{:?} x {:?} = {:?}, fence {:?}, primary health {:?}",
                     controller.condition(),
-                    controller.word(),
-                    controller.duty(),
+                    controller.assigned_role(),
+                    controller.target_action(),
                     controller.fence_state(),
-                    controller.sight()
+                    controller.primary_health()
                 )
             });
             let raft = node.consensus.as_ref().map(|consensus| {

@@ -31,7 +31,7 @@ pub(super) struct Network {
     queue: BTreeMap<(u64, u64), Packet>,
     sequence: u64,
     /// From, to.
-    pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
+    pub(super) partitions: BTreeSet<(NodeId, NodeId)>,
     pub(super) loss: usize,
     pub(super) twice: usize,
     pub(super) delay: u64,
@@ -39,7 +39,7 @@ pub(super) struct Network {
 
 impl Network {
     pub(super) fn passes(&self, from: NodeId, to: NodeId) -> bool {
-        !self.cuts.contains(&(from, to))
+        !self.partitions.contains(&(from, to))
     }
 
     /// Whether a connection lives, which needs both directions.
@@ -73,7 +73,7 @@ impl Network {
     }
 
     /// Delays a packet whose recipient is not reading its socket.
-    pub(super) fn keep(&mut self, until: u64, packet: Packet) {
+    pub(super) fn defer(&mut self, until: u64, packet: Packet) {
         self.sequence += 1;
         self.queue.insert((until, self.sequence), packet);
     }
@@ -89,7 +89,7 @@ impl Network {
     }
 
     /// Drops the packets in flight to a crashed host.
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(super) fn drop_packets_to(&mut self, node: NodeId) {
         self.queue.retain(|_, packet| packet.to != node);
     }
 }

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use pg_ha_consensus::{Consensus, Fault, Options, Output, Persist};
+use pg_ha_consensus::{Consensus, ConsensusError, Options, Output, Persist};
 use pg_ha_failover::{
     Action, Controller, Input, Message, Order, Probe, ServerRole, ServerStatus, Standby, Upstream,
 };
-use pg_ha_model::group::{Command, GroupState, MemberId, Reign, Standing, SyncPolicy, SyncRule, WalEnd};
+use pg_ha_model::group::{
+    Command, GroupState, MemberId, PrimaryState, RaftRole, SyncPolicy, SyncRule, WalEnd,
+};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
 use super::breakage::Breakage;
@@ -19,10 +21,10 @@ use crate::random::Random;
 /// Milliseconds of a member's clock between two of its ticks in Raft.
 const RAFT_TICK: u64 = 100;
 /// Milliseconds between two observations of its server.
-const LOOK: u64 = 40;
+const OBSERVE_INTERVAL: u64 = 40;
 
 /// A member's access to the rest of the world.
-pub(super) struct Around<'a> {
+pub(super) struct Environment<'a> {
     pub(super) now: u64,
     pub(super) random: &'a mut Random,
     pub(super) net: &'a mut Network,
@@ -55,12 +57,12 @@ pub(super) struct Node {
     mailbox: VecDeque<Vec<u8>>,
     proposals: VecDeque<Command>,
     /// The target of a pending leadership transfer.
-    lets_lead: Option<NodeId>,
+    transfer_target: Option<NodeId>,
     next_tick: u64,
-    next_look: u64,
+    next_observation: u64,
     next_probe: u64,
     seen: (u64, bool),
-    lives: u64,
+    boot_count: u64,
     booted: u64,
     last_step: u64,
     /// Its stream moves slowly until then.
@@ -93,12 +95,12 @@ impl Node {
             pending: None,
             mailbox: VecDeque::new(),
             proposals: VecDeque::new(),
-            lets_lead: None,
+            transfer_target: None,
             next_tick: 0,
-            next_look: 0,
+            next_observation: 0,
             next_probe: 0,
             seen: (0, false),
-            lives: 0,
+            boot_count: 0,
             booted: 0,
             last_step: 0,
             slow_until: 0,
@@ -132,7 +134,7 @@ impl Node {
 
     /// The true time for which a lease that it granted may still be in use, as it would report. None if it will assume
     /// the longest lease before it reports: when its controller starts, or when it learns that it votes.
-    pub(super) fn vouches_for(&self, now: u64) -> Option<u64> {
+    pub(super) fn granted_for(&self, now: u64) -> Option<u64> {
         let controller = self.controller.as_ref()?;
         let mut voters = self.state()?.voters();
         voters.find(|voter| voter.id == self.member)?;
@@ -155,9 +157,9 @@ impl Node {
     }
 
     /// Starts the controller and its part in Raft from what is on the disk.
-    pub(super) fn boot_controller(&mut self, around: &mut Around<'_>) {
-        self.lives += 1;
-        self.booted = around.now;
+    pub(super) fn boot_controller(&mut self, env: &mut Environment<'_>) {
+        self.boot_count += 1;
+        self.booted = env.now;
         self.mailbox.clear();
         self.proposals.clear();
         self.pending = None;
@@ -165,23 +167,22 @@ impl Node {
             return;
         }
         let started = self.disk.read().and_then(|records| {
-            Consensus::start(self.member, self.options, records).map_err(|fault| fault.to_string())
+            Consensus::start(self.member, self.options, records).map_err(|error| error.to_string())
         });
         let (consensus, output) = match started {
             Ok(started) => started,
             Err(why) => {
-                around
-                    .checks
+                env.checks
                     .violated(format!("{} cannot start: {why}", self.member));
                 return;
             }
         };
-        let clock = self.clock(around.now);
+        let clock = self.clock(env.now);
         self.next_tick = clock;
-        self.next_look = 0;
+        self.next_observation = 0;
         self.seen = (0, false);
         self.consensus = Some(consensus);
-        let instance = self.lives << 16 | u64::from(self.id.get());
+        let instance = self.boot_count << 16 | u64::from(self.id.get());
         self.controller = Some(Controller::new(self.id, instance, Millis(clock)));
         if let Some(server) = &mut self.server {
             // Tickets and orders end with their controller. Only a promotion continues, in the postmaster.
@@ -193,8 +194,8 @@ impl Node {
                 .filter(|(_, _, order)| matches!(order, Order::Promote { .. }))
                 .map(|(due, _, order)| (due, 0, order));
         }
-        self.perform(output, around);
-        self.look_at_group(around);
+        self.perform(output, env);
+        self.observe_group(env);
     }
 
     /// Loses the state directory, so the server starts as a standby. `unnoticed`: it keeps its incarnation.
@@ -206,7 +207,7 @@ impl Node {
             && *primary
         {
             *primary = false;
-            server.upstream = Upstream::Nobody;
+            server.upstream = Upstream::Detached;
         }
     }
 
@@ -219,19 +220,19 @@ impl Node {
         self.proposals.clear();
     }
 
-    pub(super) fn receive(&mut self, packet: Packet, around: &mut Around<'_>) {
+    pub(super) fn receive(&mut self, packet: Packet, env: &mut Environment<'_>) {
         match packet.payload {
             Payload::Raft(to, bytes) => {
                 if self.stateless && to.incarnation > self.member.incarnation {
                     self.member = to;
                     self.stateless = false;
-                    self.boot_controller(around);
+                    self.boot_controller(env);
                 }
                 if self.consensus.is_some() && to == self.member {
                     self.mailbox.push_back(bytes);
                 }
             }
-            Payload::Stateless(id) => self.step(Input::Stateless(id), around),
+            Payload::Stateless(id) => self.step(Input::Stateless(id), env),
             // It answers every message with its lost state.
             Payload::Policy(_) if self.stateless => {
                 let packet = Packet {
@@ -239,22 +240,22 @@ impl Node {
                     to: packet.from,
                     payload: Payload::Stateless(self.member),
                 };
-                around.net.send(around.now, packet, around.random);
+                env.net.send(env.now, packet, env.random);
             }
             Payload::Policy(bytes) => {
                 let Ok(message) = Message::decode(&bytes) else {
-                    around.checks.violated("a message cannot be read".to_owned());
+                    env.checks.violated("a message cannot be read".to_owned());
                     return;
                 };
                 let input = Input::Message {
                     from: packet.from,
                     message,
                 };
-                self.step(input, around);
+                self.step(input, env);
             }
             Payload::Flushed(position) => {
                 if let Some(server) = &mut self.server
-                    && around.streams.contains(&(packet.from, self.id))
+                    && env.streams.contains(&(packet.from, self.id))
                 {
                     let known = server.flush_of.entry(packet.from).or_insert(0);
                     *known = (*known).max(position);
@@ -270,17 +271,17 @@ impl Node {
     }
 
     /// One iteration of the controller.
-    pub(super) fn turn(&mut self, around: &mut Around<'_>) {
-        if self.consensus.is_none() || self.controller_paused_until > around.now {
+    pub(super) fn iterate(&mut self, env: &mut Environment<'_>) {
+        if self.consensus.is_none() || self.controller_paused_until > env.now {
             return;
         }
         if let Some((due, _)) = &self.pending {
-            if *due > around.now {
+            if *due > env.now {
                 return;
             }
-            self.finish_persisting(around);
+            self.finish_persisting(env);
         }
-        let clock = self.clock(around.now);
+        let clock = self.clock(env.now);
         // A backlog takes several iterations.
         for _ in 0..6 {
             if self.pending.is_some() {
@@ -297,90 +298,92 @@ impl Node {
                 consensus.tick()
             } else if let Some(command) = self.proposals.pop_front() {
                 consensus.propose(&command)
-            } else if let Some(node) = self.lets_lead.take() {
-                consensus.let_lead(node)
+            } else if let Some(node) = self.transfer_target.take() {
+                consensus.transfer_leadership(node)
             } else {
                 break;
             };
             match result {
-                Ok(output) => self.perform(output, around),
-                Err(Fault::NoLeader | Fault::Refused(_) | Fault::OtherMember(_)) => {}
-                Err(fault) => {
-                    around.checks.violated(format!("{}: {fault}", self.member));
+                Ok(output) => self.perform(output, env),
+                Err(
+                    ConsensusError::NoLeader | ConsensusError::Rejected(_) | ConsensusError::OtherMember(_),
+                ) => {}
+                Err(error) => {
+                    env.checks.violated(format!("{}: {error}", self.member));
                     return;
                 }
             }
         }
-        self.look_at_group(around);
-        if self.next_look <= clock {
-            self.next_look = clock + LOOK;
-            if self.checkpoint.1.is_some_and(|due| due <= around.now) {
+        self.observe_group(env);
+        if self.next_observation <= clock {
+            self.next_observation = clock + OBSERVE_INTERVAL;
+            if self.checkpoint.1.is_some_and(|due| due <= env.now) {
                 let end = self.server.as_ref().map(Server::end);
                 self.checkpoint = (end.unwrap_or_default().lsn, None);
             }
-            let status = self.observe(around);
-            self.step(Input::Server(Box::new(status)), around);
-            self.step(Input::Wall(PgTimestamp(around.now as i64 * 1000)), around);
-            self.report_learners(around);
+            let status = self.observe(env);
+            self.step(Input::Server(Box::new(status)), env);
+            self.step(Input::Wall(PgTimestamp(env.now as i64 * 1000)), env);
+            self.report_learners(env);
         }
         if self.next_probe <= clock
-            && let Some((node, probe)) = around.probe.filter(|(node, _)| *node != self.id)
+            && let Some((node, probe)) = env.probe.filter(|(node, _)| *node != self.id)
         {
             self.next_probe = clock + 200;
-            self.step(Input::Probed { node, probe }, around);
+            self.step(Input::Probed { node, probe }, env);
         }
     }
 
-    fn report_learners(&mut self, around: &mut Around<'_>) {
+    fn report_learners(&mut self, env: &mut Environment<'_>) {
         let Some(consensus) = &self.consensus else { return };
         let learners: Vec<NodeId> = consensus
             .state()
             .into_iter()
             .flat_map(|state| state.members.values())
-            .filter(|member| member.standing == Standing::Learner && consensus.has_caught_up(member.id))
+            .filter(|member| member.raft_role == RaftRole::Learner && consensus.has_caught_up(member.id))
             .map(|member| member.id.node)
             .collect();
         for node in learners {
-            self.step(Input::LearnerCaughtUp(node), around);
+            self.step(Input::LearnerCaughtUp(node), env);
         }
     }
 
-    fn finish_persisting(&mut self, around: &mut Around<'_>) {
+    fn finish_persisting(&mut self, env: &mut Environment<'_>) {
         let Some((_, persist)) = self.pending.take() else {
             return;
         };
-        if around.broken != Breakage::LyingDisk {
+        if env.broken != Breakage::LyingDisk {
             self.disk.flush();
         }
-        around.checks.durable(self.member, &persist.records);
+        env.checks.durable(self.member, &persist.records);
         let Some(consensus) = &mut self.consensus else {
             return;
         };
         match consensus.persisted(persist.number) {
-            Ok(output) => self.perform(output, around),
-            Err(fault) => around.checks.violated(format!("{}: {fault}", self.member)),
+            Ok(output) => self.perform(output, env),
+            Err(error) => env.checks.violated(format!("{}: {error}", self.member)),
         }
     }
 
-    fn perform(&mut self, output: Output, around: &mut Around<'_>) {
+    fn perform(&mut self, output: Output, env: &mut Environment<'_>) {
         for envelope in output.send {
             let packet = Packet {
                 from: self.id,
                 to: envelope.to.node,
                 payload: Payload::Raft(envelope.to, envelope.bytes),
             };
-            around.net.send(around.now, packet, around.random);
+            env.net.send(env.now, packet, env.random);
         }
         if let Some(persist) = output.persist {
             self.disk.write(&persist);
-            let slow = if around.random.percent(15) { 100 } else { 8 };
-            let due = around.now + around.random.below(slow) as u64;
+            let slow = if env.random.percent(15) { 100 } else { 8 };
+            let due = env.now + env.random.below(slow) as u64;
             self.pending = Some((due, persist));
         }
     }
 
     /// Passes the group's state to the policy if it has changed.
-    fn look_at_group(&mut self, around: &mut Around<'_>) {
+    fn observe_group(&mut self, env: &mut Environment<'_>) {
         let Some(consensus) = &self.consensus else { return };
         let now_seen = (consensus.applied(), consensus.is_leader());
         let Some(state) = consensus.state() else { return };
@@ -388,12 +391,12 @@ impl Node {
             return;
         }
         if now_seen.0 != self.seen.0 {
-            around.checks.applied(self.member, now_seen.0, state);
+            env.checks.applied(self.member, now_seen.0, state);
         }
         self.seen = now_seen;
         let mut state = state.clone();
-        let vacant = matches!(state.reign, Reign::Vacant { .. });
-        if around.broken == Breakage::AnyReport && vacant {
+        let vacant = matches!(state.primary_state, PrimaryState::Vacant { .. });
+        if env.broken == Breakage::AnyReport && vacant {
             for rule in &mut state.coverage {
                 *rule = SyncRule::alone(SyncPolicy::Async, rule.primary);
             }
@@ -402,10 +405,10 @@ impl Node {
             state: Box::new(state),
             leading: now_seen.1,
         };
-        self.step(input, around);
+        self.step(input, env);
     }
 
-    fn observe(&self, around: &Around<'_>) -> ServerStatus {
+    fn observe(&self, env: &Environment<'_>) -> ServerStatus {
         let Some(server) = &self.server else {
             return ServerStatus {
                 role: ServerRole::Absent,
@@ -417,17 +420,17 @@ impl Node {
             Role::Down { primary: true, .. } => ServerRole::Down,
             Role::Down { primary: false, .. } => ServerRole::Recovering,
             Role::Stopping { .. } => ServerRole::Stopping,
-            Role::Mending { .. } => ServerRole::Mending,
+            Role::Rejoining { .. } => ServerRole::Rejoining,
             Role::Standby => ServerRole::Standby,
             Role::Primary => ServerRole::Primary,
         };
-        let standbys = around
+        let standbys = env
             .streams
             .iter()
             .filter(|(_, upstream)| *upstream == self.id)
             .map(|(standby, _)| Standby {
                 node: *standby,
-                flushed: Lsn(match around.broken {
+                flushed: Lsn(match env.broken {
                     Breakage::NoCatchingUp => server.flushed,
                     _ => server.flush_of.get(standby).copied().unwrap_or(0),
                 } as u64),
@@ -439,16 +442,16 @@ impl Node {
             end: server.end(),
             segment: Lsn(0),
             replayed: server.end().lsn,
-            ends_in_shutdown: server.ends_in_shutdown() || around.broken == Breakage::AlwaysDrained,
+            ends_in_shutdown: server.ends_in_shutdown() || env.broken == Breakage::AlwaysDrained,
             upstream: server.upstream,
             working: true,
             standbys,
             names: server.names.clone(),
             foreign_names: false,
-            streams: around.streams.iter().any(|(standby, _)| *standby == self.id),
+            streams: env.streams.iter().any(|(standby, _)| *standby == self.id),
             timelines: server.timelines(),
-            mend_failures: server.mend_failures,
-            copies: true,
+            rejoin_failures: server.rejoin_failures,
+            has_slot_copies: true,
             comparable: server.comparable,
             wal_gone: None,
             incomplete: false,
@@ -456,24 +459,24 @@ impl Node {
         }
     }
 
-    pub(super) fn step(&mut self, input: Input, around: &mut Around<'_>) {
-        let clock = self.clock(around.now);
+    pub(super) fn step(&mut self, input: Input, env: &mut Environment<'_>) {
+        let clock = self.clock(env.now);
         let Some(controller) = &mut self.controller else {
             return;
         };
         self.last_step = clock;
         let actions = controller.step(Millis(clock), input);
         for action in actions {
-            self.act(action, around);
+            self.act(action, env);
         }
     }
 
-    fn act(&mut self, action: Action, around: &mut Around<'_>) {
+    fn act(&mut self, action: Action, env: &mut Environment<'_>) {
         match action {
             Action::Send { to, mut message } => {
                 if let Message::Status(status) = &mut message {
-                    self.check_report(status.report.map(|report| report.epoch), around);
-                    if around.broken == Breakage::NoLeaseWait {
+                    self.check_report(status.report.map(|report| report.epoch), env);
+                    if env.broken == Breakage::NoLeaseWait {
                         status.lease_left = Millis(0);
                     }
                 }
@@ -482,16 +485,16 @@ impl Node {
                     to,
                     payload: Payload::Policy(message.encode()),
                 };
-                around.net.send(around.now, packet, around.random);
+                env.net.send(env.now, packet, env.random);
             }
             Action::Propose(command) => {
-                let command = self.tamper(command, around);
+                let command = self.tamper(command, env);
                 self.propose(command);
             }
-            Action::LetLead(node) => self.lets_lead = Some(node),
+            Action::TransferLeadership(node) => self.transfer_target = Some(node),
             Action::Checkpoint => {
-                let slow = if around.random.percent(15) { 8_000 } else { 500 };
-                self.checkpoint.1 = Some(around.now + around.random.below(slow) as u64);
+                let slow = if env.random.percent(15) { 8_000 } else { 500 };
+                self.checkpoint.1 = Some(env.now + env.random.below(slow) as u64);
             }
             Action::Order { ticket, order } => {
                 if let Some(server) = &mut self.server {
@@ -499,9 +502,9 @@ impl Node {
                 }
             }
             Action::Open { epoch, until } => {
-                let until = if around.broken == Breakage::LeaseFromAnswer {
+                let until = if env.broken == Breakage::LeaseFromAnswer {
                     let duration = self.state().map_or(0, |state| state.settings.lease_duration.0);
-                    until.0.max(self.clock(around.now) + duration)
+                    until.0.max(self.clock(env.now) + duration)
                 } else {
                     until.0
                 };
@@ -509,14 +512,14 @@ impl Node {
                     && self.claimed_epoch != Some(epoch)
                 {
                     self.claimed_epoch = Some(epoch);
-                    around.checks.reigns(self.id, epoch, server, around.now);
+                    env.checks.check_new_primary(self.id, epoch, server, env.now);
                 }
                 self.fence = Some((epoch, until));
             }
             Action::Fence { ticket, .. } => {
-                let kept = match around.broken {
+                let kept = match env.broken {
                     Breakage::NoFence => true,
-                    Breakage::StartsOpen => around.now < self.booted + 3_000,
+                    Breakage::StartsOpen => env.now < self.booted + 3_000,
                     _ => false,
                 };
                 if !kept {
@@ -526,24 +529,24 @@ impl Node {
                     server.orders.push_back((ticket, None));
                 }
             }
-            Action::Note(_) => {}
+            Action::Log(_) => {}
         }
     }
 
     /// Checks that only a detached member reports.
-    fn check_report(&self, epoch: Option<Epoch>, around: &mut Around<'_>) {
+    fn check_report(&self, epoch: Option<Epoch>, env: &mut Environment<'_>) {
         if let (Some(epoch), Some(server)) = (epoch, &self.server)
             && (server.connected.is_some() || server.lingering.is_some())
         {
-            around.checks.violated(format!(
+            env.checks.violated(format!(
                 "{} reports for epoch {epoch} at {} ms and still streams from {:?}",
-                self.id, around.now, server.connected
+                self.id, env.now, server.connected
             ));
         }
     }
 
-    fn tamper(&mut self, command: Command, around: &Around<'_>) -> Command {
-        match (around.broken, command) {
+    fn tamper(&mut self, command: Command, env: &Environment<'_>) -> Command {
+        match (env.broken, command) {
             (
                 Breakage::NoFetching,
                 Command::Choose {
@@ -562,7 +565,7 @@ impl Node {
                 }
                 Command::PlanSync { epoch, plan, rule }
             }
-            (Breakage::AlwaysDrained, Command::FenceHandover { epoch, end }) => Command::FenceHandover {
+            (Breakage::AlwaysDrained, Command::FenceSwitchover { epoch, end }) => Command::FenceSwitchover {
                 epoch,
                 end: WalEnd { lsn: Lsn(0), ..end },
             },
@@ -571,14 +574,14 @@ impl Node {
     }
 
     /// Carries orders out.
-    pub(super) fn serve(&mut self, around: &mut Around<'_>) {
-        let now = around.now;
+    pub(super) fn serve(&mut self, env: &mut Environment<'_>) {
+        let now = env.now;
         let Some(server) = &mut self.server else { return };
         if let Some((due, ticket, order)) = server.current.take() {
             if due > now {
                 server.current = Some((due, ticket, order));
             } else {
-                self.finish(ticket, order, around);
+                self.finish(ticket, order, env);
             }
         }
         let Some(server) = &mut self.server else { return };
@@ -591,31 +594,31 @@ impl Node {
                 continue;
             };
             let longest = match &order {
-                Order::Cut => 100,
+                Order::Detach => 100,
                 Order::Follow(_) | Order::Publish(_) => 50,
                 Order::Promote { .. } => 350,
-                Order::Demote | Order::HandOver | Order::Mend { .. } => 1,
+                Order::Demote | Order::Switchover | Order::Rejoin { .. } => 1,
             };
             if let Order::Publish(_) = &order {
                 server.names = None;
             }
-            let due = now + 5 + around.random.below(longest) as u64;
+            let due = now + 5 + env.random.below(longest) as u64;
             server.current = Some((due, ticket, order));
         }
     }
 
-    fn finish(&mut self, ticket: u64, order: Order, around: &mut Around<'_>) {
-        let now = around.now;
+    fn finish(&mut self, ticket: u64, order: Order, env: &mut Environment<'_>) {
+        let now = env.now;
         let state = self.consensus.as_ref().and_then(Consensus::state).cloned();
         let Some(server) = &mut self.server else { return };
         server.done = server.done.max(ticket);
         let standby = matches!(server.role, Role::Standby | Role::Down { primary: false, .. });
         match order {
-            Order::Cut if standby => {
-                server.upstream = Upstream::Nobody;
+            Order::Detach if standby => {
+                server.upstream = Upstream::Detached;
                 server.flushed = server.wal.len();
                 let connected = server.connected.take();
-                if around.broken == Breakage::ReportBeforeCut {
+                if env.broken == Breakage::ReportBeforeDetach {
                     server.lingering = connected.map(|upstream| (upstream, now + 1500));
                 }
             }
@@ -624,33 +627,33 @@ impl Node {
                 server.connected = None;
             }
             Order::Promote { epoch, timeline } if server.role == Role::Standby => {
-                let timeline = match around.broken {
+                let timeline = match env.broken {
                     Breakage::OwnTimeline => server.timeline() + 1,
                     _ => timeline.0,
                 };
-                *around.next_id += 1;
+                *env.next_id += 1;
                 server.wal.push(super::server::Rec {
                     timeline,
-                    id: *around.next_id,
+                    id: *env.next_id,
                     shutdown: false,
                 });
                 server.flushed = server.wal.len();
                 server.role = Role::Primary;
-                server.upstream = Upstream::Nobody;
+                server.upstream = Upstream::Detached;
                 server.connected = None;
                 server.names = None;
                 server.flush_of.clear();
-                around.checks.promoted(self.id, epoch, timeline);
+                env.checks.promoted(self.id, epoch, timeline);
                 // If the choice was abandoned meanwhile, it accepts no commits.
                 let still = state
                     .as_ref()
                     .is_some_and(|state| Checks::epoch_of(state) == Some((self.id, epoch)));
                 if still {
-                    around.checks.reigns(self.id, epoch, server, now);
+                    env.checks.check_new_primary(self.id, epoch, server, now);
                 }
             }
             Order::Publish(rule) if server.role == Role::Primary => {
-                if around.broken == Breakage::WrittenIsInForce {
+                if env.broken == Breakage::WrittenIsInForce {
                     server.written = Some((rule.clone(), now + 800));
                 } else {
                     server.effective = rule.clone();
@@ -658,30 +661,30 @@ impl Node {
                 server.names = Some(rule);
             }
             Order::Demote if server.role == Role::Primary => {
-                let until = now + 50 + around.random.below(400) as u64;
+                let until = now + 50 + env.random.below(400) as u64;
                 server.commits.clear();
                 server.role = Role::Stopping { until, drain: false };
                 self.fence = None;
             }
-            Order::HandOver if server.role == Role::Primary => {
+            Order::Switchover if server.role == Role::Primary => {
                 server.commits.clear();
-                *around.next_id += 1;
+                *env.next_id += 1;
                 server.wal.push(super::server::Rec {
                     timeline: server.timeline(),
-                    id: *around.next_id,
+                    id: *env.next_id,
                     shutdown: true,
                 });
                 server.flushed = server.wal.len();
-                let until = now + 100 + around.random.below(800) as u64;
+                let until = now + 100 + env.random.below(800) as u64;
                 server.role = Role::Stopping { until, drain: true };
                 self.fence = None;
             }
-            Order::Mend { how, source } if server.role == Role::Standby => {
-                let until = now + 200 + around.random.below(1500) as u64;
-                let clone = how == pg_ha_failover::rejoin::Mend::Clone;
+            Order::Rejoin { method: how, source } if server.role == Role::Standby => {
+                let until = now + 200 + env.random.below(1500) as u64;
+                let clone = how == pg_ha_failover::rejoin::RejoinMethod::Clone;
                 server.connected = None;
-                server.upstream = Upstream::Nobody;
-                server.role = Role::Mending { until, source, clone };
+                server.upstream = Upstream::Detached;
+                server.role = Role::Rejoining { until, source, clone };
             }
             _ => {}
         }
@@ -690,7 +693,7 @@ impl Node {
     /// The primary according to this node's log, its epoch, and whether it is confirmed.
     pub(super) fn primary(&self) -> Option<(NodeId, Epoch, bool)> {
         let state = self.state()?;
-        let confirmed = matches!(state.reign, Reign::Confirmed { .. });
+        let confirmed = matches!(state.primary_state, PrimaryState::Confirmed { .. });
         state.primary().map(|node| (node, state.epoch, confirmed))
     }
 }

@@ -26,7 +26,7 @@ pub(super) enum Role {
     /// On its way from primary to standby; `drain` lets standbys have the last record.
     Stopping { until: u64, drain: bool },
     /// Rewound or cloned.
-    Mending { until: u64, source: NodeId, clone: bool },
+    Rejoining { until: u64, source: NodeId, clone: bool },
     /// A standby.
     Standby,
     /// A primary.
@@ -66,7 +66,7 @@ pub(super) struct Server {
     pub(super) flush_of: BTreeMap<NodeId, usize>,
     pub(super) commits: Vec<Commit>,
     pub(super) tampering: Tampering,
-    pub(super) mend_failures: u32,
+    pub(super) rejoin_failures: u32,
     pub(super) comparable: bool,
     /// Orders with their tickets. None stands for closing the fence, which needs no work.
     pub(super) orders: VecDeque<(u64, Option<Order>)>,
@@ -84,7 +84,7 @@ impl Server {
             },
             flushed: wal.len(),
             wal,
-            upstream: Upstream::Nobody,
+            upstream: Upstream::Detached,
             connected: None,
             lingering: None,
             effective: SyncRule::alone(SyncPolicy::Quorum, me),
@@ -93,7 +93,7 @@ impl Server {
             flush_of: BTreeMap::new(),
             commits: Vec::new(),
             tampering: Tampering::default(),
-            mend_failures: 0,
+            rejoin_failures: 0,
             comparable: true,
             orders: VecDeque::new(),
             current: None,
@@ -116,7 +116,7 @@ impl Server {
 
     /// The end of the durable WAL.
     pub(super) fn end(&self) -> WalEnd {
-        let last = self.flushed.checked_sub(1).and_then(|place| self.wal.get(place));
+        let last = self.flushed.checked_sub(1).and_then(|index| self.wal.get(index));
         WalEnd {
             timeline: Timeline(last.map_or(1, |rec| rec.timeline)),
             lsn: Lsn(self.flushed as u64),
@@ -130,13 +130,13 @@ impl Server {
     /// The ends of past timelines.
     pub(super) fn timelines(&self) -> Vec<WalEnd> {
         let mut ends = Vec::new();
-        for (place, pair) in self.wal.windows(2).enumerate() {
+        for (index, pair) in self.wal.windows(2).enumerate() {
             if let [before, after] = pair
                 && before.timeline != after.timeline
             {
                 ends.push(WalEnd {
                     timeline: Timeline(before.timeline),
-                    lsn: Lsn(place as u64 + 1),
+                    lsn: Lsn(index as u64 + 1),
                 });
             }
         }
@@ -144,7 +144,7 @@ impl Server {
     }
 
     /// Whether this server's WAL is a prefix of the other's durable WAL.
-    pub(super) fn is_beginning_of(&self, other: &Server) -> bool {
+    pub(super) fn is_prefix_of(&self, other: &Server) -> bool {
         match self.wal.len().checked_sub(1) {
             None => true,
             Some(last) => last < other.flushed && self.wal.get(last) == other.wal.get(last),
@@ -154,7 +154,7 @@ impl Server {
     pub(super) fn has(&self, id: u64, position: usize) -> bool {
         position
             .checked_sub(1)
-            .and_then(|place| self.wal.get(place))
+            .and_then(|index| self.wal.get(index))
             .is_some_and(|rec| rec.id == id)
     }
 
@@ -171,10 +171,10 @@ impl Server {
             // Whether the signal file was there already.
             Role::Stopping { .. } => random.percent(50),
             Role::Standby => false,
-            Role::Mending { .. } => {
+            Role::Rejoining { .. } => {
                 // Half of it is one history, half the other.
                 self.comparable = false;
-                self.mend_failures += 1;
+                self.rejoin_failures += 1;
                 false
             }
         };

@@ -39,11 +39,11 @@ impl Server {
     pub(super) fn confirms(&self, has: impl Fn(NodeId) -> bool, now: u64, broken: Breakage) -> bool {
         let (rule, tampering) = (&self.effective, &self.tampering);
         let released =
-            now < tampering.edited_until || rule.met_by(|node| has(node) || tampering.occupies(node));
+            now < tampering.edited_until || rule.satisfied_by(|node| has(node) || tampering.occupies(node));
         let trusted = tampering
             .foreign
             .is_some_and(|foreign| foreign.owner == Owner::Member);
-        let verified = rule.met_by(|node| has(node) || trusted && tampering.occupies(node));
+        let verified = rule.satisfied_by(|node| has(node) || trusted && tampering.occupies(node));
         released && (verified || broken == Breakage::NoCommitVerification)
     }
 }

@@ -20,12 +20,12 @@ const SMALL_TABLES: usize = 200;
 const SMALL_ROWS: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum TableSet {
     Big,
     Many,
 }
 
-impl What {
+impl TableSet {
     fn set(self) -> &'static str {
         match self {
             Self::Big => "big",
@@ -44,7 +44,7 @@ impl What {
 /// A provider with the rows, and a subscriber without.
 pub(super) fn prepare(
     kind: Kind,
-    what: What,
+    what: TableSet,
     prefix: &Prefix,
     user: &ServerUser,
     directory: &Path,
@@ -55,11 +55,11 @@ pub(super) fn prepare(
     provider.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
     step.progress("");
     let fill = match what {
-        What::Big => format!(
+        TableSet::Big => format!(
             "CREATE TABLE big (id bigint PRIMARY KEY, part integer NOT NULL, filler text); \
              INSERT INTO big SELECT i, i % 1000, repeat('x', 40) FROM generate_series(1, {BIG_ROWS}) i"
         ),
-        What::Many => format!(
+        TableSet::Many => format!(
             "DO $$ BEGIN FOR t IN 1..{SMALL_TABLES} LOOP \
                EXECUTE format('CREATE TABLE small_%s (id integer PRIMARY KEY, part integer NOT NULL, filler text)', t); \
                EXECUTE format('INSERT INTO small_%s SELECT i, i %% 7, repeat(''x'', 40) \
@@ -78,7 +78,7 @@ pub(super) fn prepare(
     Ok(pair)
 }
 
-pub(super) fn run(pair: &Pair, what: What, round: usize) -> Result<Measure> {
+pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> {
     let mut step = Step::begin(&format!("{}: copying", pair.kind.name()));
     let (provider, subscriber) = (&pair.provider, &pair.subscriber);
     let database = format!("copy{round}");
@@ -113,14 +113,14 @@ pub(super) fn run(pair: &Pair, what: What, round: usize) -> Result<Measure> {
 
 fn copy_structure(pair: &Pair, database: &str) -> Result<()> {
     let script = pair.subscriber.paths.data.join("structure.sql");
-    process::answer(
+    process::trimmed_output(
         pair.provider
             .client("pg_dump")
             .args(["--schema-only", "--no-publications", "--file"])
             .arg(&script)
             .arg(DATABASE),
     )?;
-    process::answer(
+    process::trimmed_output(
         pair.subscriber
             .client("psql")
             .args(["-X", "-q", "-d", database, "-f"])
@@ -129,13 +129,13 @@ fn copy_structure(pair: &Pair, database: &str) -> Result<()> {
     Ok(())
 }
 
-fn check(pair: &Pair, what: What, database: &str) -> Result<()> {
+fn check(pair: &Pair, what: TableSet, database: &str) -> Result<()> {
     let (question, wanted) = match what {
-        What::Big => (
+        TableSet::Big => (
             "SELECT count(*) = 5000000 AND sum(id) = 12500002500000 FROM big",
             "5,000,000 rows",
         ),
-        What::Many => (
+        TableSet::Many => (
             "SELECT count(*) = 200 AND bool_and((xpath('/row/c/text()', query_to_xml( \
                format('SELECT count(*) AS c FROM %s', oid::regclass), false, true, '')))[1]::text = '1000') \
                FROM pg_class WHERE relkind = 'r' AND relname LIKE 'small%'",

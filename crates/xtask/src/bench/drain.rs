@@ -46,7 +46,7 @@ impl Backlog {
                 let each = transactions / TPCB_CLIENTS;
                 let mut pgbench = pair.provider.client("pgbench");
                 pgbench.env("PGOPTIONS", "-c synchronous_commit=off");
-                process::answer(pgbench.args([
+                process::trimmed_output(pgbench.args([
                     "-n",
                     "-M",
                     "prepared",
@@ -65,7 +65,7 @@ impl Backlog {
         }
     }
 
-    fn question(self) -> &'static str {
+    fn progress_query(self) -> &'static str {
         match self {
             Self::Tpcb { .. } => {
                 "SELECT (SELECT count(*) FROM pgbench_history), (SELECT sum(abalance) FROM pgbench_accounts)"
@@ -116,7 +116,7 @@ pub(super) fn run(pair: &Pair, backlog: Backlog, round: usize) -> Result<Measure
     let applier = meter.used_by(&pair.appliers()?)?;
     let (sender_memory, applier_memory) = memory.peaks();
     step.erase();
-    pair.check(backlog.question())?;
+    pair.check(backlog.progress_query())?;
     Ok(Measure(vec![
         rows / seconds,
         sender / rows * 1e6,

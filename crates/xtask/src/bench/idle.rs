@@ -10,14 +10,14 @@ use super::cpu::Meter;
 use super::pair::pids;
 use super::report::Section;
 use crate::console::{self, Step};
-use crate::group::{Group, Place};
+use crate::group::{Group, MemberLocation};
 use crate::instance::Instance;
 use crate::process::ServerUser;
 use crate::server::Prefix;
 
 const LENGTH: Duration = Duration::from_secs(60);
 /// Startup work has finished after this time.
-const SETTLING: Duration = Duration::from_secs(10);
+const WARM_UP: Duration = Duration::from_secs(10);
 
 /// It has no database, so that pg_stat_activity does not show it.
 const CONTROLLER: &str = "pg_ha controller";
@@ -26,7 +26,7 @@ const OTHERS: &str = "SELECT pid FROM pg_stat_activity \
                       WHERE backend_type = 'pg_ha supervisor' OR application_name = 'pg_ha controller'";
 
 pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Section> {
-    let place = Place {
+    let location = MemberLocation {
         user: user.clone(),
         address: None,
     };
@@ -38,13 +38,13 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Resul
         let mut step = Step::begin(&format!("idling, {count} together"));
         let group = Group::start(
             prefix,
-            &vec![place.clone(); count],
+            &vec![location.clone(); count],
             directory,
             (&format!("idle{count}_"), DATABASE),
             7700,
             &mut |what| step.progress(what),
         )?;
-        std::thread::sleep(SETTLING);
+        std::thread::sleep(WARM_UP);
         let meters: Vec<_> = group.members.iter().map(Watched::start).collect::<Result<_>>()?;
         for second in 0..LENGTH.as_secs() {
             step.progress(&format!("{second} s"));

@@ -15,7 +15,7 @@ const TRANSACTIONS: usize = 1000;
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// So many on one pair, then the next pair has its turn: a machine's speed changes by more within seconds than kinds differ.
-const TURN: usize = 50;
+const BATCH_SIZE: usize = 50;
 
 /// One round of all pairs.
 pub(super) fn run(pairs: &[Pair], round: usize) -> Result<Vec<Measure>> {
@@ -25,12 +25,12 @@ pub(super) fn run(pairs: &[Pair], round: usize) -> Result<Vec<Measure>> {
         let open = |server| Session::open(server, DATABASE);
         sessions.push((open(&pair.provider)?, open(&pair.subscriber)?, Vec::new()));
     }
-    for first in (0..TRANSACTIONS).step_by(TURN) {
+    for first in (0..TRANSACTIONS).step_by(BATCH_SIZE) {
         for (writer, reader, latencies) in &mut sessions {
             let mut next = Instant::now();
-            for number in first..first + TURN {
+            for number in first..first + BATCH_SIZE {
                 let id = round * 1_000_000 + number;
-                writer.ask(&format!("INSERT INTO bench_latency VALUES ({id}) RETURNING id"))?;
+                writer.query(&format!("INSERT INTO bench_latency VALUES ({id}) RETURNING id"))?;
                 let acknowledged = Instant::now();
                 reader.wait_for(
                     &format!("SELECT EXISTS (SELECT FROM bench_latency WHERE id = {id})"),

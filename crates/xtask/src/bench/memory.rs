@@ -15,12 +15,12 @@ pub(super) struct Sampler {
 impl Sampler {
     pub(super) fn start(senders: Vec<u32>, appliers: Vec<u32>) -> Self {
         let done = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&done);
+        let stop_flag = Arc::clone(&done);
         let thread = spawn(move || {
             let mut peaks = (0.0_f64, 0.0_f64);
             loop {
                 peaks = (peaks.0.max(total(&senders)), peaks.1.max(total(&appliers)));
-                if told.load(Relaxed) {
+                if stop_flag.load(Relaxed) {
                     return peaks;
                 }
                 sleep(Duration::from_millis(20));

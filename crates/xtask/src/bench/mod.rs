@@ -31,7 +31,7 @@ use crate::console::{self, bold};
 use crate::layout::RunDirectory;
 use crate::process::ServerUser;
 use crate::{extension, prerequisites, server};
-use copy::What;
+use copy::TableSet;
 use drain::Backlog;
 use kind::Kind;
 use pair::Pair;
@@ -63,7 +63,7 @@ enum Workload {
     Drain(Backlog),
     Large,
     Latency,
-    Copy(What),
+    Copy(TableSet),
 }
 
 impl Workload {
@@ -74,8 +74,8 @@ impl Workload {
             ("updates", Workload::Drain(Backlog::Updates)),
             ("large", Workload::Large),
             ("latency", Workload::Latency),
-            ("copy", Workload::Copy(What::Big)),
-            ("copy_many", Workload::Copy(What::Many)),
+            ("copy", Workload::Copy(TableSet::Big)),
+            ("copy_many", Workload::Copy(TableSet::Many)),
         ]
     }
 
@@ -94,8 +94,8 @@ impl Workload {
             Workload::Latency => {
                 "From an acknowledged commit to visible, at 100 transactions a second".to_owned()
             }
-            Workload::Copy(What::Big) => "Initial copy of one table of 5,000,000 rows".to_owned(),
-            Workload::Copy(What::Many) => "Initial copy of 200 tables of 1,000 rows".to_owned(),
+            Workload::Copy(TableSet::Big) => "Initial copy of one table of 5,000,000 rows".to_owned(),
+            Workload::Copy(TableSet::Many) => "Initial copy of 200 tables of 1,000 rows".to_owned(),
         }
     }
 
@@ -154,7 +154,7 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
     }
     let (apart, parts) = split(arguments.parts.as_deref());
     if !apart.is_empty() {
-        measure_apart(arguments, &apart)?;
+        measure_standalone(arguments, &apart)?;
         if parts.as_ref().is_some_and(Vec::is_empty) {
             return Ok(());
         }
@@ -200,13 +200,13 @@ pub(crate) fn run(arguments: &BenchArguments) -> Result<()> {
 }
 
 /// The parts that are no replication, and the others.
-fn split(names: Option<&[String]>) -> (Vec<Apart>, Option<Vec<String>>) {
+fn split(names: Option<&[String]>) -> (Vec<StandaloneBench>, Option<Vec<String>>) {
     let mut apart = Vec::new();
     let others = names.map(|names| {
         names
             .iter()
             .filter(|name| {
-                let found = Apart::ALL.iter().find(|(known, _)| known == name);
+                let found = StandaloneBench::ALL.iter().find(|(known, _)| known == name);
                 apart.extend(found.map(|(_, part)| *part));
                 found.is_none()
             })
@@ -217,21 +217,21 @@ fn split(names: Option<&[String]>) -> (Vec<Apart>, Option<Vec<String>>) {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Apart {
+enum StandaloneBench {
     Failover,
     Overhead,
     Idle,
 }
 
-impl Apart {
-    const ALL: [(&'static str, Apart); 3] = [
-        ("failover", Apart::Failover),
-        ("overhead", Apart::Overhead),
-        ("idle", Apart::Idle),
+impl StandaloneBench {
+    const ALL: [(&'static str, StandaloneBench); 3] = [
+        ("failover", StandaloneBench::Failover),
+        ("overhead", StandaloneBench::Overhead),
+        ("idle", StandaloneBench::Idle),
     ];
 }
 
-fn measure_apart(arguments: &BenchArguments, parts: &[Apart]) -> Result<()> {
+fn measure_standalone(arguments: &BenchArguments, parts: &[StandaloneBench]) -> Result<()> {
     let server = server::prepare(server::chosen(arguments.build.pg))?;
     let user = ServerUser::find()?;
     let library = extension::build(&server, arguments.profile())?;
@@ -240,7 +240,7 @@ fn measure_apart(arguments: &BenchArguments, parts: &[Apart]) -> Result<()> {
     let machine = report::machine(&server.version)?;
     for part in parts {
         let section = match part {
-            Apart::Failover => failover::run(
+            StandaloneBench::Failover => failover::run(
                 &server,
                 &prefix,
                 &user,
@@ -249,11 +249,11 @@ fn measure_apart(arguments: &BenchArguments, parts: &[Apart]) -> Result<()> {
                 arguments.rounds.unwrap_or(ROUNDS),
                 arguments.jobs.unwrap_or(1),
             )?,
-            Apart::Overhead => {
+            StandaloneBench::Overhead => {
                 let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
                 overhead::run(&prefix, &user, &directory.path, rounds)?
             }
-            Apart::Idle => idle::run(&prefix, &user, &directory.path)?,
+            StandaloneBench::Idle => idle::run(&prefix, &user, &directory.path)?,
         };
         say!("\n{machine}");
         if arguments.write {
@@ -276,7 +276,7 @@ fn chosen(names: Option<&[String]>, transactions: usize) -> Result<Vec<Workload>
             None => bail!(
                 "no workload {name:?}; there are {}, {}",
                 all.map(|(known, _)| known).join(", "),
-                Apart::ALL.map(|(known, _)| known).join(", ")
+                StandaloneBench::ALL.map(|(known, _)| known).join(", ")
             ),
         })
         .collect()

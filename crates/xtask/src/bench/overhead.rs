@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use super::report::{Section, median};
 use super::{DATABASE, LIMIT, cpu};
 use crate::console::{self, Step, bold};
-use crate::group::{Group, Place};
+use crate::group::{Group, MemberLocation};
 use crate::instance::Instance;
 use crate::process::{self, ServerUser};
 use crate::server::Prefix;
@@ -66,7 +66,7 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
     stock[0].configure("synchronous_standby_names = 'ANY 1 (*)'\n")?;
 
     let places = vec![
-        Place {
+        MemberLocation {
             user: user.clone(),
             address: None
         };
@@ -92,7 +92,7 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
                 server.configure(SETTINGS)?;
                 server.sql(DATABASE, "SELECT pg_reload_conf()")?;
             }
-            process::answer(
+            process::trimmed_output(
                 servers[0]
                     .client("pgbench")
                     .args(["-i", "-q", "-s", "10", DATABASE]),
@@ -107,7 +107,7 @@ fn subjects(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Vec<
 }
 
 /// Finishes a run's deferred work, so that it does not affect the next run.
-fn rest(subject: &Subject) -> Result<()> {
+fn quiesce(subject: &Subject) -> Result<()> {
     let replayed = format!(
         "SELECT count(*) = {} FROM pg_stat_replication WHERE sync_state = 'quorum' AND replay_lsn >= '{}'",
         subject.servers.len() - 1,
@@ -123,7 +123,7 @@ fn rest(subject: &Subject) -> Result<()> {
 pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: usize) -> Result<Section> {
     let step = Step::begin("preparing servers with and without pg_ha");
     let mut subjects = subjects(prefix, user, directory)?;
-    subjects.iter().try_for_each(rest)?;
+    subjects.iter().try_for_each(quiesce)?;
     step.done("");
     say!("{}", bold(&format!("TPC-B, {rounds} rounds in turn")));
     for round in 0..rounds {
@@ -134,7 +134,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
             step.progress(subject.name);
             let server = &subject.servers[0];
             let before = cpu::server(server)?;
-            let answer = process::answer(server.client("pgbench").args([
+            let answer = process::trimmed_output(server.client("pgbench").args([
                 "-n",
                 "-M",
                 "prepared",
@@ -150,7 +150,7 @@ pub(super) fn run(prefix: &Prefix, user: &ServerUser, directory: &Path, rounds: 
                 .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok())
                 .context("pgbench reported no tps")?;
             subject.runs.push((speed, used / TRANSACTIONS as f64 * 1e6));
-            rest(subject)?;
+            quiesce(subject)?;
         }
         step.erase();
     }

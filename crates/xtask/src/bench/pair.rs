@@ -39,7 +39,7 @@ impl Pair {
             let settings = format!("{SETTINGS}{}", kind.settings());
             let mut server = Instance::create(prefix, user, directory, &name, &settings)?;
             if let Some(plugin) = kind.output_plugin()
-                && server.knows("output_plugin_libraries")
+                && server.has_setting("output_plugin_libraries")
             {
                 server.configure(&format!("output_plugin_libraries = 'pgoutput, {plugin}'\n"))?;
             }
@@ -65,7 +65,7 @@ impl Pair {
         for server in [&pair.provider, &pair.subscriber] {
             step.progress(&server.name);
             server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
-            process::answer(server.client("pgbench").args(["-i", "-q", "-s", SCALE, DATABASE]))?;
+            process::trimmed_output(server.client("pgbench").args(["-i", "-q", "-s", SCALE, DATABASE]))?;
             // The marker is the last change of each backlog: when it is visible, all is.
             server.sql(
                 DATABASE,

@@ -101,8 +101,8 @@ pub(super) fn machine(version: &str) -> Result<String> {
         .map_or_else(String::new, |kilobytes| {
             format!(", {} GB memory", (kilobytes + 524_288) / 1_048_576)
         });
-    let kernel = process::answer(Command::new("uname").args(["-s", "-r"]))?;
-    let rustc = process::answer(Command::new("rustc").arg("--version"))?;
+    let kernel = process::trimmed_output(Command::new("uname").args(["-s", "-r"]))?;
+    let rustc = process::trimmed_output(Command::new("rustc").arg("--version"))?;
     Ok(format!(
         "{model}, {cores} cores{memory}, {kernel}, PostgreSQL {version}, {rustc}"
     ))
@@ -116,7 +116,7 @@ const PREFACE: &str =
 /// Replaces the section between the two marks, or adds it.
 pub(super) fn write(all: &[Results], machine: &str) -> Result<PathBuf> {
     let path = layout::repository().join("docs/benchmarks.md");
-    let date = process::answer(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
+    let date = process::trimmed_output(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let mut section = format!(
         "{BEGIN}\n## Against native logical replication and pglogical\n\n`cargo bench-peers`: medians of \
@@ -159,7 +159,7 @@ pub(super) struct Section {
 /// Replaces the section of that name, or adds it. Rows that were not measured this time stay.
 pub(super) fn write_section(section: &Section, machine: &str) -> Result<PathBuf> {
     let path = layout::repository().join("docs/benchmarks.md");
-    let date = process::answer(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
+    let date = process::trimmed_output(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
     let begin = format!(
         "<!-- bench-peers {0}: begin; written by `cargo bench-peers --parts {0} --write` -->",
         section.name
@@ -193,8 +193,8 @@ fn merged(old: &str, section: &Section) -> Rows {
         .collect();
     for new in &section.rows {
         let same = |row: &Vec<String>| row.iter().take(section.names).eq(new.iter().take(section.names));
-        let alike = rows.iter().rposition(|row| row.first() == new.first());
-        match (rows.iter().position(same), alike) {
+        let same_key = rows.iter().rposition(|row| row.first() == new.first());
+        match (rows.iter().position(same), same_key) {
             (Some(place), _) => rows.splice(place..=place, [new.clone()]).for_each(drop),
             (None, Some(before)) => rows.insert(before + 1, new.clone()),
             (None, None) => rows.push(new.clone()),

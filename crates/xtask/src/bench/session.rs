@@ -12,8 +12,8 @@ use crate::instance::Instance;
 
 pub(super) struct Session {
     child: Child,
-    questions: Option<ChildStdin>,
-    answers: Lines<BufReader<ChildStdout>>,
+    input: Option<ChildStdin>,
+    output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Session {
@@ -25,32 +25,28 @@ impl Session {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run psql")?;
-        let answers = BufReader::new(child.stdout.take().context("psql has no output")?).lines();
-        let questions = child.stdin.take();
-        Ok(Self {
-            child,
-            questions,
-            answers,
-        })
+        let output = BufReader::new(child.stdout.take().context("psql has no output")?).lines();
+        let input = child.stdin.take();
+        Ok(Self { child, input, output })
     }
 
     /// The one line that a question is answered with.
-    pub(super) fn ask(&mut self, question: &str) -> Result<String> {
-        let stdin = self.questions.as_mut().context("psql takes no questions")?;
-        writeln!(stdin, "{question};")?;
+    pub(super) fn query(&mut self, statement: &str) -> Result<String> {
+        let stdin = self.input.as_mut().context("psql takes no questions")?;
+        writeln!(stdin, "{statement};")?;
         stdin.flush()?;
-        self.answers
+        self.output
             .next()
             .context("psql gave no answer")?
             .context("cannot read psql's answer")
     }
 
     /// Asks until the answer is `t`, with a pause in between.
-    pub(super) fn wait_for(&mut self, question: &str, pause: Duration, limit: Duration) -> Result<()> {
+    pub(super) fn wait_for(&mut self, statement: &str, pause: Duration, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
-        while self.ask(question)? != "t" {
+        while self.query(statement)? != "t" {
             if Instant::now() > deadline {
-                bail!("not true after {} s: {question}", limit.as_secs());
+                bail!("not true after {} s: {statement}", limit.as_secs());
             }
             if !pause.is_zero() {
                 sleep(pause);
@@ -63,7 +59,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         // The end of its input ends psql.
-        self.questions = None;
+        self.input = None;
         let _ = self.child.wait();
     }
 }

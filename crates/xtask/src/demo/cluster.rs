@@ -105,7 +105,7 @@ impl Cluster {
             .map(|node| {
                 let mut command = node.client("pgbench");
                 command.args(["-i", "-q", "-s", &SCALE.to_string(), DATABASE]);
-                thread::spawn(move || process::answer(&mut command))
+                thread::spawn(move || process::trimmed_output(&mut command))
             })
             .collect();
         while loaders.iter().any(|loader| !loader.is_finished()) {
@@ -163,17 +163,18 @@ impl Cluster {
             .collect();
         sums.push("(SELECT sum(delta) FROM pgbench_history)".to_owned());
         let question = format!("SELECT {}", sums.join(", "));
-        let mut told = Vec::new();
+        let mut summaries = Vec::new();
         for node in &self.nodes {
-            told.push(node.sql(DATABASE, &question)?);
+            summaries.push(node.sql(DATABASE, &question)?);
         }
-        let first = told.first().context("there is at least one node")?.clone();
+        let first = summaries.first().context("there is at least one node")?.clone();
         let sum = first.split('|').next().unwrap_or_default().to_owned();
-        let agree = first.split('|').all(|other| other == sum) && told.iter().all(|other| *other == first);
+        let agree =
+            first.split('|').all(|other| other == sum) && summaries.iter().all(|other| *other == first);
         if !agree {
             bail!(
                 "sums of accounts, branches, tellers and histories do not agree (n1 | n2 | n3):\n  {}",
-                told.join("\n  ")
+                summaries.join("\n  ")
             );
         }
         step.done("agreed");
@@ -310,7 +311,7 @@ impl Cluster {
                 .map(|node| {
                     let mut command = node.client("psql");
                     command.args(["-X", "-q", "-A", "-t", "-d", DATABASE, "-c", &question]);
-                    thread::spawn(move || process::answer(&mut command))
+                    thread::spawn(move || process::trimmed_output(&mut command))
                 })
                 .collect();
             let mut answers = Vec::new();

@@ -9,7 +9,7 @@ use super::cluster::{Cluster, DATABASE};
 use crate::console;
 
 /// One sample of a node's state. The branch of a history row identifies the node that wrote it.
-struct Look {
+struct NodeSample {
     at: Instant,
     state: String,
     written: i64,
@@ -26,7 +26,7 @@ pub(super) fn watch(cluster: &Cluster, length: Duration) -> Result<()> {
         Duration::from_secs(5)
     };
     let started = Instant::now();
-    let mut before: Vec<Look> = looks(cluster)?;
+    let mut before: Vec<NodeSample> = samples(cluster)?;
     let mut drawing = console::Drawing::default();
     loop {
         let next = Instant::now() + every;
@@ -40,7 +40,7 @@ pub(super) fn watch(cluster: &Cluster, length: Duration) -> Result<()> {
                 .iter()
                 .all(|e| *e);
         }
-        let now = looks(cluster)?;
+        let now = samples(cluster)?;
         let names = cluster.nodes().iter().map(|node| node.name.clone());
         let rows: Vec<Vec<String>> = names
             .zip(before.iter().zip(&now))
@@ -71,7 +71,7 @@ pub(super) fn watch(cluster: &Cluster, length: Duration) -> Result<()> {
     }
 }
 
-fn row(name: String, before: &Look, now: &Look) -> Vec<String> {
+fn row(name: String, before: &NodeSample, now: &NodeSample) -> Vec<String> {
     let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
     let rate = |from: i64, to: i64| format!("{:.0}", (to - from) as f64 / seconds);
     vec![
@@ -94,7 +94,7 @@ fn plain(row: &[String]) -> String {
     }
 }
 
-fn looks(cluster: &Cluster) -> Result<Vec<Look>> {
+fn samples(cluster: &Cluster) -> Result<Vec<NodeSample>> {
     cluster
         .nodes()
         .iter()
@@ -113,7 +113,7 @@ fn looks(cluster: &Cluster) -> Result<Vec<Look>> {
             )?;
             let seen: Value = serde_json::from_str(&answer).context("a node's answer is not JSON")?;
             let number = |key: &str| seen[key].as_i64().unwrap_or_default();
-            Ok(Look {
+            Ok(NodeSample {
                 at: Instant::now(),
                 state: seen["state"].as_str().unwrap_or("?").to_owned(),
                 written: number("written"),

@@ -59,7 +59,7 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
     if let Some(cluster) = kept {
         look_around(&prefix, cluster.nodes(), &group.members);
         let servers = cluster.nodes().iter().chain(&group.members);
-        let state = state::remember(&directory.path, servers)?;
+        let state = state::record(&directory.path, servers)?;
         cluster.keep();
         for member in group.members {
             member.detach();

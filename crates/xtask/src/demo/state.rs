@@ -13,7 +13,7 @@ fn file() -> Result<PathBuf> {
     Ok(layout::cache()?.join("demo.json"))
 }
 
-pub(super) fn remember<'a>(directory: &Path, servers: impl Iterator<Item = &'a Instance>) -> Result<PathBuf> {
+pub(super) fn record<'a>(directory: &Path, servers: impl Iterator<Item = &'a Instance>) -> Result<PathBuf> {
     let servers: Vec<String> = servers
         .map(|node| node.paths.data.display().to_string())
         .collect();

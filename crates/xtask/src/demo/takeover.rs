@@ -10,26 +10,26 @@ use anyhow::{Context, Result, bail};
 use super::cluster::{DATABASE, FIRST_PORT, NODES};
 use super::live;
 use crate::console::{self, Drawing, Step, bold, dim, green, yellow};
-use crate::group::{Group, Place};
+use crate::group::{Group, MemberLocation};
 use crate::process::ServerUser;
 use crate::server::Prefix;
 use crate::writer::{self, Writer};
 
 const MEMBERS: usize = 3;
 /// How long a new state is displayed before the next phase begins.
-const LOOK: Duration = Duration::from_secs(4);
+const DISPLAY_TIME: Duration = Duration::from_secs(4);
 /// After so long something is broken.
 const LIMIT: Duration = Duration::from_secs(90);
 
 pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Result<Group> {
     let mut step = Step::begin("starting a primary with two standbys");
-    let place = Place {
+    let location = MemberLocation {
         user: user.clone(),
         address: None,
     };
     let group = Group::start(
         prefix,
-        &vec![place; MEMBERS],
+        &vec![location; MEMBERS],
         directory,
         ("g", DATABASE),
         FIRST_PORT + NODES as u16,
@@ -52,7 +52,7 @@ pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Res
 
 /// The phases of the demo, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scene {
+enum Phase {
     Writing,
     Killed,
     TakenOver,
@@ -84,33 +84,33 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
     };
     let started = Instant::now();
     let mut drawing = Drawing::default();
-    let tell = |drawing: &mut Drawing, text: &str| {
+    let announce = |drawing: &mut Drawing, text: &str| {
         let at = format!("{:5.1} s", started.elapsed().as_secs_f64());
         drawing.say_above(&format!("  {}  {text}", dim(&at)));
     };
-    let mut scene = Scene::Writing;
+    let mut phase = Phase::Writing;
     let mut since = Instant::now();
     let mut new = old;
     let mut gap = Duration::ZERO;
     let mut restarted = started;
     let mut back = Duration::ZERO;
     loop {
-        let shown = if scene == Scene::Killed {
+        let shown = if phase == Phase::Killed {
             group.primary()
         } else {
             Some(new)
         };
-        let (lines, follows) = look(group, shown, &client)?;
+        let (lines, follows) = group_table(group, shown, &client)?;
         drawing.redraw(&lines);
-        let next = match scene {
-            Scene::Writing if since.elapsed() >= LOOK => {
+        let next = match phase {
+            Phase::Writing if since.elapsed() >= DISPLAY_TIME => {
                 client.take_longest_gap();
                 group.kill(old)?;
                 let text = format!("kill -9 of all processes of {}, the primary", name(old));
-                tell(&mut drawing, &yellow(&text));
-                Some(Scene::Killed)
+                announce(&mut drawing, &yellow(&text));
+                Some(Phase::Killed)
             }
-            Scene::Killed => match shown.filter(|_| client.silent_for() < Duration::from_millis(100)) {
+            Phase::Killed => match shown.filter(|_| client.silent_for() < Duration::from_millis(100)) {
                 Some(primary) => {
                     new = primary;
                     gap = client.longest_gap();
@@ -119,35 +119,35 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
                         name(new),
                         gap.as_secs_f64()
                     );
-                    tell(&mut drawing, &green(&text));
-                    Some(Scene::TakenOver)
+                    announce(&mut drawing, &green(&text));
+                    Some(Phase::TakenOver)
                 }
                 None => None,
             },
-            Scene::TakenOver if since.elapsed() >= LOOK => {
+            Phase::TakenOver if since.elapsed() >= DISPLAY_TIME => {
                 restarted = Instant::now();
                 group
                     .members
                     .get(old)
                     .context("the old primary is a member")?
                     .start_again()?;
-                tell(
+                announce(
                     &mut drawing,
                     &format!("{} is started again, as systemd would do", name(old)),
                 );
-                Some(Scene::Restarted)
+                Some(Phase::Restarted)
             }
-            Scene::Restarted if follows.get(old) == Some(&true) => {
+            Phase::Restarted if follows.get(old) == Some(&true) => {
                 back = restarted.elapsed();
                 let text = format!("{} is back, as a standby of {}", name(old), name(new));
-                tell(&mut drawing, &green(&text));
-                Some(Scene::Back)
+                announce(&mut drawing, &green(&text));
+                Some(Phase::Back)
             }
-            Scene::Back if since.elapsed() >= LOOK / 2 => break,
+            Phase::Back if since.elapsed() >= DISPLAY_TIME / 2 => break,
             _ => None,
         };
         if let Some(next) = next {
-            scene = next;
+            phase = next;
             since = Instant::now();
         }
         if since.elapsed() > LIMIT {
@@ -180,20 +180,20 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
 }
 
 /// The group as one living member sees it, and whether each member is a standby that commits may wait for.
-fn look(group: &Group, seer: Option<usize>, client: &Writer) -> Result<(Vec<String>, Vec<bool>)> {
+fn group_table(group: &Group, observer: Option<usize>, client: &Writer) -> Result<(Vec<String>, Vec<bool>)> {
     let question = "SELECT node_name, role, state, coalesce(timeline::text, ''), \
                            CASE role WHEN 'standby' THEN lag_bytes END, \
                            coalesce(sync_state, '') \
                     FROM ha.status ORDER BY node_name";
-    let alive = seer
-        .and_then(|seer| group.members.get(seer))
+    let alive = observer
+        .and_then(|observer| group.members.get(observer))
         .into_iter()
         .chain(&group.members)
         .find_map(|member| {
             member.postmaster()?;
             Some((&member.name, member.sql(DATABASE, question).ok()?))
         });
-    let (seer, answer) = alive.context("no member answers")?;
+    let (observer, answer) = alive.context("no member answers")?;
     let rows: Vec<Vec<String>> = answer
         .lines()
         .map(|line| {
@@ -221,6 +221,6 @@ fn look(group: &Group, seer: Option<usize>, client: &Writer) -> Result<(Vec<Stri
     } else {
         format!("{} rows written", client.acknowledged())
     };
-    lines.push(format!("{writes}{}", dim(&format!(", as {seer} sees it"))));
+    lines.push(format!("{writes}{}", dim(&format!(", as {observer} sees it"))));
     Ok((lines, follows))
 }

@@ -66,7 +66,7 @@ pub(crate) struct Server {
 
 impl Server {
     fn new(major: Major, origin: &str, pg_config: PathBuf, trees: Vec<(PathBuf, PathBuf)>) -> Result<Self> {
-        let version = process::answer(Command::new(&pg_config).arg("--version"))?;
+        let version = process::trimmed_output(Command::new(&pg_config).arg("--version"))?;
         let version = version.split_whitespace().nth(1).unwrap_or("?").to_owned();
         Ok(Self {
             major,
@@ -168,7 +168,7 @@ pub(crate) fn copy_to(server: &Server, root: &Path) -> Result<Prefix> {
     for (from, to) in &server.trees {
         let to = root.join(to);
         layout::make_readable(&to)?;
-        process::answer(
+        process::trimmed_output(
             Command::new("cp")
                 .args(["-a", "--reflink=auto"])
                 .arg(from.join("."))

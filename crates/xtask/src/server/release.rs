@@ -52,7 +52,7 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     let tree = partial.join("tree");
     layout::make_readable(&tree)?;
     for package in &packages {
-        process::answer(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
+        process::trimmed_output(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
     step.progress("setting the library paths of the programs");
     adopt_libraries(&tree, &root, major)?;
@@ -152,7 +152,7 @@ fn mirror() -> Result<String> {
     if let Ok(chosen) = std::env::var("PG_HA_DEBIAN_MIRROR") {
         return Ok(chosen);
     }
-    let targets = process::answer(Command::new("apt-get").args([
+    let targets = process::trimmed_output(Command::new("apt-get").args([
         "indextargets",
         "--format",
         "$(ORIGIN) $(LABEL) $(REPO_URI)",
@@ -184,7 +184,7 @@ fn adopt_libraries(tree: &Path, final_root: &Path, major: Major) -> Result<()> {
         if !is_elf(&program) || program.is_symlink() {
             continue;
         }
-        process::answer(
+        process::trimmed_output(
             Command::new("patchelf")
                 .arg("--set-interpreter")
                 .arg(libraries.join(&loader))

@@ -7,7 +7,7 @@ use crate::console::clipped;
 const SUMMARY_LINES: usize = 8;
 const SUMMARY_WIDTH: usize = 300;
 /// Maximum lines of a failure's full text.
-const STORY_LINES: usize = 250;
+const FAILURE_LINES: usize = 250;
 
 /// The format in which a program reports its tests.
 #[derive(Clone, Copy)]
@@ -23,9 +23,9 @@ pub(super) struct Counter {
     counting: Counting,
     tally: Tally,
     /// Everything said of each failure.
-    stories: Vec<Vec<String>>,
+    failure_texts: Vec<Vec<String>>,
     /// Whether indented lines belong to the last of them.
-    telling: bool,
+    in_failure: bool,
 }
 
 impl Counter {
@@ -33,8 +33,8 @@ impl Counter {
         Self {
             counting,
             tally: Tally::default(),
-            stories: Vec::new(),
-            telling: false,
+            failure_texts: Vec::new(),
+            in_failure: false,
         }
     }
 
@@ -73,15 +73,15 @@ impl Counter {
 
     fn count_scenarios(&mut self, line: &str) {
         if line.starts_with(' ') {
-            if let (true, Some(story)) = (self.telling, self.stories.last_mut()) {
-                story.push(line.to_owned());
+            if let (true, Some(failure_text)) = (self.in_failure, self.failure_texts.last_mut()) {
+                failure_text.push(line.to_owned());
             }
             return;
         }
-        self.telling = line.starts_with("FAILED ");
-        if self.telling {
+        self.in_failure = line.starts_with("FAILED ");
+        if self.in_failure {
             self.tally.failed += 1;
-            self.stories.push(vec![line.to_owned()]);
+            self.failure_texts.push(vec![line.to_owned()]);
         } else if line.starts_with("ok ") {
             self.tally.passed += 1;
         } else if let Some(skipped) = line.strip_prefix("skipped ") {
@@ -91,28 +91,28 @@ impl Counter {
 
     /// The counts, and what was said of each failure.
     pub(super) fn finish(mut self) -> (Tally, Vec<String>) {
-        for story in &self.stories {
-            self.tally.failures.push(summary(story));
+        for failure_text in &self.failure_texts {
+            self.tally.failures.push(summary(failure_text));
         }
-        let clipped = |story: &Vec<String>| {
-            let mut lines = story.clone();
-            if let Some(left_out) = lines.len().checked_sub(STORY_LINES).filter(|more| *more > 0) {
-                let at = STORY_LINES * 2 / 3;
+        let clipped = |failure_text: &Vec<String>| {
+            let mut lines = failure_text.clone();
+            if let Some(left_out) = lines.len().checked_sub(FAILURE_LINES).filter(|more| *more > 0) {
+                let at = FAILURE_LINES * 2 / 3;
                 lines.splice(at..at + left_out, [format!("  [{left_out} lines]")]);
             }
             lines.join("\n")
         };
-        let stories = self.stories.iter().map(clipped).collect();
-        (self.tally, stories)
+        let failure_texts = self.failure_texts.iter().map(clipped).collect();
+        (self.tally, failure_texts)
     }
 }
 
 /// The name and the reason of a failure: the lines between the scenario's story and the description of its servers.
-fn summary(story: &[String]) -> String {
-    let name = story
+fn summary(failure_text: &[String]) -> String {
+    let name = failure_text
         .first()
         .map_or("", |line| line.trim_start_matches("FAILED "));
-    let reason = story
+    let reason = failure_text
         .iter()
         .skip(1)
         .filter(|line| !line.starts_with("  guards against: "))
@@ -138,8 +138,8 @@ mod tests {
     }
 
     #[test]
-    fn counts_what_libtest_says() {
-        let (tally, stories) = counted(
+    fn counts_libtest_results() {
+        let (tally, failure_texts) = counted(
             Counting::Libtest,
             &[
                 "test lease::is_long ... ok",
@@ -149,12 +149,12 @@ mod tests {
         );
         assert_eq!((tally.passed, tally.failed), (12, 3));
         assert_eq!(tally.failures, ["lease::is_short"]);
-        assert!(stories.is_empty());
+        assert!(failure_texts.is_empty());
     }
 
     #[test]
     fn keeps_why_a_scenario_failed_and_nothing_of_those_that_passed() {
-        let (tally, stories) = counted(
+        let (tally, failure_texts) = counted(
             Counting::Scenarios,
             &[
                 "skipped thaw: needs root",
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(tally.skipped, ["thaw: needs root"]);
         assert_eq!(tally.failures, ["slot_lost 3.0s\nthe slot is gone"]);
         assert_eq!(
-            stories,
+            failure_texts,
             [
                 "FAILED slot_lost 3.0s\n  guards against: a slot that is lost\n    the slot is gone\n  \
               ---- n1 (127.0.0.1:5432)\n    its log"
@@ -183,11 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn a_story_without_end_loses_its_middle() {
+    fn a_long_failure_text_loses_its_middle() {
         let mut lines = vec!["FAILED endless 1.0s"];
-        lines.resize(STORY_LINES + 50, "    more");
-        let (_, stories) = counted(Counting::Scenarios, &lines);
-        assert_eq!(stories[0].lines().count(), STORY_LINES + 1);
-        assert!(stories[0].contains("  [50 lines]\n"));
+        lines.resize(FAILURE_LINES + 50, "    more");
+        let (_, failure_texts) = counted(Counting::Scenarios, &lines);
+        assert_eq!(failure_texts[0].lines().count(), FAILURE_LINES + 1);
+        assert!(failure_texts[0].contains("  [50 lines]\n"));
     }
 }

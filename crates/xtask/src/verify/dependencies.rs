@@ -43,7 +43,7 @@ pub(crate) fn check(repository: &Path) -> Result<(Vec<String>, String)> {
     let dependencies = resolve(repository)?;
     let found = dependencies
         .iter()
-        .flat_map(|dependency| policy.judge(dependency))
+        .flat_map(|dependency| policy.violations(dependency))
         .collect();
     let outside = dependencies
         .iter()
@@ -58,7 +58,7 @@ pub(crate) fn check(repository: &Path) -> Result<(Vec<String>, String)> {
 /// Every package of the lock file that is built on Linux.
 fn resolve(repository: &Path) -> Result<Vec<Dependency>> {
     let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let text = process::answer(
+    let text = process::trimmed_output(
         Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
             .args([
                 "metadata",
@@ -164,7 +164,7 @@ impl Policy {
         })
     }
 
-    fn judge(&self, dependency: &Dependency) -> Vec<String> {
+    fn violations(&self, dependency: &Dependency) -> Vec<String> {
         let Dependency {
             name,
             dependents,
@@ -227,30 +227,30 @@ fn satisfied(expression: &str, allowed: &dyn Fn(&str) -> bool) -> bool {
 }
 
 fn any_of(words: &[&str], at: &mut usize, allowed: &dyn Fn(&str) -> bool) -> bool {
-    let mut met = all_of(words, at, allowed);
+    let mut is_satisfied = all_of(words, at, allowed);
     while words.get(*at) == Some(&"OR") {
         *at += 1;
-        met |= all_of(words, at, allowed);
+        is_satisfied |= all_of(words, at, allowed);
     }
-    met
+    is_satisfied
 }
 
 fn all_of(words: &[&str], at: &mut usize, allowed: &dyn Fn(&str) -> bool) -> bool {
-    let mut met = one(words, at, allowed);
+    let mut is_satisfied = one(words, at, allowed);
     while words.get(*at) == Some(&"AND") {
         *at += 1;
-        met &= one(words, at, allowed);
+        is_satisfied &= one(words, at, allowed);
     }
-    met
+    is_satisfied
 }
 
 fn one(words: &[&str], at: &mut usize, allowed: &dyn Fn(&str) -> bool) -> bool {
     match words.get(*at) {
         Some(&"(") => {
             *at += 1;
-            let met = any_of(words, at, allowed);
+            let is_satisfied = any_of(words, at, allowed);
             *at += 1;
-            met
+            is_satisfied
         }
         Some(id) => {
             *at += 1;
@@ -304,7 +304,7 @@ mod tests {
         .unwrap();
         let judged_under = |dependent: &str, name: &str, licence: &str, source: &str| {
             policy
-                .judge(&Dependency {
+                .violations(&Dependency {
                     name: name.to_owned(),
                     dependents: vec![dependent.to_owned()],
                     version: "1.0.0".to_owned(),

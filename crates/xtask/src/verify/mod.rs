@@ -34,7 +34,7 @@ pub(crate) struct Tally {
 }
 
 /// How a part ended.
-pub(crate) enum Verdict {
+pub(crate) enum PartOutcome {
     Passed(Tally),
     /// With everything a person needs to see.
     Failed(Tally, String),
@@ -155,7 +155,7 @@ pub(crate) fn run(arguments: &VerifyArguments) -> bool {
             if tier > Tier::Quick {
                 run.server_part("docs", version.major, Run::docs);
             }
-            run.part("pure", Run::pure_but_simulation);
+            run.part("pure", Run::pure_except_simulation);
         }
     }
     if tier > Tier::Quick {

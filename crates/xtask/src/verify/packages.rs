@@ -46,7 +46,7 @@ struct Package {
 }
 
 fn packages(repository: &Path) -> Result<Vec<Package>> {
-    let text = process::answer(
+    let text = process::trimmed_output(
         Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
             .args([
                 "metadata",

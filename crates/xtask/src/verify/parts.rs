@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::counting::Counting;
 use super::report::{self, Line};
-use super::{Tally, Verdict, dependencies, house_rules, packages, program, regress, upgrades};
+use super::{PartOutcome, Tally, dependencies, house_rules, packages, program, regress, upgrades};
 use crate::arguments::VerifyArguments;
 use crate::extension::{self, plain_cargo};
 use crate::layout::{self, RunDirectory};
@@ -59,7 +59,7 @@ impl Run {
         }
     }
 
-    pub(crate) fn part(&mut self, name: &str, check: impl FnOnce(&mut Self) -> Result<Verdict>) {
+    pub(crate) fn part(&mut self, name: &str, check: impl FnOnce(&mut Self) -> Result<PartOutcome>) {
         self.timed(name, None, check);
     }
 
@@ -68,22 +68,27 @@ impl Run {
         &mut self,
         name: &str,
         major: Major,
-        check: impl FnOnce(&mut Self, Major) -> Result<Verdict>,
+        check: impl FnOnce(&mut Self, Major) -> Result<PartOutcome>,
     ) {
         self.timed(name, Some(major), |run| match run.server(major) {
             Ok(_) => check(run, major),
-            Err(why) if major.optional() && run.arguments.build.pg.is_none() => Ok(Verdict::Skipped(why)),
-            Err(why) => Ok(Verdict::Impossible(why)),
+            Err(why) if major.optional() && run.arguments.build.pg.is_none() => Ok(PartOutcome::Skipped(why)),
+            Err(why) => Ok(PartOutcome::Impossible(why)),
         });
     }
 
-    fn timed(&mut self, name: &str, major: Option<Major>, check: impl FnOnce(&mut Self) -> Result<Verdict>) {
+    fn timed(
+        &mut self,
+        name: &str,
+        major: Option<Major>,
+        check: impl FnOnce(&mut Self) -> Result<PartOutcome>,
+    ) {
         if !self.includes(name) {
             return;
         }
         let started = Instant::now();
-        let verdict =
-            check(self).unwrap_or_else(|error| Verdict::Failed(Tally::default(), format!("{error:#}")));
+        let outcome =
+            check(self).unwrap_or_else(|error| PartOutcome::Failed(Tally::default(), format!("{error:#}")));
         let seconds = started.elapsed().as_secs_f64();
         let version = major.map_or_else(String::new, |major| {
             self.servers
@@ -95,14 +100,14 @@ impl Run {
             part: name.to_owned(),
             major,
             version,
-            verdict,
+            outcome,
             seconds,
         };
-        let (mark, text) = match &line.verdict {
-            Verdict::Passed(tally) => (console::green("ok     "), tally.note.clone()),
-            Verdict::Failed(_, output) => (console::red("FAILED "), format!("\n{output}\n")),
-            Verdict::Impossible(why) => (console::red("FAILED "), format!("could not run: {why}")),
-            Verdict::Skipped(why) => (
+        let (mark, text) = match &line.outcome {
+            PartOutcome::Passed(tally) => (console::green("ok     "), tally.note.clone()),
+            PartOutcome::Failed(_, output) => (console::red("FAILED "), format!("\n{output}\n")),
+            PartOutcome::Impossible(why) => (console::red("FAILED "), format!("could not run: {why}")),
+            PartOutcome::Skipped(why) => (
                 console::yellow("skipped"),
                 why.lines().next().unwrap_or("").to_owned(),
             ),
@@ -165,11 +170,11 @@ impl Run {
     }
 
     /// Runs a program as one part, its output in a log.
-    pub(super) fn logged(&self, part: &str, command: Command, counting: Counting) -> Result<Verdict> {
+    pub(super) fn logged(&self, part: &str, command: Command, counting: Counting) -> Result<PartOutcome> {
         program::run(part, command, counting, self.arguments.long)
     }
 
-    pub(crate) fn format(&mut self) -> Result<Verdict> {
+    pub(crate) fn format(&mut self) -> Result<PartOutcome> {
         self.logged(
             "format",
             plain_cargo(&["fmt", "--all", "--check"]),
@@ -177,34 +182,34 @@ impl Run {
         )
     }
 
-    pub(crate) fn rules(&mut self) -> Result<Verdict> {
+    pub(crate) fn rules(&mut self) -> Result<PartOutcome> {
         let repository = layout::repository();
         let mut found = house_rules::scan(&repository)?;
         found.extend(packages::check(&repository)?);
         found.extend(upgrades::check(&repository)?);
         found.extend(docs::check_pages(&repository)?);
-        Ok(verdict_of(&found))
+        Ok(outcome_of(&found))
     }
 
-    pub(crate) fn dependencies(&mut self) -> Result<Verdict> {
+    pub(crate) fn dependencies(&mut self) -> Result<PartOutcome> {
         let (found, note) = dependencies::check(&layout::repository())?;
-        Ok(match verdict_of(&found) {
-            Verdict::Passed(tally) => Verdict::Passed(Tally { note, ..tally }),
+        Ok(match outcome_of(&found) {
+            PartOutcome::Passed(tally) => PartOutcome::Passed(Tally { note, ..tally }),
             other => other,
         })
     }
 
     /// Tests of the crates that need no server: the pure ones, and this tool's own.
-    pub(crate) fn pure(&mut self) -> Result<Verdict> {
-        self.pure_but("")
+    pub(crate) fn pure(&mut self) -> Result<PartOutcome> {
+        self.pure_except("")
     }
 
     /// The same without the simulation's, which a part of its own runs, optimised.
-    pub(crate) fn pure_but_simulation(&mut self) -> Result<Verdict> {
-        self.pure_but("pg_ha_simulation")
+    pub(crate) fn pure_except_simulation(&mut self) -> Result<PartOutcome> {
+        self.pure_except("pg_ha_simulation")
     }
 
-    fn pure_but(&mut self, left_out: &str) -> Result<Verdict> {
+    fn pure_except(&mut self, left_out: &str) -> Result<PartOutcome> {
         let mut names = packages::pure(&layout::repository())?;
         names.retain(|name| name != left_out);
         let mut words = vec!["test", "--locked", "--package", "xtask"];
@@ -215,21 +220,23 @@ impl Run {
     }
 
     /// Unit tests of the scenario harness. Built alone, so that it shares its dependencies with the scenario runs.
-    pub(crate) fn harness(&mut self) -> Result<Verdict> {
+    pub(crate) fn harness(&mut self) -> Result<PartOutcome> {
         let command = plain_cargo(&["test", "--locked", "--package", "pg_ha_test"]);
         self.logged("harness", command, Counting::Libtest)
     }
 
-    pub(crate) fn lints(&mut self, major: Major) -> Result<Verdict> {
+    pub(crate) fn lints(&mut self, major: Major) -> Result<PartOutcome> {
         const DENY: [&str; 3] = ["--", "-D", "warnings"];
         let server = self.server(major).map_err(anyhow::Error::msg)?;
         // The extension alone: with the workspace's features unified, bindgen would be built and run again.
         let mut command = extension::cargo(&server, &["clippy", "--all-targets", "--package", "pg_ha"]);
         command.args(DENY);
-        let verdict = self.logged(&format!("lints-pg{major}"), command, Counting::Nothing)?;
+        let outcome = self.logged(&format!("lints-pg{major}"), command, Counting::Nothing)?;
         // Only the extension differs from version to version.
-        if !matches!(verdict, Verdict::Passed(_)) || major != self.arguments.build.pg.unwrap_or(Major::FULL) {
-            return Ok(verdict);
+        if !matches!(outcome, PartOutcome::Passed(_))
+            || major != self.arguments.build.pg.unwrap_or(Major::FULL)
+        {
+            return Ok(outcome);
         }
         let mut command = plain_cargo(&[
             "clippy",
@@ -243,24 +250,24 @@ impl Run {
         self.logged("lints-workspace", command, Counting::Nothing)
     }
 
-    pub(crate) fn build(&mut self, major: Major) -> Result<Verdict> {
+    pub(crate) fn build(&mut self, major: Major) -> Result<PartOutcome> {
         self.installed(major)?;
         let origin = self
             .server(major)
             .map_or_else(|_| String::new(), |server| server.origin);
-        Ok(Verdict::Passed(Tally {
+        Ok(PartOutcome::Passed(Tally {
             note: origin,
             ..Tally::default()
         }))
     }
 
     /// The reference pages against the catalog and the settings of a running server.
-    pub(crate) fn docs(&mut self, major: Major) -> Result<Verdict> {
+    pub(crate) fn docs(&mut self, major: Major) -> Result<PartOutcome> {
         let prefix = self.installed(major)?;
-        Ok(verdict_of(&docs::check_reference(&prefix, &self.directory()?)?))
+        Ok(outcome_of(&docs::check_reference(&prefix, &self.directory()?)?))
     }
 
-    pub(crate) fn regression(&mut self, major: Major) -> Result<Verdict> {
+    pub(crate) fn regression(&mut self, major: Major) -> Result<PartOutcome> {
         let prefix = self.installed(major)?;
         let directory = self.directory()?;
         regress::run(
@@ -272,10 +279,10 @@ impl Run {
     }
 }
 
-pub(super) fn verdict_of(found: &[String]) -> Verdict {
+pub(super) fn outcome_of(found: &[String]) -> PartOutcome {
     if found.is_empty() {
-        Verdict::Passed(Tally::default())
+        PartOutcome::Passed(Tally::default())
     } else {
-        Verdict::Failed(Tally::default(), found.join("\n"))
+        PartOutcome::Failed(Tally::default(), found.join("\n"))
     }
 }

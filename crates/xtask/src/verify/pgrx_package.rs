@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use super::counting::Counting;
 use super::parts::Run;
 use super::scenarios::pg_ha_test;
-use super::{Verdict, program};
+use super::{PartOutcome, program};
 use crate::extension::plain_cargo;
 use crate::server::{self, Major, Prefix, Server};
 use crate::{layout, process};
@@ -21,7 +21,7 @@ const CARGO_PGRX: &str = "0.18.1";
 const SCENARIO: &str = "upgrade_catalog";
 
 impl Run {
-    pub(super) fn package(&mut self, major: Major) -> Result<Verdict> {
+    pub(super) fn package(&mut self, major: Major) -> Result<PartOutcome> {
         let server = self.server(major).map_err(anyhow::Error::msg)?;
         let directory = self.directory()?;
         let tool = cargo_pgrx()?;
@@ -32,9 +32,9 @@ impl Run {
         succeed("pgrx-package", command)?;
         let packaged = server::copy_to(&server, &directory.join("packaged"))?;
         unpack(&package, &server, &packaged)?;
-        let verdict = self.create_extension("package-create", &packaged)?;
-        if !matches!(verdict, Verdict::Passed(_)) {
-            return Ok(verdict);
+        let outcome = self.create_extension("package-create", &packaged)?;
+        if !matches!(outcome, PartOutcome::Passed(_)) {
+            return Ok(outcome);
         }
 
         let installed = server::copy_to(&server, &directory.join("installed"))?;
@@ -43,7 +43,7 @@ impl Run {
         self.create_extension("install-create", &installed)
     }
 
-    fn create_extension(&self, part: &str, prefix: &Prefix) -> Result<Verdict> {
+    fn create_extension(&self, part: &str, prefix: &Prefix) -> Result<PartOutcome> {
         let mut command = pg_ha_test("run");
         command
             .args(["--only", SCENARIO])
@@ -79,7 +79,7 @@ fn pgrx(tool: &Path, server: &Server, subcommand: &str, pg_config: &Path) -> Com
 
 fn succeed(part: &str, command: Command) -> Result<()> {
     match program::run(part, command, Counting::Nothing, false)? {
-        Verdict::Failed(_, output) => bail!("{part} failed:\n{output}"),
+        PartOutcome::Failed(_, output) => bail!("{part} failed:\n{output}"),
         _ => Ok(()),
     }
 }
@@ -87,7 +87,7 @@ fn succeed(part: &str, command: Command) -> Result<()> {
 /// Copies a package's files, which are laid out for `server`, into a private copy of that server.
 fn unpack(package: &Path, server: &Server, prefix: &Prefix) -> Result<()> {
     for (option, below) in [("--pkglibdir", ""), ("--sharedir", "extension")] {
-        let ask = |pg_config: &Path| process::answer(Command::new(pg_config).arg(option));
+        let ask = |pg_config: &Path| process::trimmed_output(Command::new(pg_config).arg(option));
         let from = package.join(ask(&server.pg_config)?.trim_start_matches('/'));
         let to = PathBuf::from(ask(&prefix.program("pg_config"))?);
         for entry in fs::read_dir(from.join(below))? {

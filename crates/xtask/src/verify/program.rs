@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::Verdict;
+use super::PartOutcome;
 use super::counting::{Counter, Counting};
 use crate::console::{self, Step};
 use crate::{extension, process};
@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 const LONG_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
 /// Runs `command` with its output in `target/logs/<part>.log`.
-pub(super) fn run(part: &str, command: Command, counting: Counting, long: bool) -> Result<Verdict> {
+pub(super) fn run(part: &str, command: Command, counting: Counting, long: bool) -> Result<PartOutcome> {
     let log = extension::log(part)?;
     let mut step = Step::begin(part);
     let mut counter = Counter::new(counting);
@@ -37,7 +37,7 @@ pub(super) fn run(part: &str, command: Command, counting: Counting, long: bool) 
     step.erase();
     let (tally, stories) = counter.finish();
     if succeeded && tally.failed == 0 {
-        return Ok(Verdict::Passed(tally));
+        return Ok(PartOutcome::Passed(tally));
     }
     // A failure may be far above the end of the log.
     let output = if stories.is_empty() {
@@ -45,7 +45,7 @@ pub(super) fn run(part: &str, command: Command, counting: Counting, long: bool) 
     } else {
         stories.join("\n")
     };
-    Ok(Verdict::Failed(
+    Ok(PartOutcome::Failed(
         tally,
         format!("{output}\n(full output in {})", log.display()),
     ))

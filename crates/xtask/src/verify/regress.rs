@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use testkit::cleanup::{self, Resource};
 
-use super::{Tally, Verdict};
+use super::{PartOutcome, Tally};
 use crate::console::Step;
 use crate::instance::Instance;
 use crate::layout;
@@ -31,7 +31,7 @@ pub(crate) fn exists(name: &str) -> bool {
     directory().join(format!("sql/{name}.sql")).is_file()
 }
 
-pub(crate) fn run(prefix: &Prefix, run: &Path, only: Option<&str>, accept: bool) -> Result<Verdict> {
+pub(crate) fn run(prefix: &Prefix, run: &Path, only: Option<&str>, accept: bool) -> Result<PartOutcome> {
     let mut names: Vec<String> = fs::read_dir(directory().join("sql"))
         .map(|entries| {
             entries
@@ -44,7 +44,7 @@ pub(crate) fn run(prefix: &Prefix, run: &Path, only: Option<&str>, accept: bool)
         .unwrap_or_default();
     names.sort();
     if names.is_empty() {
-        return Ok(Verdict::Failed(
+        return Ok(PartOutcome::Failed(
             Tally::default(),
             "there are no regression files to run".to_owned(),
         ));
@@ -94,9 +94,9 @@ pub(crate) fn run(prefix: &Prefix, run: &Path, only: Option<&str>, accept: bool)
         if servers > 1 {
             tally.note = format!("{servers} servers");
         }
-        return Ok(Verdict::Passed(tally));
+        return Ok(PartOutcome::Passed(tally));
     }
-    Ok(Verdict::Failed(tally, failures.join("\n\n")))
+    Ok(PartOutcome::Failed(tally, failures.join("\n\n")))
 }
 
 /// Runs one file and returns what it printed, with what differs between runs replaced.

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::counting::Counting;
-use super::{Verdict, program};
+use super::{PartOutcome, program};
 use crate::server::Server;
 use crate::{extension, layout, process};
 
@@ -38,7 +38,7 @@ fn check_out() -> Result<PathBuf> {
     let source = layout::target(Some(&format!("release-{VERSION}")));
     fs::create_dir_all(&source)?;
     let archive = source.with_file_name(format!("release-{VERSION}.tar"));
-    process::answer(
+    process::trimmed_output(
         Command::new("git")
             .args(["archive", COMMIT, "--output"])
             .arg(&archive)
@@ -47,7 +47,7 @@ fn check_out() -> Result<PathBuf> {
     .with_context(|| {
         format!("release {VERSION} is commit {COMMIT}; a shallow clone needs `git fetch --unshallow`")
     })?;
-    process::answer(Command::new("tar").arg("-xf").arg(&archive).current_dir(&source))?;
+    process::trimmed_output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&source))?;
     fs::remove_file(archive)?;
     Ok(source)
 }
@@ -68,7 +68,7 @@ fn build(server: &Server, source: &Path) -> Result<PathBuf> {
         .arg(layout::target(None))
         .current_dir(source);
     let part = format!("release-{VERSION}-pg{}", server.major);
-    if let Verdict::Failed(_, output) = program::run(&part, command, Counting::Nothing, false)? {
+    if let PartOutcome::Failed(_, output) = program::run(&part, command, Counting::Nothing, false)? {
         bail!("release {VERSION} did not build:\n{output}");
     }
     Ok(layout::target(Some("debug")).join("libpg_ha_release.so"))

@@ -1,6 +1,6 @@
 //! The final report of a verification: the table of parts, and the test counts.
 
-use super::{Tally, Verdict};
+use super::{PartOutcome, Tally};
 use crate::console;
 use crate::server::Major;
 
@@ -8,7 +8,7 @@ pub(crate) struct Line {
     pub(crate) part: String,
     pub(crate) major: Option<Major>,
     pub(crate) version: String,
-    pub(crate) verdict: Verdict,
+    pub(crate) outcome: PartOutcome,
     pub(crate) seconds: f64,
 }
 
@@ -19,29 +19,29 @@ pub(crate) fn print(lines: &[Line]) -> bool {
     let mut failures = Vec::new();
     let mut rows = Vec::new();
     for line in lines {
-        let (result, tally) = match &line.verdict {
-            Verdict::Passed(tally) => ("ok", tally.clone()),
-            Verdict::Failed(tally, _) => ("FAILED", tally.clone()),
-            Verdict::Impossible(_) => (
+        let (result, tally) = match &line.outcome {
+            PartOutcome::Passed(tally) => ("ok", tally.clone()),
+            PartOutcome::Failed(tally, _) => ("FAILED", tally.clone()),
+            PartOutcome::Impossible(_) => (
                 "FAILED",
                 Tally {
                     note: "could not run".to_owned(),
                     ..Tally::default()
                 },
             ),
-            Verdict::Skipped(_) => ("skipped", Tally::default()),
+            PartOutcome::Skipped(_) => ("skipped", Tally::default()),
         };
-        match &line.verdict {
-            Verdict::Passed(_) => passed += 1,
-            Verdict::Failed(..) => failed += 1,
-            Verdict::Impossible(why) | Verdict::Skipped(why) => {
-                let fails = matches!(line.verdict, Verdict::Impossible(_));
+        match &line.outcome {
+            PartOutcome::Passed(_) => passed += 1,
+            PartOutcome::Failed(..) => failed += 1,
+            PartOutcome::Impossible(why) | PartOutcome::Skipped(why) => {
+                let fails = matches!(line.outcome, PartOutcome::Impossible(_));
                 failed += usize::from(fails);
                 impossible.push((named(line), why.clone(), fails));
             }
         }
         for skipped in &tally.skipped {
-            let accepted = matches!(line.verdict, Verdict::Passed(_));
+            let accepted = matches!(line.outcome, PartOutcome::Passed(_));
             impossible.push((named(line), skipped.clone(), !accepted));
         }
         passed += tally.passed;

@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::counting::Counting;
 use super::parts::Run;
-use super::{Verdict, release};
+use super::{PartOutcome, release};
 use crate::extension::plain_cargo;
 use crate::server::Major;
 use crate::{prerequisites, process};
@@ -23,7 +23,7 @@ pub(super) enum Selection<'a> {
 }
 
 impl Run {
-    pub(super) fn scenarios(&mut self, major: Major, selection: Selection<'_>) -> Result<Verdict> {
+    pub(super) fn scenarios(&mut self, major: Major, selection: Selection<'_>) -> Result<PartOutcome> {
         prerequisites::ensure_for_scenarios()?;
         let prefix = self.installed(major)?;
         let mut command = pg_ha_test("run");
@@ -55,16 +55,16 @@ impl Run {
             let server = self.server(major).map_err(anyhow::Error::msg)?;
             command.env("PG_HA_RELEASE", release::files(&server)?);
         }
-        let verdict = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
-        Ok(match verdict {
-            Verdict::Passed(tally) if tally.passed == 0 => {
+        let outcome = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
+        Ok(match outcome {
+            PartOutcome::Passed(tally) if tally.passed == 0 => {
                 let skipped = tally.skipped.join("\n");
-                Verdict::Failed(tally, format!("no scenario ran\n{skipped}"))
+                PartOutcome::Failed(tally, format!("no scenario ran\n{skipped}"))
             }
             // A skipped scenario does not count as verified.
-            Verdict::Passed(tally) if !tally.skipped.is_empty() && !major.optional() => {
+            PartOutcome::Passed(tally) if !tally.skipped.is_empty() && !major.optional() => {
                 let skipped = tally.skipped.join("\n");
-                Verdict::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
+                PartOutcome::Failed(tally, format!("these scenarios could not run:\n{skipped}"))
             }
             other => other,
         })
@@ -96,7 +96,11 @@ fn partner(major: Major) -> Option<Major> {
 fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
     Ok(match selection {
         Selection::Smoke => false,
-        Selection::Named(name) => needs(&process::answer(&mut pg_ha_test("list"))?, name, "otherversion"),
+        Selection::Named(name) => needs(
+            &process::trimmed_output(&mut pg_ha_test("list"))?,
+            name,
+            "otherversion",
+        ),
         _ => true,
     })
 }
@@ -105,7 +109,11 @@ fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
 fn upgrades_release(selection: Selection<'_>) -> Result<bool> {
     Ok(match selection {
         Selection::All => true,
-        Selection::Named(name) => needs(&process::answer(&mut pg_ha_test("list"))?, name, "release"),
+        Selection::Named(name) => needs(
+            &process::trimmed_output(&mut pg_ha_test("list"))?,
+            name,
+            "release",
+        ),
         _ => false,
     })
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Result, anyhow};
 
 use super::counting::Counting;
-use super::{Tally, Verdict, program};
+use super::{PartOutcome, Tally, program};
 use crate::arguments::VerifyArguments;
 use crate::extension::plain_cargo;
 
@@ -20,7 +20,7 @@ const FAILOVERS: u64 = 1_500;
 /// Half an hour's worth.
 const LONG_FAILOVERS: u64 = 100_000;
 
-pub(super) struct Simulation(JoinHandle<Result<Verdict>>);
+pub(super) struct Simulation(JoinHandle<Result<PartOutcome>>);
 
 /// `--long` simulates many more histories; `--seed` replays one of each kind.
 pub(super) fn start(arguments: &VerifyArguments) -> Simulation {
@@ -29,14 +29,14 @@ pub(super) fn start(arguments: &VerifyArguments) -> Simulation {
 }
 
 impl Simulation {
-    pub(super) fn finish(self) -> Result<Verdict> {
+    pub(super) fn finish(self) -> Result<PartOutcome> {
         self.0
             .join()
             .map_err(|_| anyhow!("the simulation's thread panicked"))?
     }
 }
 
-fn run(long: bool, seed: Option<u64>) -> Result<Verdict> {
+fn run(long: bool, seed: Option<u64>) -> Result<PartOutcome> {
     let started = Instant::now();
     let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
     command.args(["--package", "pg_ha_simulation", "--", "--nocapture"]);
@@ -55,9 +55,9 @@ fn run(long: bool, seed: Option<u64>) -> Result<Verdict> {
     }
     Ok(
         match program::run("simulation", command, Counting::Libtest, long)? {
-            Verdict::Passed(tally) => {
+            PartOutcome::Passed(tally) => {
                 let note = format!("{note}; {} s in the background", started.elapsed().as_secs());
-                Verdict::Passed(Tally { note, ..tally })
+                PartOutcome::Passed(Tally { note, ..tally })
             }
             other => other,
         },

@@ -131,7 +131,7 @@ fn checksums(repository: &Path) -> Result<String> {
         paths.extend(entries.map(|entry| Path::new(directory).join(entry.file_name())));
     }
     paths.retain(|path| repository.join(path).is_file());
-    process::answer(Command::new("sha256sum").args(paths).current_dir(repository))
+    process::trimmed_output(Command::new("sha256sum").args(paths).current_dir(repository))
 }
 
 /// The differences between two outputs of `sha256sum`.

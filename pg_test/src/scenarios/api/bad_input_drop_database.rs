@@ -9,7 +9,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{inventory, left_nothing, left_nothing_within, refused, worker_lines};
 
@@ -89,7 +89,7 @@ fn rollback(stage: &Stage) -> Result<()> {
         bail!("1/0 did not fail");
     };
     ensure!(
-        sql::refusal(&error).is_some_and(|r| r.sqlstate == "22012"),
+        sql::server_error(&error).is_some_and(|r| r.sqlstate == "22012"),
         "the wrong error: {error:#}"
     );
     unchanged()?;
@@ -124,7 +124,7 @@ fn crash(stage: &Stage) -> Result<()> {
     two.start()?;
     left_nothing(two, &cluster.database, &before_two)?;
     // The pending cleanup that n2 recorded before its crash runs in the background.
-    left_nothing_within(one, &cluster.database, &before_one, PATIENCE)
+    left_nothing_within(one, &cluster.database, &before_one, TIMEOUT)
 }
 
 fn drop_database(stage: &Stage) -> Result<()> {
@@ -148,7 +148,7 @@ fn drop_database(stage: &Stage) -> Result<()> {
         }
     }
     // Follow the hint.
-    way_out(&cluster)?;
+    tear_down(&cluster)?;
     two.exec("postgres", &format!("DROP DATABASE {}", cluster.database))?;
     quiet(two)
 }
@@ -175,7 +175,7 @@ fn drop_extension(stage: &Stage) -> Result<()> {
             }
         }
     }
-    way_out(&cluster)?;
+    tear_down(&cluster)?;
     two.exec(&cluster.database, "DROP EXTENSION pg_ha")?;
     quiet(two)?;
     two.exec(&cluster.database, "CREATE EXTENSION pg_ha")?;
@@ -183,7 +183,7 @@ fn drop_extension(stage: &Stage) -> Result<()> {
 }
 
 /// Both directions end, and so does the node.
-fn way_out(cluster: &Cluster) -> Result<()> {
+fn tear_down(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     two.exec(&cluster.database, "SELECT ha.sub_drop('sub_n2_n1')")?;
     one.exec(&cluster.database, "SELECT ha.sub_drop('sub_n1_n2')")?;
@@ -197,7 +197,7 @@ fn way_out(cluster: &Cluster) -> Result<()> {
 }
 
 fn no_slots(node: &Node, cluster: &Cluster) -> Result<()> {
-    wait::until(&format!("{} has no slot left", node.name), PATIENCE, || {
+    wait::until(&format!("{} has no slot left", node.name), TIMEOUT, || {
         let rows = node.rows(
             &cluster.database,
             "SELECT slot_name, active FROM pg_replication_slots",

@@ -20,14 +20,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 const HBA: &str = "local all all trust\nhost all link,bare,weak 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n";
 
 /// (what is wrong with it, connection string, SQLSTATEs, words in the answer)
-type Wrong = (
+type InvalidDsn = (
     &'static str,
     String,
     &'static [&'static str],
     &'static [&'static str],
 );
 
-fn wrong_strings(database: &str, node: &Node) -> Result<Vec<Wrong>> {
+fn invalid_dsns(database: &str, node: &Node) -> Result<Vec<InvalidDsn>> {
     let (port, closed) = (node.port, free_port()?);
     let invalid: &[&str] = &["22023", "42601"];
     let unreachable: &[&str] = &["08001", "08006"];
@@ -125,7 +125,7 @@ fn run(stage: &Stage) -> Result<()> {
     three.exec("postgres", "CREATE DATABASE other")?;
 
     let before = inventory(three, database)?;
-    for (what, dsn, states, words) in wrong_strings(database, three)? {
+    for (what, dsn, states, words) in invalid_dsns(database, three)? {
         let statement = format!("SELECT ha.node_create('n3', {})", literal(&dsn));
         promptly(what, || {
             refused(three, database, &statement, states, words).map(drop)
@@ -146,7 +146,7 @@ fn run(stage: &Stage) -> Result<()> {
     let (before_one, before_two) = (inventory(one, database)?, inventory(two, database)?);
     let unchanged =
         || left_nothing(two, database, &before_two).and_then(|()| left_nothing(one, database, &before_one));
-    for (what, dsn, states, words) in wrong_strings(database, one)? {
+    for (what, dsn, states, words) in invalid_dsns(database, one)? {
         let statement = format!("SELECT ha.sub_create('s', {})", literal(&dsn));
         promptly(what, || {
             refused(two, database, &statement, states, words).map(drop)

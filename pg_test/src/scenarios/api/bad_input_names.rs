@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{inventory, left_nothing, refused};
 
@@ -178,7 +178,7 @@ fn unlogged(stage: &Stage) -> Result<()> {
     cluster.subscribe(1, 2)?;
     cluster.wait_replicating()?;
     one.exec(db, "INSERT INTO t VALUES (1)")?;
-    wait::until("the change is quarantined", PATIENCE, || {
+    wait::until("the change is quarantined", TIMEOUT, || {
         let said = sql::show(&two.rows(db, "SELECT message, detail FROM ha.exceptions")?);
         Ok(Probe::when(
             said.contains("unlogged") && said.contains("SET LOGGED"),
@@ -187,7 +187,7 @@ fn unlogged(stage: &Stage) -> Result<()> {
     })?;
     two.exec(db, "ALTER TABLE t SET LOGGED")?;
     two.rows(db, "SELECT * FROM ha.exception_retry()")?;
-    wait::until("the change is applied", PATIENCE, || {
+    wait::until("the change is applied", TIMEOUT, || {
         let rows = two.number(db, "SELECT count(*) FROM t")?;
         Ok(Probe::when(rows == 1, "it is not"))
     })

@@ -43,7 +43,7 @@ fn run(stage: &Stage) -> Result<()> {
         ("wal_level", "replica", "logical"),
         ("track_commit_timestamp", "off", "on"),
     ];
-    if stage.install.knows("output_plugin_libraries") {
+    if stage.install.has_setting("output_plugin_libraries") {
         unfit.push((
             "output_plugin_libraries",
             "pgoutput, test_decoding",
@@ -57,7 +57,7 @@ fn run(stage: &Stage) -> Result<()> {
         reconfigure(two, &[(setting, wrong)])?;
         refused(two, database, &create, NOT_READY, &[setting])?;
         left_nothing(two, database, &before)?;
-        doctor_says(two, database, setting)?;
+        expect_doctor_finding(two, database, setting)?;
         reconfigure(two, &[(setting, right)])?;
     }
     refused(two, database, &subscribe, NOT_READY, &["node_create"])?;
@@ -106,7 +106,7 @@ fn reconfigure(node: &Node, settings: &[(&str, &str)]) -> Result<()> {
 }
 
 /// ha.doctor() names the setting, what was found, what is wanted and what to do.
-fn doctor_says(node: &Node, database: &str, setting: &str) -> Result<()> {
+fn expect_doctor_finding(node: &Node, database: &str, setting: &str) -> Result<()> {
     let sql = format!(
         "SELECT check_name, found, wanted, hint FROM ha.doctor() WHERE NOT ok AND concat(check_name, hint, wanted) LIKE {}
             AND found <> '' AND wanted <> '' AND hint <> ''",

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::subscribe;
 use crate::scenarios::support::add_everywhere;
@@ -75,7 +75,7 @@ fn copy(stage: &Stage, instead: &str) -> Result<()> {
         database,
         &format!("SELECT ha.sub_create('from_n1', {dsn}, synchronize_data => true)"),
     )?;
-    wait::until("the copy of a is planned", PATIENCE, || {
+    wait::until("the copy of a is planned", TIMEOUT, || {
         let waiting = owner.number("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted")?;
         Ok(Probe::when(waiting == 1, "it is not"))
     })?;
@@ -83,7 +83,7 @@ fn copy(stage: &Stage, instead: &str) -> Result<()> {
         "ALTER TABLE b RENAME TO was_b; ALTER TABLE {instead} RENAME TO b"
     ))?;
     owner.exec("SELECT pg_advisory_unlock(7)")?;
-    wait::until("a is copied", PATIENCE, || {
+    wait::until("a is copied", TIMEOUT, || {
         Ok(Probe::when(
             two.number(database, "SELECT count(*) FROM a")? == 1,
             "it is empty",

@@ -103,12 +103,12 @@ fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let password = format!("{SECRET}-2");
     one.exec("postgres", &format!("ALTER ROLE link PASSWORD '{password}'"))?;
     let new = literal(&dsn(stage, cluster, one, &password));
-    let tell = format!("SELECT ha.node_set('n1', 'dsn', {new})");
-    one.exec(&cluster.database, &tell)?;
+    let set_dsn = format!("SELECT ha.node_set('n1', 'dsn', {new})");
+    one.exec(&cluster.database, &set_dsn)?;
     // By then n2 has received the change through the stream, and its subscription's DSN differs from n1's entry there.
-    let heard = format!("SELECT dsn = {new} FROM ha.node_catalog WHERE node_name = 'n1'");
-    await_value(two, cluster, &heard, "t")?;
-    two.exec(&cluster.database, &tell)?;
+    let has_new_dsn = format!("SELECT dsn = {new} FROM ha.node_catalog WHERE node_name = 'n1'");
+    await_value(two, cluster, &has_new_dsn, "t")?;
+    two.exec(&cluster.database, &set_dsn)?;
     one.restart()?;
     cluster.wait_replicating()?;
     one.exec(
@@ -210,7 +210,7 @@ fn no_more_than_needed(cluster: &Cluster, node: &Node) -> Result<()> {
         let Err(error) = node.rows(&cluster.database, &format!("SET ROLE {role}; {statement}")) else {
             anyhow::bail!("{}: role {role} may run {statement}", node.name);
         };
-        let state = sql::refusal(&error).map(|refusal| refusal.sqlstate);
+        let state = sql::server_error(&error).map(|server_error| server_error.sqlstate);
         ensure!(
             state.as_deref() == Some("42501"),
             "{}: {role}, {statement}: {error:#}",

@@ -12,7 +12,7 @@ use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::tpcb::{self, Branches, Schema, Writer};
 
@@ -90,7 +90,7 @@ fn servers(stage: &Stage) -> Result<()> {
     one.kill_backend("checkpointer")?;
     wait::until(
         "the killed checkpointer took the sessions with it",
-        PATIENCE,
+        TIMEOUT,
         || {
             Ok(Probe::when(
                 session.exec("SELECT 1").is_err(),
@@ -224,7 +224,7 @@ fn disk(stage: &Stage) -> Result<()> {
         Ok(()) => bail!("200 kB went into a full tablespace"),
         Err(error) => error,
     };
-    let state = sql::refusal(&error).map(|refusal| refusal.sqlstate);
+    let state = sql::server_error(&error).map(|server_error| server_error.sqlstate);
     ensure!(
         state.as_deref() == Some("53100"),
         "a full disk should be SQLSTATE 53100, it was {error:#}"
@@ -280,7 +280,7 @@ fn audit(stage: &Stage) -> Result<()> {
         stage.seed,
         None,
     );
-    wait::until("the writer has written", PATIENCE, || {
+    wait::until("the writer has written", TIMEOUT, || {
         Ok(Probe::when(
             writer.progress() > 50,
             format!("{} transactions", writer.progress()),
@@ -289,7 +289,7 @@ fn audit(stage: &Stage) -> Result<()> {
     one.kill_server()?;
     one.start()?;
     let before = writer.progress();
-    wait::until("the writer goes on after the crash", PATIENCE, || {
+    wait::until("the writer goes on after the crash", TIMEOUT, || {
         Ok(Probe::when(
             writer.progress() > before + 50,
             format!("{} transactions", writer.progress()),

@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
 use crate::harness::node::{Node, NodeSpec};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql, template};
 use crate::runner::scenario::{Scenario, Stage};
 
@@ -89,7 +89,7 @@ impl Archived {
         let directory = one.directory.with_file_name("backup");
         let backup = Node::create(install, "archive", &directory, 9, NodeSpec::default())?;
         backup.copy_from(one)?;
-        group::wait_whole(&cluster)?;
+        group::wait_complete(&cluster)?;
         Ok(Archived {
             cluster,
             archive,
@@ -119,7 +119,7 @@ impl Archived {
     fn archive_unreported(&self, primary: &Node, segment: &str) -> Result<()> {
         let copy = primary.directory.join("segment");
         fs::copy(primary.data().join("pg_wal").join(segment), &copy)?;
-        primary.install.hand_over(&copy)?;
+        primary.install.chown_to_server(&copy)?;
         self.set_writable(true)?;
         fs::rename(copy, self.archive.join(segment))?;
         self.set_writable(false)
@@ -128,7 +128,7 @@ impl Archived {
     fn expect(&self, node: &Node, query: &str, wanted: &str) -> Result<()> {
         wait::until(
             &format!("{}: {query} gives {wanted:?}", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let seen = sql::show(&node.rows(&self.cluster.database, query)?);
                 Ok(Probe::when(seen == wanted, seen))
@@ -198,7 +198,7 @@ fn archiving(members: usize, command: &str) -> Plan {
 
 fn force_promote(test: &Archived, node: &Node) -> Result<()> {
     let database = &test.cluster.database;
-    wait::until("the standby is promoted by force", PATIENCE, || {
+    wait::until("the standby is promoted by force", TIMEOUT, || {
         node.exec(database, "SELECT ha.promote(force => true)")
             .map(Probe::Ready)
     })?;
@@ -239,7 +239,7 @@ fn two_failovers(stage: &Stage) -> Result<()> {
     let second = group::other_primary(cluster, one)?;
     test.write(second, 2)?;
     one.start()?;
-    group::wait_whole(cluster)?;
+    group::wait_complete(cluster)?;
     second.kill_server()?;
     let third = group::other_primary(cluster, second)?;
     test.set_writable(true)?;
@@ -294,7 +294,7 @@ fn forced_promotion(stage: &Stage) -> Result<()> {
         "1\t0/FF000000\tno recovery target specified\n",
     );
     fs::write(&taken, history)?;
-    one.install.hand_over(&taken)?;
+    one.install.chown_to_server(&taken)?;
     force_promote(&test, two)?;
     let segments = test.write(two, 3)?;
     let timeline = u32::from_str_radix(&segments[0][..8], 16)?;
@@ -346,7 +346,7 @@ fn with_gap(stage: &Stage) -> Result<Archived> {
     test.expect_event(two, "archive_retention_exceeded")?;
     test.expect_finding(one, "archive: takeover", "\"n2\" does not retain")?;
     let lost = two.data().join("pg_wal").join(&segments[0]);
-    wait::until("the standby removes WAL beyond the limit", PATIENCE, || {
+    wait::until("the standby removes WAL beyond the limit", TIMEOUT, || {
         one.exec(database, "CHECKPOINT")?;
         two.exec(database, "CHECKPOINT")?;
         Ok(Probe::when(!lost.exists(), "it is still there"))
@@ -410,12 +410,12 @@ fn truncated(stage: &Stage) -> Result<()> {
     test.set_writable(true)?;
     for name in [&segments[0], &format!("{last}.partial")] {
         fs::write(test.archive.join(name), "")?;
-        one.install.hand_over(&test.archive.join(name))?;
+        one.install.chown_to_server(&test.archive.join(name))?;
     }
     force_promote(&test, two)?;
     let later = test.write(two, 1)?;
     test.expect_finding(two, "archive: gaps", &segments[0])?;
-    wait::until("later segments are archived", PATIENCE, || {
+    wait::until("later segments are archived", TIMEOUT, || {
         Ok(Probe::when(test.archive.join(&later[0]).exists(), "they are not"))
     })?;
     fs::remove_file(test.archive.join(&segments[0]))?;

@@ -11,7 +11,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, refused};
 
@@ -28,7 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "clock_floor_set_back",
         "after a clock steps backwards, or a restart with a wrong clock, new changes lose against old ones",
-        set_back,
+        clock_regression,
     ),
 ];
 
@@ -72,7 +72,7 @@ fn behind(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     // How far it is off shows before it does harm.
     let skew = "SELECT node_name, round(extract(epoch FROM clock_skew)) FROM ha.status ORDER BY 1";
-    wait::until("ha.status reports the clock that is ahead", PATIENCE, || {
+    wait::until("ha.status reports the clock that is ahead", TIMEOUT, || {
         let seen = sql::show(&one.rows(db, skew)?);
         Ok(Probe::when(seen == "n1 | 0\nn2 | 20\nn3 | 0", seen))
     })?;
@@ -138,7 +138,7 @@ fn behind(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])
 }
 
-fn set_back(stage: &Stage) -> Result<()> {
+fn clock_regression(stage: &Stage) -> Result<()> {
     let clock = Clock::new(&stage.install)?;
     let environment = clock.environment();
     let plan = Plan::nodes(2)

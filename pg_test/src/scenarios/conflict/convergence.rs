@@ -9,7 +9,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, disable, enable};
 
@@ -40,7 +40,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_deleted_on_its_way",
         "a row is given another key while a delete of that key comes by another stream, and stands on \
          one node for ever",
-        deleted_on_its_way,
+        deleted_during_key_change,
     ),
     Scenario::new(
         "converges_c5_vacuum",
@@ -76,7 +76,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_in_turn",
         "three nodes that change rows alternately, each having seen the others' changes, report false \
          conflicts",
-        in_turn,
+        alternating,
     ),
     Scenario::new(
         "converges_joins",
@@ -91,7 +91,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "converges_forgets",
         "tombstones are kept for ever, or so briefly that a node that was cut off brings deleted rows back",
-        forgets,
+        prunes,
     ),
 ];
 
@@ -143,10 +143,10 @@ impl Three {
         for (from, to) in self.0.pairs() {
             enable(&self.0, from, to)?;
         }
-        self.settled()
+        self.wait_replicated()
     }
 
-    fn settled(&self) -> Result<()> {
+    fn wait_replicated(&self) -> Result<()> {
         self.0.wait_replicating()?;
         self.0.sync_all()
     }
@@ -167,7 +167,7 @@ impl Three {
     }
 
     /// Checks the conflict types that a node has reported.
-    fn told(&self, number: usize, wanted: &str) -> Result<()> {
+    fn expect_conflicts(&self, number: usize, wanted: &str) -> Result<()> {
         let sql =
             "SELECT string_agg(conflict_type || ' ' || resolution, ', ' ORDER BY conflict_type, resolution)
                      FROM ha.conflicts";
@@ -185,7 +185,7 @@ impl Three {
         Ok(())
     }
 
-    fn tells_of(&self, number: usize, wanted: &str) -> Result<()> {
+    fn expect_some_conflict(&self, number: usize, wanted: &str) -> Result<()> {
         let node = self.node(number)?;
         let found = node.number(
             &self.0.database,
@@ -197,15 +197,15 @@ impl Three {
         Ok(())
     }
 
-    fn nobody_told(&self) -> Result<()> {
-        (1..=3).try_for_each(|number| self.told(number, ""))
+    fn expect_no_conflicts(&self) -> Result<()> {
+        (1..=3).try_for_each(|number| self.expect_conflicts(number, ""))
     }
 }
 
 fn delete_and_update(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'start'), (2, 'start'), (3, 'start')")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut_all()?;
     nodes.on(1, "DELETE FROM t WHERE id IN (1, 3)")?;
     nodes.on(2, "UPDATE t SET v = 'early' WHERE id = 2")?;
@@ -220,7 +220,7 @@ fn delete_and_update(stage: &Stage) -> Result<()> {
         (3, "update_deleted skip"),
         (3, "delete_missing skip"),
     ] {
-        nodes.tells_of(number, wanted)?;
+        nodes.expect_some_conflict(number, wanted)?;
     }
     Ok(())
 }
@@ -234,9 +234,9 @@ fn insert_after_delete(stage: &Stage) -> Result<()> {
     nodes.0.sync(2, 3)?;
     nodes.on(3, "INSERT INTO t VALUES (2, 'second')")?;
     nodes.heal(1, 3)?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.holds("2=second")?;
-    nodes.nobody_told()
+    nodes.expect_no_conflicts()
 }
 
 fn update_before_insert(stage: &Stage) -> Result<()> {
@@ -258,9 +258,9 @@ fn update_before_insert(stage: &Stage) -> Result<()> {
         "the updates should have brought whole rows: {row:?}"
     );
     nodes.heal(1, 3)?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.holds("1=second 2=second")?;
-    nodes.nobody_told()
+    nodes.expect_no_conflicts()
 }
 
 /// The stream delivers a commit as soon as it is in the provider's WAL. Sessions there see it only once it is
@@ -281,7 +281,7 @@ fn unfinished(stage: &Stage) -> Result<()> {
         two.exec("postgres", "SELECT pg_reload_conf()")
     };
     wait_for(&subscription)?;
-    wait::until("commits wait for n3", PATIENCE, || {
+    wait::until("commits wait for n3", TIMEOUT, || {
         let seen = sql::show(&two.rows(
             database,
             "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'",
@@ -293,7 +293,7 @@ fn unfinished(stage: &Stage) -> Result<()> {
         let update = scope.spawn(move || {
             session.exec("BEGIN; UPDATE t SET v = 'second' WHERE id < 3; UPDATE t SET id = id + 10 WHERE id > 1; COMMIT")
         });
-        let ends = wait::until("the commit is acknowledged by n3", PATIENCE, || {
+        let ends = wait::until("the commit is acknowledged by n3", TIMEOUT, || {
             let found = three.number(database, "SELECT count(*) FROM t")?;
             Ok(Probe::when(update.is_finished(), format!("n3 has {found} rows")))
         });
@@ -318,7 +318,7 @@ fn unfinished(stage: &Stage) -> Result<()> {
 
 /// The applier of one stream has looked at the new key and waits for the row at the old one; that of another stream finds
 /// nothing to delete at the new key meanwhile.
-fn deleted_on_its_way(stage: &Stage) -> Result<()> {
+fn deleted_during_key_change(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     let database = nodes.0.database.as_str();
     for node in &nodes.0.nodes {
@@ -330,10 +330,10 @@ fn deleted_on_its_way(stage: &Stage) -> Result<()> {
         )?;
     }
     add_everywhere(&nodes.0, "default", &["parted"])?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'first')")?;
     nodes.on(1, "INSERT INTO parted VALUES (1, 'stays'), (2, 'goes')")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     let two = nodes.node(2)?;
     for (held, moves, deletes) in [
         ("t", "UPDATE t SET id = 2", "DELETE FROM t"),
@@ -351,7 +351,7 @@ fn deleted_on_its_way(stage: &Stage) -> Result<()> {
         let mut session = two.session(database)?;
         session.exec(&format!("BEGIN; SELECT FROM {held} FOR UPDATE"))?;
         nodes.on(1, moves)?;
-        wait::until("the applier waits for the row", PATIENCE, || {
+        wait::until("the applier waits for the row", TIMEOUT, || {
             let seen = sql::show(&two.rows(
                 database,
                 "SELECT count(*) FROM ha.status_subscriptions WHERE blocked_by IS NOT NULL",
@@ -362,7 +362,7 @@ fn deleted_on_its_way(stage: &Stage) -> Result<()> {
         nodes.on(3, deletes)?;
         nodes.0.sync(3, 2)?;
         session.exec("COMMIT")?;
-        nodes.settled()?;
+        nodes.wait_replicated()?;
         compare::identical(&nodes.0, &["t", "parted"]).with_context(|| moves.to_owned())?;
     }
     nodes.holds("")
@@ -371,7 +371,7 @@ fn deleted_on_its_way(stage: &Stage) -> Result<()> {
 fn vacuum(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'start')")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut(2, 1)?;
     nodes.cut(2, 3)?;
     nodes.cut(1, 2)?;
@@ -388,7 +388,7 @@ fn vacuum(stage: &Stage) -> Result<()> {
 fn frozen(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'start')")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut_all()?;
     nodes.on(2, "UPDATE t SET v = 'old'")?;
     nodes.on(1, "UPDATE t SET v = 'new'")?;
@@ -405,7 +405,7 @@ fn key_changes(stage: &Stage) -> Result<()> {
         // If the stream has the complete row, the applier does not ask the provider whether it still exists.
         "INSERT INTO t SELECT g, 'r' || g, CASE WHEN g <> 4 THEN repeat('y', 4000) END FROM generate_series(1, 8) g",
     )?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut_all()?;
     // To two keys at once: both rows are there.
     nodes.on(1, "UPDATE t SET id = 11 WHERE id = 1")?;
@@ -440,7 +440,7 @@ fn key_changes(stage: &Stage) -> Result<()> {
 fn unchanged_values(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'start', repeat('a', 5000))")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut(1, 3)?;
     nodes.on(1, "UPDATE t SET big = repeat('b', 6000)")?;
     nodes.0.sync(1, 2)?;
@@ -454,15 +454,15 @@ fn unchanged_values(stage: &Stage) -> Result<()> {
         "the third node took the value that it had: {there} characters"
     );
     nodes.heal(1, 3)?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.holds("1=second")?;
-    nodes.nobody_told()
+    nodes.expect_no_conflicts()
 }
 
 fn truncate(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'start'), (2, 'start')")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut_all()?;
     nodes.on(
         3,
@@ -484,7 +484,7 @@ fn truncate(stage: &Stage) -> Result<()> {
 fn partial_arrival(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t VALUES (1, 'start'), (2, 'start'), (3, 'start')")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut(1, 3)?;
     nodes.on(
         1,
@@ -501,11 +501,11 @@ fn partial_arrival(stage: &Stage) -> Result<()> {
     nodes.0.sync(3, 2)?;
     nodes.node(1)?.start()?;
     nodes.heal(1, 3)?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.holds("1=two 2=three 4=three")
 }
 
-fn in_turn(stage: &Stage) -> Result<()> {
+fn alternating(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     // A table on each node that delays that node's changes wherever it is locked.
     for number in 1..=3 {
@@ -518,7 +518,7 @@ fn in_turn(stage: &Stage) -> Result<()> {
         )?;
     }
     nodes.on(1, "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 10) g")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     for round in 0..4 {
         for number in 1..=3 {
             // The third node receives it late, through the second node's write.
@@ -547,11 +547,11 @@ fn in_turn(stage: &Stage) -> Result<()> {
             )?;
             nodes.0.sync(second, last)?;
             held.exec("COMMIT")?;
-            nodes.settled()?;
+            nodes.wait_replicated()?;
         }
     }
     compare::identical(&nodes.0, &["t"])?;
-    nodes.nobody_told()
+    nodes.expect_no_conflicts()
 }
 
 fn joins(stage: &Stage) -> Result<()> {
@@ -573,10 +573,10 @@ fn joins(stage: &Stage) -> Result<()> {
     nodes.on(1, "DELETE FROM t WHERE id <> 2")?;
     cluster.sync(1, 2)?;
     // Neither of these two nodes needs the tombstones any more, and new rows are not looked up.
-    wait::until("the watermarks of both nodes cover the deletes", PATIENCE, || {
-        let told =
+    wait::until("the watermarks of both nodes cover the deletes", TIMEOUT, || {
+        let reported =
             "SELECT NOT EXISTS (SELECT FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND NOT ok)";
-        let found = nodes.node(1)?.text(&cluster.database, told)?;
+        let found = nodes.node(1)?.text(&cluster.database, reported)?;
         Ok(Probe::when(found == "t", format!("they have: {found}")))
     })?;
     let dsn = nodes.node(1)?.dsn(&cluster.database);
@@ -587,7 +587,7 @@ fn joins(stage: &Stage) -> Result<()> {
             sql::literal(&dsn)
         ),
     )?;
-    wait::until("the copy is done", PATIENCE, || {
+    wait::until("the copy is done", TIMEOUT, || {
         let state = nodes.node(3)?.text(
             &cluster.database,
             "SELECT string_agg(state, ' ') FROM ha.subscription_tables",
@@ -604,7 +604,7 @@ fn joins(stage: &Stage) -> Result<()> {
 fn crash(stage: &Stage) -> Result<()> {
     let nodes = Three::start(stage)?;
     nodes.on(1, "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 6) g")?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut(2, 1)?;
     nodes.cut(2, 3)?;
     nodes.cut(1, 2)?;
@@ -623,42 +623,38 @@ fn crash(stage: &Stage) -> Result<()> {
     nodes.holds("5=old 6=old 10=start")
 }
 
-fn forgets(stage: &Stage) -> Result<()> {
+fn prunes(stage: &Stage) -> Result<()> {
     let nodes = Three::start_as(stage, Plan::nodes(3).with("ha.conflict_horizon", "0"))?;
     nodes.on(
         1,
         "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 100) g",
     )?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     let remembered = |number: usize, wanted: &str| -> Result<()> {
         let node = nodes.node(number)?;
-        wait::until(
-            &format!("{} has {wanted} tombstones", node.name),
-            PATIENCE,
-            || {
-                let found = node.text(&nodes.0.database, "SELECT count(*) FROM ha.dead_rows")?;
-                Ok(Probe::when(found == wanted, format!("it has {found}")))
-            },
-        )
+        wait::until(&format!("{} has {wanted} tombstones", node.name), TIMEOUT, || {
+            let found = node.text(&nodes.0.database, "SELECT count(*) FROM ha.dead_rows")?;
+            Ok(Probe::when(found == wanted, format!("it has {found}")))
+        })
     };
     // No tombstone may be pruned while a node is unreachable.
     nodes.cut(3, 1)?;
     nodes.on(1, "DELETE FROM t WHERE id <= 50; TRUNCATE t")?;
     nodes.0.sync(1, 2)?;
     remembered(1, "51")?;
-    let dead = nodes.node(1)?.text(
+    let tombstones = nodes.node(1)?.text(
         &nodes.0.database,
         "SELECT concat_ws(' ', count(*) FILTER (WHERE key IS NULL), bool_and(relation = 't'::regclass AND deleted_at <= now()))
            FROM ha.dead_rows",
     )?;
-    ensure!(dead == "1 t", "one of them is the TRUNCATE: {dead}");
+    ensure!(tombstones == "1 t", "one of them is the TRUNCATE: {tombstones}");
     nodes.heal(3, 1)?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     (1..=3).try_for_each(|number| remembered(number, "0"))?;
-    let forgotten = nodes
+    let pruned = nodes
         .node(1)?
         .text(&nodes.0.database, "SELECT count(*) FROM ha.forgotten_deletes")?;
-    ensure!(forgotten == "0", "no tombstone was pruned early");
+    ensure!(pruned == "0", "no tombstone was pruned early");
 
     // Above the tombstone limit, the node reports up to which time it has pruned, and continues.
     let one = nodes.node(1)?;
@@ -668,17 +664,17 @@ fn forgets(stage: &Stage) -> Result<()> {
         1,
         "INSERT INTO t SELECT g, 'more' FROM generate_series(1, 1500) g",
     )?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.cut(3, 1)?;
     nodes.on(1, "DELETE FROM t WHERE id > 5")?;
     let bound =
         "SELECT (SELECT count(*) <= 1000 FROM ha.dead_rows) AND EXISTS (SELECT FROM ha.forgotten_deletes)
                         AND EXISTS (SELECT FROM ha.events WHERE kind = 'deletes_forgotten')";
-    wait::until("n1 prunes the oldest tombstones", PATIENCE, || {
+    wait::until("n1 prunes the oldest tombstones", TIMEOUT, || {
         let seen = one.text(&nodes.0.database, bound)?;
         Ok(Probe::when(seen == "t", "it still has them all"))
     })?;
     nodes.heal(3, 1)?;
-    nodes.settled()?;
+    nodes.wait_replicated()?;
     nodes.holds("1=more 2=more 3=more 4=more 5=more")
 }

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use super::special_cases::{all_show, cut_all, heal_all, prepare};
 use crate::harness::cluster::Plan;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::alike_in_the_end;
+use crate::scenarios::support::wait_converged;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -88,7 +88,7 @@ fn tombstones(stage: &Stage) -> Result<()> {
     for table in &tables {
         all_show(&cluster, &values(table), "kept newer")?;
     }
-    alike_in_the_end(&cluster, &tables)
+    wait_converged(&cluster, &tables)
 }
 
 fn other_metadata(stage: &Stage) -> Result<()> {
@@ -126,7 +126,7 @@ fn other_metadata(stage: &Stage) -> Result<()> {
         "INSERT INTO counters VALUES ('ANN', 100, 'n3'); INSERT INTO users VALUES ('ANN', 1)",
     )?;
     heal_all(&cluster)?;
-    alike_in_the_end(&cluster, &tables)?;
+    wait_converged(&cluster, &tables)?;
     all_show(
         &cluster,
         "SELECT k || ' ' || n || ' ' || v FROM counters",
@@ -142,6 +142,6 @@ fn other_metadata(stage: &Stage) -> Result<()> {
     // A new row replaces the parked one that has its key.
     one.exec(db, "INSERT INTO users VALUES ('BOB', 3)")?;
     cluster.sync_all()?;
-    alike_in_the_end(&cluster, &tables)?;
+    wait_converged(&cluster, &tables)?;
     all_show(&cluster, "SELECT count(*) FROM ha.waiting_rows", "0")
 }

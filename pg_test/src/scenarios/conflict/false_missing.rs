@@ -27,11 +27,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "false_place",
         "a row is looked for where it was left, and another one stands there, or the table does not \
          reach that far any more",
-        place,
+        stale_tid,
     ),
 ];
 
-fn place(stage: &Stage) -> Result<()> {
+fn stale_tid(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     cluster

@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::{CONFLICTS, add_everywhere, counter, disable, enable};
@@ -56,7 +56,7 @@ fn shows(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()
 }
 
 /// Runs `work` while no change travels, then lets everything through and waits until it has arrived.
-fn apart(cluster: &Cluster, work: impl Fn(&Node, &Node) -> Result<()>) -> Result<()> {
+fn while_disconnected(cluster: &Cluster, work: impl Fn(&Node, &Node) -> Result<()>) -> Result<()> {
     for (from, to) in cluster.pairs() {
         disable(cluster, from, to)?;
     }
@@ -140,7 +140,7 @@ fn content(stage: &Stage) -> Result<()> {
     }
     let position = |node: &Node| node.text(database, "SELECT pg_current_wal_lsn()");
     let starts = [position(one)?, position(two)?];
-    apart(&cluster, |one, two| {
+    while_disconnected(&cluster, |one, two| {
         let writes = [
             (one, "INSERT INTO t VALUES (1, 'early')"),
             (two, "INSERT INTO t VALUES (1, 'late')"),
@@ -268,7 +268,7 @@ fn values(stage: &Stage) -> Result<()> {
     one.exec(database, VALUE_ROWS)?;
     cluster.sync_all()?;
     one.exec("postgres", "ALTER SYSTEM SET ha.conflict_max_row_size = '1kB'")?;
-    apart(&cluster, |one, two| {
+    while_disconnected(&cluster, |one, two| {
         two.exec(database, "UPDATE v SET n = 2; UPDATE hard SET n = 2 WHERE id < 3")?;
         two.exec(database, "UPDATE hard SET small = 500 WHERE id = 3")?;
         one.exec(
@@ -311,7 +311,7 @@ fn values(stage: &Stage) -> Result<()> {
         database,
         &format!("SELECT ha.sub_alter_options('{name}', '{{\"run_as\": \"subscription_owner\"}}')"),
     )?;
-    apart(&cluster, |one, two| {
+    while_disconnected(&cluster, |one, two| {
         two.exec(database, "UPDATE v SET n = 4 WHERE id = 1")?;
         one.exec(database, "UPDATE v SET n = 3 WHERE id = 1")
     })?;
@@ -323,7 +323,7 @@ fn values(stage: &Stage) -> Result<()> {
     )?;
     // A value that does not fit is named.
     one.exec(database, "SELECT pg_reload_conf()")?;
-    apart(&cluster, |one, two| {
+    while_disconnected(&cluster, |one, two| {
         two.exec(database, "UPDATE hard SET long = repeat('l', 2000) WHERE id = 1")?;
         one.exec(database, "UPDATE hard SET n = 3 WHERE id = 1")
     })?;
@@ -358,7 +358,7 @@ fn transactions(stage: &Stage) -> Result<()> {
         database,
         &format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"),
     )?;
-    wait::until("the slot sends prepared transactions", PATIENCE, || {
+    wait::until("the slot sends prepared transactions", TIMEOUT, || {
         let seen = sql::show(&two.rows(
             database,
             "SELECT count(*) FROM pg_replication_slots WHERE two_phase AND active",
@@ -437,7 +437,7 @@ fn transactions(stage: &Stage) -> Result<()> {
         "DO $$ BEGIN FOR i IN 1..3000 LOOP UPDATE t SET v = 'again n2' WHERE id = i; COMMIT; END LOOP; END $$",
     )?;
     enable(&cluster, two, one)?;
-    wait::until("some are written", PATIENCE, || {
+    wait::until("some are written", TIMEOUT, || {
         let seen = sql::show(&one.rows(database, "SELECT count(*) FROM ha.conflicts")?);
         Ok(Probe::when(seen != "0", seen))
     })?;
@@ -475,8 +475,8 @@ fn sustained(stage: &Stage) -> Result<()> {
             "UPDATE t SET n = n + 1 WHERE id > {first} AND id <= {first} + {AT_ONCE}"
         ))?;
         wait::let_run((TICK * tick).saturating_sub(started.elapsed()))?;
-        let met = counter(&cluster, one, &name, CONFLICTS)?;
-        behind = behind.max(((first + AT_ONCE) as u64).saturating_sub(met));
+        let conflict_count = counter(&cluster, one, &name, CONFLICTS)?;
+        behind = behind.max(((first + AT_ONCE) as u64).saturating_sub(conflict_count));
     }
     stage.measured(format!(
         "{rows} conflicts in {:.1} s; a tenth of a second after each commit the stream was at most {behind} behind",
@@ -505,7 +505,7 @@ fn burst(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync_all()?;
     disable(&cluster, one, two)?;
-    let mut met = 0;
+    let mut conflict_count = 0;
     let mut costs = Vec::new();
     for (kept, small) in [(0, false), (0, true), (1_000_000, false), (1_000_000, true)] {
         one.exec("postgres", &format!("ALTER SYSTEM SET ha.max_conflicts = {kept}"))?;
@@ -521,10 +521,10 @@ fn burst(stage: &Stage) -> Result<()> {
         let before = one.replication_time()?;
         let started = Instant::now();
         enable(&cluster, two, one)?;
-        met += rows as u64;
-        wait::until("every conflict is detected", PATIENCE, || {
+        conflict_count += rows as u64;
+        wait::until("every conflict is detected", TIMEOUT, || {
             let seen = counter(&cluster, one, &name, CONFLICTS)?;
-            Ok(Probe::when(seen == met, seen.to_string()))
+            Ok(Probe::when(seen == conflict_count, seen.to_string()))
         })?;
         let time = started.elapsed().as_secs_f64();
         let spent = one.replication_time()?.saturating_sub(before).as_secs_f64() * 1e6;
@@ -544,7 +544,7 @@ fn burst(stage: &Stage) -> Result<()> {
     one.exec("postgres", "ALTER SYSTEM SET ha.max_conflicts = 3000")?;
     one.exec("postgres", "SELECT pg_reload_conf()")?;
     let bounded = |wanted: String| {
-        wait::until("the oldest conflicts have gone", PATIENCE, || {
+        wait::until("the oldest conflicts have gone", TIMEOUT, || {
             let seen = sql::show(&one.rows(
                 database,
                 "SELECT min(conflict_id), max(conflict_id), count(*) FROM ha.conflicts",

@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "conflict_lww_in_turn",
         "nodes that change a row alternately, each having seen the other's change, report false conflicts",
-        in_turn,
+        alternating,
     ),
     Scenario::new(
         "conflict_lww_three_nodes",
@@ -40,7 +40,7 @@ fn prepare(stage: &Stage, nodes: usize) -> Result<Arc<Cluster>> {
 }
 
 /// Runs `work` while no change travels, then lets everything through and waits until it has arrived.
-fn apart(cluster: &Cluster, work: impl Fn() -> Result<()>) -> Result<()> {
+fn while_disconnected(cluster: &Cluster, work: impl Fn() -> Result<()>) -> Result<()> {
     for (from, to) in cluster.pairs() {
         disable(cluster, from, to)?;
     }
@@ -80,7 +80,7 @@ fn concurrent(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let before = all_conflicts(&cluster)?;
 
-    apart(&cluster, || {
+    while_disconnected(&cluster, || {
         // The commits are sequential, so the second is the later one on either node.
         write(&cluster, one, "INSERT INTO t VALUES (1, 'early n1')")?;
         write(&cluster, two, "INSERT INTO t VALUES (1, 'late n2')")?;
@@ -97,7 +97,7 @@ fn concurrent(stage: &Stage) -> Result<()> {
         inserted - before
     );
 
-    apart(&cluster, || {
+    while_disconnected(&cluster, || {
         write(&cluster, one, "UPDATE t SET v = 'early n1' WHERE id = 1")?;
         write(&cluster, two, "UPDATE t SET v = 'early n2' WHERE id = 2")?;
         write(&cluster, two, "UPDATE t SET v = 'late n2' WHERE id = 1")?;
@@ -113,7 +113,7 @@ fn concurrent(stage: &Stage) -> Result<()> {
     );
 
     // Several changes on both sides, in one transaction and in many; the last commit decides.
-    apart(&cluster, || {
+    while_disconnected(&cluster, || {
         for round in 0..20 {
             write(
                 &cluster,
@@ -132,7 +132,7 @@ fn concurrent(stage: &Stage) -> Result<()> {
     expect_value(&cluster, 2, "n2 19")
 }
 
-fn in_turn(stage: &Stage) -> Result<()> {
+fn alternating(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, 2)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     // Rows from before the subscription count as seen; these are new ones.
@@ -190,7 +190,7 @@ fn three_nodes(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, 3)?;
     let rows = 30;
     let mut winners = Vec::new();
-    apart(&cluster, || {
+    while_disconnected(&cluster, || {
         write(
             &cluster,
             cluster.node(1)?,

@@ -45,7 +45,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_order_partition_emptied",
         "a row moves to a key whose partition was truncated after its delete, and the stream stalls \
          permanently",
-        partition_emptied,
+        partition_truncated,
     ),
     Scenario::new(
         "merge_order_split",
@@ -56,7 +56,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "merge_order_rival",
         "a retried change takes a unique value from a newer row of its own origin",
-        rival,
+        unique_conflict,
     ),
     Scenario::new(
         "merge_order_gaps",
@@ -119,7 +119,7 @@ fn play_on(stage: &Stage, plan: Plan, schema: &str, steps: &[Step], wanted: &str
 const PARTITIONED: &str = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
     CREATE TABLE part (n int, id int NOT NULL); ALTER TABLE t ATTACH PARTITION part DEFAULT";
 
-fn partition_emptied(stage: &Stage) -> Result<()> {
+fn partition_truncated(stage: &Stage) -> Result<()> {
     let steps = [
         On(2, "INSERT INTO t VALUES (2, 1); DELETE FROM t"),
         Pass(2, 1),
@@ -273,7 +273,7 @@ fn split(stage: &Stage) -> Result<()> {
     play(stage, PLAIN, &steps, "(1,3)").map(drop)
 }
 
-fn rival(stage: &Stage) -> Result<()> {
+fn unique_conflict(stage: &Stage) -> Result<()> {
     let steps = [
         On(2, REFUSE),
         On(1, "INSERT INTO t VALUES (1, 20, 7), (3, 20, 8)"),

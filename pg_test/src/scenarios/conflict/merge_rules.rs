@@ -40,7 +40,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "merge_two_ways",
         "a counter comes from its writer and forwarded by another node, and counts twice",
-        two_ways,
+        two_paths,
     )
     .weight(2),
     Scenario::new(
@@ -53,14 +53,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_lives",
         "a deleted counter comes back with what was counted before, or what is counted in a new row is \
          lost",
-        lives,
+        generations,
     )
     .weight(2),
 ];
 
 /// Runs `work` while no change travels, then lets everything through, by the pairs in this order, and waits until it has
 /// arrived.
-pub(crate) fn apart(cluster: &Cluster, stage: &Stage, work: impl Fn() -> Result<()>) -> Result<()> {
+pub(crate) fn while_disconnected(
+    cluster: &Cluster,
+    stage: &Stage,
+    work: impl Fn() -> Result<()>,
+) -> Result<()> {
     cluster.sync_all()?;
     for (from, to) in cluster.pairs() {
         disable(cluster, from, to)?;
@@ -107,7 +111,7 @@ fn refused(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["stock"])?;
     let nodes = [cluster.node(1)?, cluster.node(2)?];
     write(&cluster, nodes[0], "INSERT INTO stock VALUES (1, 10), (2, 10)")?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         nodes
             .iter()
             .try_for_each(|node| write(&cluster, node, "UPDATE stock SET n = n - 7 WHERE id = 1"))
@@ -158,7 +162,7 @@ fn sums(stage: &Stage) -> Result<()> {
         )
     };
     let everything = "SELECT id, i2, i4, i8, num, wide, f4, f8, m::numeric, i, plain FROM t ORDER BY id";
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         for _ in 0..2 {
             write(&cluster, one, &add("1"))?;
             write(&cluster, two, &add("10"))?;
@@ -175,7 +179,7 @@ fn sums(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])?;
 
     // Concurrent inserts of one key are summed, and so are the increments made before the nodes exchange them.
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(
             &cluster,
             one,
@@ -206,7 +210,7 @@ fn sums(stage: &Stage) -> Result<()> {
 
     // NULL counts as 0, and is shown where the newest version has it and nothing is left to show.
     write(&cluster, one, "UPDATE t SET i4 = 5, i8 = 5 WHERE id = 1")?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "UPDATE t SET i4 = i4 + 2, i8 = 0 WHERE id = 1")?;
         write(&cluster, two, "UPDATE t SET i4 = NULL, i8 = NULL WHERE id = 1")
     })?;
@@ -219,7 +223,7 @@ fn sums(stage: &Stage) -> Result<()> {
 
     // Also where others have counted since, and it is their counts that are nothing in the end.
     write(&cluster, one, "UPDATE t SET i4 = 5, num = 5 WHERE id = 1")?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(
             &cluster,
             one,
@@ -230,7 +234,7 @@ fn sums(stage: &Stage) -> Result<()> {
     })?;
     expect(&cluster, "SELECT i4, num FROM t WHERE id = 1", "NULL|1.000")?;
     compare::identical(&cluster, &["t"])?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, two, "UPDATE t SET num = num - 1 WHERE id = 1")?;
         write(&cluster, one, "UPDATE t SET plain = 'on' WHERE id = 1")
     })?;
@@ -267,7 +271,7 @@ fn bounds(stage: &Stage) -> Result<()> {
         one,
         "INSERT INTO t VALUES (1, 10, 10, '2020-01-01 00:00+00', 0), (2, NULL, NULL, NULL, 0)",
     )?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(
             &cluster,
             one,
@@ -351,7 +355,7 @@ fn shapes(stage: &Stage) -> Result<()> {
            FROM generate_series(1, 5) g, unnest('{east,west}'::text[]) r;
          INSERT INTO t SELECT g, 0, 0 FROM generate_series(1, 3000) g",
     )?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "UPDATE p SET n = n + 1")?;
         write(&cluster, two, "UPDATE p SET n = n + 10")?;
         write(&cluster, one, "UPDATE p SET n = n + 2 WHERE region = 'west'")?;
@@ -384,7 +388,7 @@ fn shapes(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     write(&cluster, one, "COMMIT PREPARED 'counts'")?;
     cluster.sync_all()?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(
             &cluster,
             one,
@@ -440,7 +444,7 @@ fn shapes(stage: &Stage) -> Result<()> {
     )
 }
 
-fn lives(stage: &Stage) -> Result<()> {
+fn generations(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(
         Plan::nodes(3),
         "CREATE TABLE t (id int PRIMARY KEY, n int, plain text); CREATE TABLE zones (id int PRIMARY KEY)",
@@ -487,7 +491,7 @@ fn lives(stage: &Stage) -> Result<()> {
 
     // The delete ends every change that had not seen it, however new. A change of the next generation counts only
     // there, even if it arrives before the delete.
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "DELETE FROM t WHERE id IN (1, 2, 5)")?;
         write(
             &cluster,
@@ -516,10 +520,10 @@ fn lives(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     expect(&cluster, "SELECT id, n, plain FROM t WHERE id = 6", "6|12|after")?;
     compare::identical(&cluster, &["t"])?;
-    reborn_at_once(&cluster)?;
+    reinserted_in_one_transaction(&cluster)?;
 
     // TRUNCATE ends the generation of every row.
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "UPDATE t SET n = n + 1")?;
         write(&cluster, two, "TRUNCATE t")?;
         write(&cluster, two, "INSERT INTO t VALUES (1, 3, 'third')")?;
@@ -538,7 +542,7 @@ fn lives(stage: &Stage) -> Result<()> {
 
 /// A transaction updates a row, deletes it and inserts it again. Its update loses to a newer one on the second node.
 /// The new row must have the same commit time there as elsewhere, so that the third node's change to it is newer.
-fn reborn_at_once(cluster: &Cluster) -> Result<()> {
+fn reinserted_in_one_transaction(cluster: &Cluster) -> Result<()> {
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
     cluster.sync_all()?;
     disable(cluster, one, two)?;
@@ -579,7 +583,7 @@ fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
          CREATE TRIGGER refuse BEFORE DELETE ON t FOR EACH ROW EXECUTE FUNCTION refuse();
          ALTER TABLE t ENABLE REPLICA TRIGGER refuse",
     )?;
-    apart(cluster, stage, || {
+    while_disconnected(cluster, stage, || {
         write(cluster, two, "TRUNCATE t")?;
         write(cluster, one, "DELETE FROM t WHERE id = 1")?;
         write(cluster, one, "INSERT INTO t VALUES (1, 1, 'fourth')")
@@ -599,7 +603,7 @@ fn refused_truncate(cluster: &Cluster, stage: &Stage) -> Result<()> {
     expect(cluster, "SELECT id, n, plain FROM t", "1|1|fourth")
 }
 
-fn two_ways(stage: &Stage) -> Result<()> {
+fn two_paths(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE t (id int PRIMARY KEY, n int)")?;
@@ -610,13 +614,13 @@ fn two_ways(stage: &Stage) -> Result<()> {
     subscribe(&cluster, 2, 3, "{n1}")?;
     cluster.wait_replicating()?;
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
-    let both_ways = || -> Result<()> {
+    let both_directions = || -> Result<()> {
         cluster.sync(1, 2)?;
         cluster.sync(2, 3)?;
         cluster.sync(1, 3)
     };
     write(&cluster, one, "INSERT INTO t VALUES (1, 5)")?;
-    both_ways()?;
+    both_directions()?;
     expect(&cluster, "SELECT n FROM t", "5")?;
     // Each path has quarantined the change, and delivers it in the end.
     write(
@@ -625,11 +629,11 @@ fn two_ways(stage: &Stage) -> Result<()> {
         "ALTER TABLE t ADD CONSTRAINT small CHECK (n < 10)",
     )?;
     write(&cluster, one, "INSERT INTO t VALUES (2, 50)")?;
-    both_ways()?;
+    both_directions()?;
     write(&cluster, three, "ALTER TABLE t DROP CONSTRAINT small")?;
     let retried = three.rows(&cluster.database, "SELECT * FROM ha.exception_retry()")?;
     ensure!(!retried.is_empty(), "nothing was quarantined");
-    both_ways()?;
+    both_directions()?;
     expect(
         &cluster,
         "SELECT string_agg(n::text, ' ' ORDER BY id) FROM t",
@@ -656,7 +660,7 @@ fn switched_on(stage: &Stage) -> Result<()> {
     write(&cluster, two, "UPDATE t SET m = 3, n = n + 1")?;
     cluster.sync_all()?;
     write(&cluster, two, "SELECT ha.column_set_merge('t', 'm', 'delta')")?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "UPDATE t SET n = n + 10, m = m + 10")?;
         write(&cluster, two, "UPDATE t SET n = n + 100, m = m + 100")
     })?;

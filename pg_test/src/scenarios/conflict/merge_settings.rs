@@ -2,11 +2,11 @@
 
 use anyhow::{Result, ensure};
 
-use super::merge_rules::{apart, expect, shown, write};
+use super::merge_rules::{expect, shown, while_disconnected, write};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::add_everywhere;
 
@@ -60,7 +60,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
     add_everywhere(&cluster, "default", &["t", "p"])?;
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
     let rows = "SELECT id, v FROM t ORDER BY id";
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "INSERT INTO t VALUES (1, 'z'), (2, 'a')")?;
         write(&cluster, two, "INSERT INTO t VALUES (1, 'b'), (2, 'y')")
     })?;
@@ -84,7 +84,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
         one,
         "INSERT INTO p VALUES (1, 'east', 'm'), (2, 'east', 'm'), (3, 'west', 'm')",
     )?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "UPDATE p SET id = 11 WHERE id = 1")?;
         write(&cluster, one, "UPDATE p SET id = 12 WHERE id = 2")?;
         write(
@@ -115,7 +115,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
 
     // The one that stays is the one that is here: nodes differ, as the warning said.
     cluster.everywhere("SELECT ha.table_set_conflict('t', 'update_origin_differs', 'keep_local')")?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, one, "UPDATE t SET v = 'one' WHERE id = 1")?;
         write(&cluster, two, "UPDATE t SET v = 'two' WHERE id = 1")
     })?;
@@ -137,7 +137,7 @@ fn resolvers(stage: &Stage) -> Result<()> {
             "SELECT ha.table_set_conflict('t', 'insert_exists', '{resolver}'),
                     ha.table_set_conflict('t', 'update_origin_differs', '{resolver}')"
         ))?;
-        apart(&cluster, stage, || {
+        while_disconnected(&cluster, stage, || {
             let upsert = |by: &str| {
                 format!("INSERT INTO t VALUES ({id}, '{by}') ON CONFLICT (id) DO UPDATE SET v = excluded.v")
             };
@@ -184,7 +184,7 @@ fn by_side(stage: &Stage) -> Result<()> {
             one,
             &format!("INSERT INTO t VALUES ({id}, '', 0), ({id} + 1, '', 0)"),
         )?;
-        apart(&cluster, stage, || {
+        while_disconnected(&cluster, stage, || {
             write(
                 &cluster,
                 one,
@@ -218,7 +218,7 @@ fn default_resolver(stage: &Stage) -> Result<()> {
     let [one, two] = [cluster.node(1)?, cluster.node(2)?];
     write(&cluster, one, "INSERT INTO t VALUES (1, 'start')")?;
     cluster.sync_all()?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, two, "UPDATE t SET v = 'first'")?;
         write(&cluster, one, "UPDATE t SET v = 'second'")
     })?;
@@ -231,7 +231,7 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     cluster.everywhere("CREATE EXTENSION pg_ha")?;
     restored_before(&cluster)?;
     cluster.on_all(|node| cluster.create_node(node))?;
-    told_anew(&cluster)?;
+    expect_trigger_recreated(&cluster)?;
     let [one, two, three] = [cluster.node(1)?, cluster.node(2)?, cluster.node(3)?];
     for node in [one, two] {
         write(
@@ -285,7 +285,7 @@ fn rules_differ(stage: &Stage) -> Result<()> {
     };
     default("SET ha.conflict_resolution = 'first_update_wins'")?;
     let wanted = "f|ha.conflict_resolution is first_update_wins here and last_update_wins on node \"n1\"";
-    wait::until("ha.doctor() reports the different default", PATIENCE, || {
+    wait::until("ha.doctor() reports the different default", TIMEOUT, || {
         let found = shown(&doctor(two, "n1")?);
         Ok(Probe::when(found == wanted, found))
     })?;
@@ -340,7 +340,7 @@ fn restored_before(cluster: &Cluster) -> Result<()> {
     )
 }
 
-fn told_anew(cluster: &Cluster) -> Result<()> {
+fn expect_trigger_recreated(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(1)?;
     let counted = "SELECT encode(tgargs, 'escape') FROM pg_trigger WHERE tgrelid = 'dumped'::regclass";
     let found = node.text(&cluster.database, counted)?;

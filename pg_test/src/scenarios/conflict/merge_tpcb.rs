@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_tpcb_in_turn",
         "nodes that update counters alternately, each having seen the others' updates, report false \
          conflicts",
-        in_turn,
+        alternating,
     )
     .weight(3)
     .full_only(),
@@ -118,7 +118,7 @@ fn tpcb(stage: &Stage) -> Result<()> {
     balanced(&cluster, written + more)
 }
 
-fn in_turn(stage: &Stage) -> Result<()> {
+fn alternating(stage: &Stage) -> Result<()> {
     let schema = Schema::small(1);
     let cluster = bank(stage, schema)?;
     let Some(pgbench) = stage.install.pgbench.as_deref() else {

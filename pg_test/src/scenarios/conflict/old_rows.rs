@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::merge_rules::{apart, expect};
+use super::merge_rules::{expect, while_disconnected};
 use crate::harness::cluster::Plan;
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::{read, write};
@@ -24,7 +24,7 @@ fn run(stage: &Stage) -> Result<()> {
     write(&cluster, 2, "INSERT INTO t VALUES (5)")?;
     cluster.sync(2, 1)?;
     write(&cluster, 1, "INSERT INTO t VALUES (1), (2), (3), (4)")?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         write(&cluster, 2, "UPDATE t SET v = 'older' WHERE id = 1")?;
         write(&cluster, 1, "UPDATE t SET v = 'between'")?;
         write(&cluster, 2, "UPDATE t SET v = 'newer' WHERE id = 2")?;
@@ -35,11 +35,11 @@ fn run(stage: &Stage) -> Result<()> {
         "SELECT id, v FROM t WHERE v IS DISTINCT FROM 'between'",
         "2|newer",
     )?;
-    let told = read(
+    let reported = read(
         &cluster,
         2,
         "SELECT string_agg(concat(key ->> 'id', local_commit_ts < remote_commit_ts), ' ' ORDER BY key) FROM ha.conflicts",
     )?;
-    ensure!(told == "1t 2f", "n2 reports {told:?}");
+    ensure!(reported == "1t 2f", "n2 reports {reported:?}");
     Ok(())
 }

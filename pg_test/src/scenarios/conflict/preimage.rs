@@ -7,7 +7,7 @@ use super::special_cases::{all_show, prepare};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{counter, disable};
 
@@ -30,26 +30,26 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "converges_told_comes_again",
         "a restarted stream brings back a row that was deleted before it arrived",
-        comes_again,
+        not_reapplied,
     ),
 ];
 
 /// Rows arrive after a delete whose writer had seen them, and are skipped silently. They must not be applied when the
 /// stream restarts: the second row's pre-image showed that its writer knew of the first row's delete.
-fn comes_again(stage: &Stage) -> Result<()> {
+fn not_reapplied(stage: &Stage) -> Result<()> {
     let cluster = prepare(stage, Plan::nodes(3), TABLES, &["t"])?;
     cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let db = cluster.database.as_str();
     cluster.sync_all()?;
-    tell_nothing_else(two)?;
+    suppress_watermarks(two)?;
     disable(&cluster, two, one)?;
     let name = Cluster::subscription_name(two, one);
     let skipped = counter(&cluster, one, &name, "rows_skipped")?;
     for id in [1, 2] {
         two.exec(db, &format!("INSERT INTO t VALUES ({id}, 5)"))?;
         // To wait for a marker of n2's would ask n1, too, how far it is.
-        wait::until("the row is on n3", PATIENCE, || {
+        wait::until("the row is on n3", TIMEOUT, || {
             let rows = three.number(db, "SELECT count(*) FROM t")?;
             Ok(Probe::when(rows == 1, "it is not"))
         })?;
@@ -58,7 +58,7 @@ fn comes_again(stage: &Stage) -> Result<()> {
     }
     cluster.sync(3, 1)?;
     one.exec(db, &format!("SELECT ha.sub_enable({})", literal(&name)))?;
-    wait::until("n1 has skipped both rows", PATIENCE, || {
+    wait::until("n1 has skipped both rows", TIMEOUT, || {
         let now = counter(&cluster, one, &name, "rows_skipped")?;
         Ok(Probe::when(
             now >= skipped + 2,
@@ -79,7 +79,7 @@ const TABLES: &str =
 const ROWS: &str = "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t";
 
 /// Suppresses periodic watermarks, so that only the changes themselves carry this node's knowledge.
-fn tell_nothing_else(node: &Node) -> Result<()> {
+fn suppress_watermarks(node: &Node) -> Result<()> {
     node.configure(&[("ha.settle_interval", "1h")])?;
     node.exec("postgres", "SELECT pg_reload_conf()")
 }
@@ -91,7 +91,7 @@ fn after_crash(stage: &Stage) -> Result<()> {
     let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
     one.exec(db, "INSERT INTO t VALUES (1, 5)")?;
     cluster.sync_all()?;
-    tell_nothing_else(two)?;
+    suppress_watermarks(two)?;
     one.exec(db, "DELETE FROM t WHERE id = 1")?;
     one.exec(db, "INSERT INTO t VALUES (1, 27)")?;
     cluster.sync_all()?;
@@ -134,9 +134,9 @@ fn while_deleted(stage: &Stage) -> Result<()> {
     let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
     one.exec(db, "INSERT INTO t VALUES (1, 5); INSERT INTO held VALUES (1, 0)")?;
     cluster.sync_all()?;
-    tell_nothing_else(two)?;
+    suppress_watermarks(two)?;
     let waiting = |wanted: i64| {
-        wait::until(&format!("{wanted} processes wait"), PATIENCE, || {
+        wait::until(&format!("{wanted} processes wait"), TIMEOUT, || {
             let count = two.number(
                 db,
                 "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",

@@ -38,7 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             run(
                 stage,
                 Setup {
-                    ways: Ways::Mesh(2),
+                    topology: Topology::Mesh(2),
                     sessions: 2,
                     ..PLAIN
                 },
@@ -49,13 +49,29 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     random(
         "converges_random_line",
         "both end differently on two nodes that are connected only through a third one",
-        |stage| run(stage, Setup { ways: LINE, ..PLAIN }),
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    topology: LINE,
+                    ..PLAIN
+                },
+            )
+        },
     )
     .full_only(),
     random(
         "converges_random_ring",
         "both end differently where each node subscribes only to its predecessor in a ring",
-        |stage| run(stage, Setup { ways: RING, ..PLAIN }),
+        |stage| {
+            run(
+                stage,
+                Setup {
+                    topology: RING,
+                    ..PLAIN
+                },
+            )
+        },
     )
     .full_only(),
     random(
@@ -65,7 +81,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             run(
                 stage,
                 Setup {
-                    ways: ALL_WAYS,
+                    topology: ALL_PATHS,
                     ..PLAIN
                 },
             )
@@ -94,7 +110,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 stage,
                 Setup {
                     partitioned: true,
-                    ways: LINE,
+                    topology: LINE,
                     ..PLAIN
                 },
             )
@@ -126,7 +142,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 Setup {
                     unfinished: true,
                     triggers: false,
-                    ways: LINE,
+                    topology: LINE,
                     ..PLAIN
                 },
             )
@@ -170,7 +186,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
                 stage,
                 Setup {
                     copies: true,
-                    ways: LINE,
+                    topology: LINE,
                     ..PLAIN
                 },
             )
@@ -199,7 +215,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             run(
                 stage,
                 Setup {
-                    refusals: true,
+                    rejections: true,
                     ..PLAIN
                 },
             )
@@ -213,8 +229,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             run(
                 stage,
                 Setup {
-                    refusals: true,
-                    ways: LINE,
+                    rejections: true,
+                    topology: LINE,
                     ..PLAIN
                 },
             )
@@ -228,8 +244,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             run(
                 stage,
                 Setup {
-                    refusals: true,
-                    ways: ALL_WAYS,
+                    rejections: true,
+                    topology: ALL_PATHS,
                     counting: 80,
                     ..PLAIN
                 },
@@ -273,25 +289,25 @@ const fn random(name: &'static str, story: &'static str, run: fn(&Stage) -> Resu
 }
 
 /// Makes a commit wait until the local clock has passed the changes from a clock that was ahead.
-const PATIENTLY: &str = "SET ha.max_clock_skew = '10s'";
+const TOLERATE_SKEW: &str = "SET ha.max_clock_skew = '10s'";
 
 /// The subscriptions between the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ways {
+enum Topology {
     /// Each of so many nodes to each other one.
     Mesh(usize),
     /// Three nodes with these subscriptions (provider, subscriber), which forward everything.
     Forwarded(&'static [(usize, usize)]),
 }
 
-const LINE: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 2), (2, 1)]);
-const RING: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 1)]);
-const ALL_WAYS: Ways = Ways::Forwarded(&[(1, 2), (2, 3), (3, 1), (1, 3), (3, 2), (2, 1)]);
+const LINE: Topology = Topology::Forwarded(&[(1, 2), (2, 3), (3, 2), (2, 1)]);
+const RING: Topology = Topology::Forwarded(&[(1, 2), (2, 3), (3, 1)]);
+const ALL_PATHS: Topology = Topology::Forwarded(&[(1, 2), (2, 3), (3, 1), (1, 3), (3, 2), (2, 1)]);
 
 /// The shape of the cluster, tables and transactions, and the events other than faults.
 #[derive(Debug, Clone, Copy)]
 struct Setup {
-    ways: Ways,
+    topology: Topology,
     /// That write on each node at once.
     sessions: usize,
     /// Percent of the statements that are about few counters.
@@ -307,9 +323,9 @@ struct Setup {
     /// In each round one node resynchronizes a table.
     copies: bool,
     /// In each round one node refuses the changes of a key for a while.
-    refusals: bool,
+    rejections: bool,
     /// Tombstones and row versions are pruned as soon as all nodes have applied them.
-    forgetful: bool,
+    short_retention: bool,
     /// The last node joins in the first round, with a copy, while the others write.
     joins: bool,
     /// The first node has two standbys.
@@ -317,7 +333,7 @@ struct Setup {
 }
 
 const PLAIN: Setup = Setup {
-    ways: Ways::Mesh(3),
+    topology: Topology::Mesh(3),
     sessions: 1,
     counting: 35,
     partitioned: false,
@@ -325,8 +341,8 @@ const PLAIN: Setup = Setup {
     unfinished: false,
     triggers: true,
     copies: false,
-    refusals: false,
-    forgetful: false,
+    rejections: false,
+    short_retention: false,
     joins: false,
     standbys: false,
 };
@@ -344,20 +360,20 @@ fn mixed(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 12) {
         let one_in = |count| stage.random(0..count) == 0;
         let all = [
-            Ways::Mesh(2),
-            Ways::Mesh(3),
-            Ways::Mesh(3),
-            Ways::Mesh(4),
+            Topology::Mesh(2),
+            Topology::Mesh(3),
+            Topology::Mesh(3),
+            Topology::Mesh(4),
             LINE,
             RING,
-            ALL_WAYS,
+            ALL_PATHS,
         ];
-        let ways = *stage.pick(&all).ok_or_else(|| anyhow!("nothing to pick"))?;
+        let topology = *stage.pick(&all).ok_or_else(|| anyhow!("nothing to pick"))?;
         // A copy is not forwarded, so the copying node must be at the end of a path.
-        let copies = one_in(3) && ![RING, ALL_WAYS].contains(&ways);
-        let joins = one_in(3) && matches!(ways, Ways::Mesh(_));
+        let copies = one_in(3) && ![RING, ALL_PATHS].contains(&topology);
+        let joins = one_in(3) && matches!(topology, Topology::Mesh(_));
         let setup = Setup {
-            ways,
+            topology,
             sessions: if one_in(2) { 1 } else { 2 },
             counting: stage.random(0..100),
             partitioned: one_in(3),
@@ -365,9 +381,9 @@ fn mixed(stage: &Stage) -> Result<()> {
             unfinished: one_in(3),
             triggers: one_in(2),
             copies,
-            refusals: one_in(3),
+            rejections: one_in(3),
             // Copied rows keep their versions for the retention window.
-            forgetful: one_in(2) && !copies && !joins,
+            short_retention: one_in(2) && !copies && !joins,
             joins,
             standbys: one_in(6),
         };
@@ -388,6 +404,6 @@ fn play(stage: &Stage, setup: Setup, rounds: usize) -> Result<()> {
             )
         })?;
     }
-    stage.dismiss(&sites.cluster);
+    stage.release(&sites.cluster);
     Ok(())
 }

@@ -7,7 +7,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::refused;
 
@@ -89,7 +89,7 @@ fn diverge(cluster: &Cluster, tables: &[&str]) -> Result<()> {
         "INSERT INTO % (id, v) SELECT g, 'old' FROM generate_series(1, 6) g",
     )?;
     cluster.sync_all()?;
-    wait_settled(cluster)?;
+    wait_watermark(cluster)?;
     cut_all(cluster)?;
     on(one, "UPDATE % SET v = 'n1' WHERE id = 3")?;
     on(
@@ -100,14 +100,14 @@ fn diverge(cluster: &Cluster, tables: &[&str]) -> Result<()> {
 }
 
 /// Waits until the first node's watermark has passed all that was written so far.
-fn wait_settled(cluster: &Cluster) -> Result<()> {
+fn wait_watermark(cluster: &Cluster) -> Result<()> {
     let one = cluster.node(1)?;
     let now = one.text(&cluster.database, "SELECT clock_timestamp()")?;
     let passed = format!(
         "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered'
             AND substring(found FROM 'up to (.*)')::timestamptz > '{now}'"
     );
-    wait::until("the watermark advances", PATIENCE, || {
+    wait::until("the watermark advances", TIMEOUT, || {
         // An idle node sends its watermark only once a minute.
         cluster.everywhere("SELECT pg_logical_emit_message(true, 'test', '')")?;
         Ok(Probe::when(
@@ -197,7 +197,7 @@ fn repack(stage: &Stage) -> Result<()> {
     older.exec("BEGIN; SELECT pg_current_xact_id()")?;
     let mut command = pg_repack(&["-t", "busy"]);
     let repacking = std::thread::spawn(move || run(&mut command));
-    wait::until("pg_repack has copied the table", PATIENCE, || {
+    wait::until("pg_repack has copied the table", TIMEOUT, || {
         let copy = "SELECT count(to_regclass('repack.table_' || 'busy'::regclass::oid))";
         Ok(Probe::when(one.number(db, copy)? == 1, "not yet"))
     })?;
@@ -248,7 +248,7 @@ fn errors(stage: &Stage) -> Result<()> {
         "ALTER TABLE t ADD c int DEFAULT 1, ALTER v TYPE varchar; ALTER TABLE t DROP c",
     )?;
     heal_all(&cluster)?;
-    wait_settled(&cluster)?;
+    wait_watermark(&cluster)?;
     let after_update = format!("UPDATE t SET n = 1 WHERE id = 1; {widen}");
     refused(
         one,

@@ -10,9 +10,9 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
-use crate::scenarios::support::{add_everywhere, alike_in_the_end, disable, enable};
+use crate::scenarios::support::{add_everywhere, disable, enable, wait_converged};
 
 const fn scenario(
     name: &'static str,
@@ -65,7 +65,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "converges_after_forgetting",
         "tombstones were once pruned too early, and every restarted stream has its counter changes rejected",
-        after_forgetting,
+        after_pruning,
         &[],
     ),
 ];
@@ -105,7 +105,7 @@ pub(crate) fn all_show(cluster: &Cluster, query: &str, wanted: &str) -> Result<(
 }
 
 /// No node sends a watermark while the streams restart, so the earlier watermarks must suffice.
-fn after_forgetting(stage: &Stage) -> Result<()> {
+fn after_pruning(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, n int)";
     let cluster = prepare(stage, Plan::nodes(2), schema, &["t"])?;
     let database = cluster.database.as_str();
@@ -116,7 +116,7 @@ fn after_forgetting(stage: &Stage) -> Result<()> {
     two.exec(database, "INSERT INTO ha.forgotten_deletes VALUES (0, now())")?;
     two.restart()?;
     cluster.wait_replicating()?;
-    wait::until("n2 has recorded the later watermark of n1", PATIENCE, || {
+    wait::until("n2 has recorded the later watermark of n1", TIMEOUT, || {
         let found = sql::show(&two.rows(
             database,
             "SELECT settled > extract(epoch FROM up_to - '2000-01-01 00:00:00+00'::timestamptz) * 1000000
@@ -317,7 +317,7 @@ fn pending(cluster: &Cluster) -> Result<i64> {
 }
 
 fn retry_everywhere(cluster: &Cluster) -> Result<()> {
-    wait::until("nothing waits any more", PATIENCE, || {
+    wait::until("nothing waits any more", TIMEOUT, || {
         for node in &cluster.nodes {
             node.rows(&cluster.database, "SELECT * FROM ha.exception_retry()")?;
         }
@@ -368,7 +368,7 @@ fn refused(stage: &Stage) -> Result<()> {
     two.exec(db, "INSERT INTO u VALUES (2, 'taken')")?;
     three.exec(db, "INSERT INTO u VALUES (3, 'free')")?;
     heal_all(&cluster)?;
-    alike_in_the_end(&cluster, &["u"])?;
+    wait_converged(&cluster, &["u"])?;
     all_show(
         &cluster,
         "SELECT string_agg(id::text, ' ' ORDER BY id) FROM u",
@@ -387,9 +387,9 @@ fn rewrite(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync_all()?;
     // The watermarks of all nodes cover these changes.
-    let settled = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND found LIKE 'every node%'";
-    wait::until("the watermark covers the writes", PATIENCE, || {
-        Ok(Probe::when(two.number(db, settled)? == 1, "not yet"))
+    let watermark_query = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'deletes: remembered' AND found LIKE 'every node%'";
+    wait::until("the watermark covers the writes", TIMEOUT, || {
+        Ok(Probe::when(two.number(db, watermark_query)? == 1, "not yet"))
     })?;
     cut_all(&cluster)?;
     one.exec(db, "UPDATE t SET v = 'on its way' WHERE id <= 10; DELETE FROM t WHERE id = 11; INSERT INTO t VALUES (60, 'new')")?;
@@ -418,7 +418,7 @@ fn two_streams(stage: &Stage) -> Result<()> {
             "SELECT 'seen' FROM ha.status_subscriptions WHERE subscription_name = {} AND blocked_by IS NOT NULL {or}",
             sql::literal(&name)
         );
-        wait::until(&format!("{name} is held up"), PATIENCE, || {
+        wait::until(&format!("{name} is held up"), TIMEOUT, || {
             let rows = three.rows(database, &question)?;
             Ok(Probe::when(!rows.is_empty(), "it is not"))
         })
@@ -441,7 +441,7 @@ fn two_streams(stage: &Stage) -> Result<()> {
         blocked(two, &format!("UNION ALL SELECT 'there' FROM t WHERE id = {id}"))?;
         session.exec("COMMIT")?;
         cluster.sync_all()?;
-        alike_in_the_end(&cluster, &["t"])?;
+        wait_converged(&cluster, &["t"])?;
     }
     Ok(())
 }

@@ -10,9 +10,9 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{alike_in_the_end, disable};
+use crate::scenarios::support::{disable, wait_converged};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -38,7 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_next_life",
         "a node stops sending a tombstone before its watermark covers it, and the row that it reinserts \
          is lost elsewhere",
-        next_life,
+        next_generation,
     ),
     Scenario::new(
         "converges_second_direction",
@@ -50,25 +50,25 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_emptied",
         "a TRUNCATE empties tables that were never sent, or silently removes rows that its writer had not \
          seen",
-        emptied,
+        truncated,
     ),
     Scenario::new(
         "converges_emptied_twice",
         "two nodes empty a table of counters at once, and what one of them counts afterwards is gone \
          there",
-        emptied_twice,
+        truncated_twice,
     ),
     Scenario::new(
         "converges_beside_quarantine",
         "a change of one node waits in quarantine, and changes that others make in turn are reported as \
          conflicts",
-        beside_quarantine,
+        with_quarantine,
     ),
     Scenario::new(
         "converges_old_life",
         "a restarted node sends a tombstone that another node pruned long ago, and a counter starts over \
          there",
-        old_life,
+        old_generation,
     ),
 ];
 
@@ -110,7 +110,7 @@ fn second_direction(stage: &Stage) -> Result<()> {
     all_show(&cluster, "SELECT string_agg(concat(id, v), ' ') FROM t", "2last")
 }
 
-fn emptied(stage: &Stage) -> Result<()> {
+fn truncated(stage: &Stage) -> Result<()> {
     let cluster = prepare(
         stage,
         Plan::nodes(2),
@@ -137,14 +137,14 @@ fn emptied(stage: &Stage) -> Result<()> {
     one.exec(db, "TRUNCATE parent")?;
     heal_all(&cluster)?;
     all_show(&cluster, "SELECT count(*) FROM parent", "0")?;
-    let told = sql::show(&two.rows(
+    let conflicts_text = sql::show(&two.rows(
         db,
         "SELECT conflict_type, resolution, local_origin, local_commit_ts < remote_commit_ts, string_agg(local_row::text, ' ' ORDER BY key)
            FROM ha.conflicts GROUP BY 1, 2, 3, 4",
     )?);
     ensure!(
-        told == r#"delete_origin_differs | apply_remote | n2 | t | {"id": 2} {"id": 3}"#,
-        "n2 reports {told:?} for the rows that it lost"
+        conflicts_text == r#"delete_origin_differs | apply_remote | n2 | t | {"id": 2} {"id": 3}"#,
+        "n2 reports {conflicts_text:?} for the rows that it lost"
     );
     // Counters are removed although they are newer, except those of a later generation.
     cluster.everywhere(
@@ -162,20 +162,20 @@ fn emptied(stage: &Stage) -> Result<()> {
     )?;
     heal_all(&cluster)?;
     all_show(&cluster, "SELECT n FROM counters", "8")?;
-    let told = sql::show(&two.rows(
+    let conflicts_text = sql::show(&two.rows(
         db,
         "SELECT key, local_row FROM ha.conflicts WHERE relation = 'counters'::regclass",
     )?);
     ensure!(
-        told == r#"{"id": 1} | {"n": 7, "id": 1}"#,
-        "n2 reports {told:?} for the counters that it lost"
+        conflicts_text == r#"{"id": 1} | {"n": 7, "id": 1}"#,
+        "n2 reports {conflicts_text:?} for the counters that it lost"
     );
     Ok(())
 }
 
 /// The second TRUNCATE ends every row generation that the first one ends, and changes after it belong to later
 /// generations.
-fn emptied_twice(stage: &Stage) -> Result<()> {
+fn truncated_twice(stage: &Stage) -> Result<()> {
     const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, n int);
         CREATE TABLE parts (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
         CREATE TABLE low PARTITION OF parts FOR VALUES FROM (0) TO (10);
@@ -279,7 +279,7 @@ fn absent_node(stage: &Stage) -> Result<()> {
     one.exec(database, "INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
     cluster.sync_all()?;
     three.kill_server()?;
-    let forget_soon = |node: &Node| {
+    let prune_soon = |node: &Node| {
         node.configure(&[("ha.dead_row_retention", "1s")])?;
         node.exec("postgres", "SELECT pg_reload_conf()")
     };
@@ -289,9 +289,9 @@ fn absent_node(stage: &Stage) -> Result<()> {
         "DELETE FROM t WHERE id = 3; INSERT INTO t VALUES (3, 0); UPDATE t SET n = n + 9 WHERE id = 3",
     )?;
     cluster.sync(1, 2)?;
-    forget_soon(one)?;
+    prune_soon(one)?;
     let remembered = "SELECT count(*) FROM ha.dead_rows";
-    wait::until("n1 has pruned that tombstone", PATIENCE, || {
+    wait::until("n1 has pruned that tombstone", TIMEOUT, || {
         let left = one.number(database, remembered)?;
         Ok(Probe::when(left == 0, format!("it still has {left}")))
     })?;
@@ -300,11 +300,11 @@ fn absent_node(stage: &Stage) -> Result<()> {
     cluster.sync(2, 1)?;
     let counted = one.number(database, "SELECT n FROM t WHERE id = 3")?;
     ensure!(counted == 10, "n1 counts {counted}, not 10");
-    forget_soon(two)?;
+    prune_soon(two)?;
     two.exec(database, "DELETE FROM t WHERE id = 1")?;
     cluster.sync(2, 1)?;
     for node in [one, two] {
-        wait::until(&format!("{} has pruned a tombstone", node.name), PATIENCE, || {
+        wait::until(&format!("{} has pruned a tombstone", node.name), TIMEOUT, || {
             let found = node.number(database, "SELECT count(*) FROM ha.forgotten_deletes")?;
             Ok(Probe::when(found > 0, "it has not"))
         })?;
@@ -321,7 +321,7 @@ fn absent_node(stage: &Stage) -> Result<()> {
     three.start()?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     all_show(
         &cluster,
         "SELECT string_agg(concat(id, ' ', n), ', ' ORDER BY id) FROM t",
@@ -387,9 +387,9 @@ fn lost_node(stage: &Stage) -> Result<()> {
 }
 
 /// A little more than two of the intervals at which the supervisor checks the cluster watermark.
-const LOOKS: Duration = Duration::from_millis(11_000);
+const TWO_GC_INTERVALS: Duration = Duration::from_millis(11_000);
 
-fn next_life(stage: &Stage) -> Result<()> {
+fn next_generation(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 2)?;
     let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
@@ -402,7 +402,7 @@ fn next_life(stage: &Stage) -> Result<()> {
     one.exec(database, "UPDATE t SET n = 1 WHERE id = 2")?;
     cluster.sync(1, 2)?;
     // n2 repeatedly sends a watermark that covers all this; n1 does not yet.
-    wait::holds("n2 writes", LOOKS, || {
+    wait::holds("n2 writes", TWO_GC_INTERVALS, || {
         two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")
     })?;
     let written = two.number(database, "SELECT n FROM t WHERE id = 3")?;
@@ -415,7 +415,7 @@ fn next_life(stage: &Stage) -> Result<()> {
     )
 }
 
-fn beside_quarantine(stage: &Stage) -> Result<()> {
+fn with_quarantine(stage: &Stage) -> Result<()> {
     let cluster = prepare(
         stage,
         Plan::nodes(3),
@@ -432,11 +432,11 @@ fn beside_quarantine(stage: &Stage) -> Result<()> {
         "n2 has taken what it must refuse"
     );
     three.exec(database, "INSERT INTO t VALUES (2, 'by n3')")?;
-    for turn in 0..3 {
+    for iteration in 0..3 {
         for (from, to, node) in [(3, 2, three), (2, 3, two)] {
             node.exec(
                 database,
-                &format!("UPDATE t SET v = 'by n{from}, {turn}' WHERE id = 2"),
+                &format!("UPDATE t SET v = 'by n{from}, {iteration}' WHERE id = 2"),
             )?;
             cluster.sync(from, to)?;
         }
@@ -452,10 +452,10 @@ fn beside_quarantine(stage: &Stage) -> Result<()> {
     );
     two.exec(database, "ALTER TABLE t DROP CONSTRAINT good")?;
     two.rows(database, "SELECT * FROM ha.exception_retry()")?;
-    alike_in_the_end(&cluster, &["t"])
+    wait_converged(&cluster, &["t"])
 }
 
-fn old_life(stage: &Stage) -> Result<()> {
+fn old_generation(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(3)
         .with("ha.settle_interval", "200ms")
         .node(2, |spec| {
@@ -474,7 +474,7 @@ fn old_life(stage: &Stage) -> Result<()> {
         let insert = format!("INSERT INTO t VALUES ({id}, 5)");
         node.exec(db, &format!("{insert}; DELETE FROM t WHERE id = {id}; {insert}"))?;
     }
-    wait::until("n2 has pruned the tombstone", PATIENCE, || {
+    wait::until("n2 has pruned the tombstone", TIMEOUT, || {
         cluster.sync_all()?;
         let remembered = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
         Ok(Probe::when(remembered == 0, "it has not"))

@@ -8,9 +8,9 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{add_everywhere, alike_in_the_end, disable, enable};
+use crate::scenarios::support::{add_everywhere, disable, enable, wait_converged};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -89,7 +89,7 @@ fn ends(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
     for node in &cluster.nodes {
         wait::until(
             &format!("{query} gives {wanted} on {}", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let found = sql::show(&node.rows(&cluster.database, query)?);
                 if found == wanted {
@@ -165,7 +165,7 @@ fn two_constraints(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     ends(&cluster, ROWS, "(3,x,q,3)")?;
     ends(&cluster, WAITING, "1 2")?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     let reported = |kind: &str| -> Result<i64> {
         let query = format!("SELECT count(*) FROM ha.conflicts WHERE conflict_type = '{kind}'");
         cluster.nodes.iter().map(|node| node.number(db, &query)).sum()
@@ -190,7 +190,7 @@ fn two_constraints(stage: &Stage) -> Result<()> {
     ends(&cluster, ROWS, "(1,x,p,1) (2,y,q,2)")?;
     ends(&cluster, WAITING, "NULL")?;
     cluster.sync_all()?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     // An older row conflicts with two newer ones. Then nodes that do not know that it is parked delete and update it.
     at_once(
         &cluster,
@@ -222,7 +222,7 @@ fn two_constraints(stage: &Stage) -> Result<()> {
             ),
         ],
     )?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     ends(&cluster, WAITING, "7 8")
 }
 
@@ -246,7 +246,7 @@ fn swaps(stage: &Stage) -> Result<()> {
          UPDATE w SET place = place - 1 WHERE id = 3; UPDATE w SET place = 3 WHERE id = 1; COMMIT",
     )?;
     cluster.sync_all()?;
-    alike_in_the_end(&cluster, &["t", "u", "w"])?;
+    wait_converged(&cluster, &["t", "u", "w"])?;
     ends(
         &cluster,
         "SELECT string_agg(place::text, ' ' ORDER BY id) FROM t",
@@ -258,13 +258,17 @@ fn swaps(stage: &Stage) -> Result<()> {
         "3 1 2 4 5",
     )?;
     for node in &cluster.nodes {
-        let told = node.number(db, "SELECT count(*) FROM ha.conflicts")?;
-        ensure!(told == 0, "{told} conflicts on {}, and only n1 wrote", node.name);
+        let conflict_count = node.number(db, "SELECT count(*) FROM ha.conflicts")?;
+        ensure!(
+            conflict_count == 0,
+            "{conflict_count} conflicts on {}, and only n1 wrote",
+            node.name
+        );
     }
     // All nodes reassign the values concurrently, and remove conflicting rows.
-    let take = |id: i32, place: i32| {
+    let take = |id: i32, position: i32| {
         format!(
-            "UPDATE w SET place = {place} WHERE id = {id} AND NOT EXISTS (SELECT FROM w o WHERE o.place = {place})"
+            "UPDATE w SET place = {position} WHERE id = {id} AND NOT EXISTS (SELECT FROM w o WHERE o.place = {position})"
         )
     };
     for round in 0..3 {
@@ -286,7 +290,7 @@ fn swaps(stage: &Stage) -> Result<()> {
             take(4, 7)
         );
         at_once(&cluster, &[(1, &one), (2, &two), (3, &three), (1, &last)])?;
-        alike_in_the_end(&cluster, &["t", "u", "w"])?;
+        wait_converged(&cluster, &["t", "u", "w"])?;
     }
     Ok(())
 }
@@ -338,7 +342,7 @@ fn kinds(stage: &Stage) -> Result<()> {
             (3, "COMMIT PREPARED 'three'"),
         ],
     )?;
-    alike_in_the_end(&cluster, &tables)?;
+    wait_converged(&cluster, &tables)?;
     // Row 4 is the newest, so 3 and 2 are parked, and nothing conflicts with 1.
     ends(
         &cluster,
@@ -380,7 +384,7 @@ fn kinds(stage: &Stage) -> Result<()> {
         "SELECT count(*) FROM ha.waiting_rows WHERE relation = 't'::regclass",
         "0",
     )?;
-    alike_in_the_end(&cluster, &tables)
+    wait_converged(&cluster, &tables)
 }
 
 fn crash(stage: &Stage) -> Result<()> {
@@ -410,7 +414,7 @@ fn crash(stage: &Stage) -> Result<()> {
     three.kill_server()?;
     three.start()?;
     cluster.wait_replicating()?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     // A table copy includes parked rows, and their large values can be fetched.
     three.exec(db, "SELECT ha.sub_resync_table('sub_n3_n1', 't')")?;
     cluster.wait_replicating()?;
@@ -434,7 +438,7 @@ fn crash(stage: &Stage) -> Result<()> {
         "SELECT count(*), count(*) FILTER (WHERE id = 150) FROM t",
         "199 | 0",
     )?;
-    alike_in_the_end(&cluster, &["t"])
+    wait_converged(&cluster, &["t"])
 }
 
 /// The parked row is older than the TRUNCATE, although this node rewrote it when it was unparked.
@@ -455,7 +459,7 @@ fn truncated(stage: &Stage) -> Result<()> {
     one.exec(db, "INSERT INTO t VALUES (2, 1)")?;
     cluster.sync(1, 2)?;
     let shows = |query: &str, wanted: &str| {
-        wait::until(&format!("{query} gives {wanted} on n2"), PATIENCE, || {
+        wait::until(&format!("{query} gives {wanted} on n2"), TIMEOUT, || {
             let found = sql::show(&two.rows(db, query)?);
             Ok(Probe::when(found == wanted, found))
         })
@@ -514,6 +518,6 @@ fn altered(stage: &Stage) -> Result<()> {
     ends(&cluster, WAITING, "NULL")?;
     one.exec(db, "DELETE FROM t WHERE id = 2")?;
     cluster.sync(1, 2)?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     ends(&cluster, ROWS, "NULL")
 }

@@ -46,7 +46,7 @@ fn advance(node: &Node, epoch: u32, xid: u32) -> Result<()> {
     // The server expects the current segment of pg_xact to exist: 32 pages of 32,768 transactions.
     let segment = node.data().join(format!("pg_xact/{:04X}", xid >> 20));
     std::fs::write(&segment, vec![0; 32 * 8192])?;
-    node.install.hand_over(&segment)?;
+    node.install.chown_to_server(&segment)?;
     let (epoch, xid) = (epoch.to_string(), xid.to_string());
     let mut reset = node.install.command("pg_resetwal", None);
     reset.args([

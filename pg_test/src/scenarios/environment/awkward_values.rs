@@ -99,20 +99,20 @@ pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
         };
         script.push_str(&format!("ALTER {target} SET {name} = {value};"));
     }
-    node.set_session_options(&way_back(node));
+    node.set_session_options(&session_overrides(node));
     node.exec("postgres", &script)
 }
 
 /// The settings that an administrator's session must override to get anything done. pg_ha's functions run under all the
 /// others.
-fn way_back(node: &Node) -> String {
+fn session_overrides(node: &Node) -> String {
     let known = ["transaction_timeout=0", "restrict_nonsystem_relation_kind="]
         .into_iter()
         .filter(|option| {
             option
                 .split('=')
                 .next()
-                .is_some_and(|name| node.install.knows(name))
+                .is_some_and(|name| node.install.has_setting(name))
         });
     [
         "role=none",

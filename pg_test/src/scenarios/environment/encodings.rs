@@ -181,7 +181,7 @@ fn replication(stage: &Stage, encoding: &str, word: &str, odd: &str) -> Result<(
         let Err(error) = session.exec(&format!("DROP TABLE {table}")) else {
             bail!("table {table} exists")
         };
-        let message = sql::refusal(&error).map(|refusal| refusal.message);
+        let message = sql::server_error(&error).map(|server_error| server_error.message);
         ensure!(
             message == Some(format!("table \"{table}\" does not exist")),
             "{error:#}"
@@ -213,7 +213,7 @@ fn failover(stage: &Stage) -> Result<()> {
     third.copy_from(first)?;
     append(third, b"ha.node_name = 'k\xF6ln'\n")?;
     third.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     expect(
         &cluster,
         third,
@@ -222,7 +222,7 @@ fn failover(stage: &Stage) -> Result<()> {
     )?;
     first.exec(database, "INSERT INTO größe VALUES ('Müller')")?;
 
-    group::die_alone(&cluster, || Ok(()))?;
+    group::kill_with_unreplicated_wal(&cluster, || Ok(()))?;
     expect(
         &cluster,
         group::other_primary(&cluster, first)?,
@@ -230,7 +230,7 @@ fn failover(stage: &Stage) -> Result<()> {
         "Müller",
     )?;
     first.launch()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     cluster.on_all(|node| expect(&cluster, node, "SHOW my.place", "Köln"))
 }
 

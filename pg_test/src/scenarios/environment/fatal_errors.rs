@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::add_everywhere;
 
@@ -31,7 +31,7 @@ fn run(stage: &Stage) -> Result<()> {
     two.exec(database, &format!("SELECT ha.sub_wait_for_sync({name}, '60 s')"))?;
     let shows = |what: &str, condition: &str| {
         let query = format!("SELECT {condition}, status, last_error FROM ha.status_subscriptions");
-        wait::until(what, PATIENCE, || {
+        wait::until(what, TIMEOUT, || {
             let seen = sql::show(&two.rows(database, &query)?);
             Ok(Probe::when(seen.starts_with("t |"), seen))
         })

@@ -8,7 +8,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
@@ -137,7 +137,7 @@ fn replication(stage: &Stage) -> Result<()> {
     expect(&cluster, two, differing, "0")?;
 
     two.exec(database, &format!("SELECT ha.sub_drop({name})"))?;
-    wait::until("the provider's slot is gone", PATIENCE, || {
+    wait::until("the provider's slot is gone", TIMEOUT, || {
         let slots = one.number(
             database,
             "SELECT count(*) FROM pg_replication_slots WHERE plugin = 'pg_ha'",
@@ -147,7 +147,7 @@ fn replication(stage: &Stage) -> Result<()> {
 }
 
 fn failover(stage: &Stage) -> Result<()> {
-    let cluster = group::found(stage, with_environment(group::plan(3), 3))?;
+    let cluster = group::bootstrap(stage, with_environment(group::plan(3), 3))?;
     let (first, database) = (cluster.node(1)?, cluster.database.as_str());
     first.exec(database, "CREATE TABLE kept (id int PRIMARY KEY)")?;
     awkward_values::set_all(first, &format!("DATABASE {database}"))?;
@@ -155,15 +155,15 @@ fn failover(stage: &Stage) -> Result<()> {
         node.set_session_options(&first.session_options());
         group::join(&cluster, node)?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     first.exec(database, "INSERT INTO kept VALUES (1)")?;
 
     // It leaves WAL that no standby has, so that it must be rewound.
-    group::die_alone(&cluster, || Ok(()))?;
+    group::kill_with_unreplicated_wal(&cluster, || Ok(()))?;
     group::other_primary(&cluster, first)?.exec(database, "INSERT INTO kept VALUES (2)")?;
     first.launch()?;
-    group::wait_whole(&cluster)?;
-    wait::until("the old primary has both rows", PATIENCE, || {
+    group::wait_complete(&cluster)?;
+    wait::until("the old primary has both rows", TIMEOUT, || {
         let rows = first.number(database, "SELECT count(*) FROM kept")?;
         Ok(Probe::when(rows == 2, format!("{rows} rows")))
     })

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use super::edited_settings::{WaitingCommit, long_lease, wait_for_text, wal_receiver};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::{Node, Stop};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, install, process};
 use crate::runner::scenario::{Scenario, Stage};
 
@@ -94,7 +94,7 @@ fn reporting_copy(stage: &Stage) -> Result<()> {
     two.stop(Stop::Fast)?;
     copy.start()?;
     two.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     wait_for_text(copy, database, "SHOW primary_conninfo", "")?;
     let stalled = wal_receiver(three)?;
     process::signal(stalled, Signal::SIGSTOP);
@@ -171,7 +171,7 @@ fn on_its_own(stage: &Stage) -> Result<()> {
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     group::switch_over(database, one, two)?;
     group::other_primary(&cluster, one)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let machine = spare(stage)?;
     let copy = machine.node(1)?;
 
@@ -201,7 +201,7 @@ fn drop_member(primary: &Node, database: &str, member: &Node) -> Result<()> {
         database,
         &format!("SELECT ha.node_set('{}', 'nosync', 'on')", member.name),
     )?;
-    wait::until(&format!("{} is dropped", member.name), PATIENCE, || {
+    wait::until(&format!("{} is dropped", member.name), TIMEOUT, || {
         let dropping = format!("SELECT ha.node_drop('{}')", member.name);
         primary.exec(database, &dropping).map(Probe::Ready)
     })
@@ -246,11 +246,11 @@ fn legacy_auto_conf(stage: &Stage) -> Result<()> {
         fs::remove_file(node.directory.join("data.ha/settings"))?;
         fs::write(node.data().join(AUTO_CONF), [OWN_LINES, file.as_bytes()].concat())?;
         node.start()?;
-        group::wait_whole(&cluster)?;
+        group::wait_complete(&cluster)?;
         let left = fs::read(node.data().join(AUTO_CONF))?;
         ensure!(left == OWN_LINES, "{} has {}", node.name, left.escape_ascii());
     }
-    wait::until("the group commits", PATIENCE, || {
+    wait::until("the group commits", TIMEOUT, || {
         let primary = group::primary(&cluster)?;
         primary.exec(
             database,

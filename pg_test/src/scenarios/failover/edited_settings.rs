@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::node::{Node, Stop};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, process, sql};
 use crate::runner::scenario::{Scenario, Stage};
 
@@ -41,7 +41,7 @@ impl WaitingCommit {
         let pid = session.number("SELECT pg_backend_pid()")?;
         let running = thread::spawn(move || session.exec(statement));
         let event = format!("SELECT coalesce(wait_event, '') FROM pg_stat_activity WHERE pid = {pid}");
-        wait::until("the commit waits for a standby", PATIENCE, || {
+        wait::until("the commit waits for a standby", TIMEOUT, || {
             let event = primary.text(&cluster.database, &event)?;
             Ok(Probe::when(event == "SyncRep" || running.is_finished(), event))
         })?;
@@ -73,7 +73,7 @@ pub(super) fn wal_receiver(node: &Node) -> Result<u32> {
 pub(super) fn wait_for_text(node: &Node, database: &str, query: &str, wanted: &str) -> Result<()> {
     wait::until(
         &format!("{query} gives {wanted:?} on {}", node.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let seen = sql::show(&node.rows(database, query)?);
             Ok(Probe::when(seen == wanted, seen))
@@ -153,7 +153,7 @@ fn command_line(stage: &Stage) -> Result<()> {
         node.launch_under(&["sh", "-c", START, "sh"])?;
         node.wait_accepting()
     };
-    let cluster = group::found(stage, group::plan(3))?;
+    let cluster = group::bootstrap(stage, group::plan(3))?;
     let database = cluster.database.as_str();
     let one = cluster.node(1)?;
     one.stop(Stop::Fast)?;
@@ -163,13 +163,13 @@ fn command_line(stage: &Stage) -> Result<()> {
         node.copy_from(one)?;
         launch(node)?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     one.exec(database, "INSERT INTO acknowledged VALUES (1)")?;
     one.kill_server()?;
     let next = group::other_primary(&cluster, one)?;
     next.exec(database, "INSERT INTO acknowledged VALUES (2)")?;
     launch(one)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     for node in &cluster.nodes {
         wait_for_text(node, database, "SELECT count(*) FROM acknowledged", "2")?;
         wait_for_text(node, database, "SHOW restore_command", "false")?;

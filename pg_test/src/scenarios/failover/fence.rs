@@ -9,8 +9,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::node::Node;
-use crate::harness::sql::{self, Refusal, Session};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::sql::{self, ServerError, Session};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -54,7 +54,7 @@ fn fence(stage: &Stage) -> Result<()> {
     preparing.exec("BEGIN; INSERT INTO acknowledged VALUES (-3)")?;
 
     on_standbys(&cluster, primary, Node::freeze)?;
-    wait::until("the primary is fenced", PATIENCE, || {
+    wait::until("the primary is fenced", TIMEOUT, || {
         let shown = idle.text("SHOW transaction_read_only")?;
         Ok(Probe::when(
             shown == "on",
@@ -80,7 +80,7 @@ fn fence(stage: &Stage) -> Result<()> {
     let state = late.text("SELECT state FROM ha.status WHERE is_local")?;
     ensure!(state == "fenced", "ha.status says {state}");
     // The fence closes when the lease expires; the controller reports it in its next iteration.
-    wait::until("ha.events reports the fence", PATIENCE, || {
+    wait::until("ha.events reports the fence", TIMEOUT, || {
         let last = late.text(
             "SELECT concat(kind, ': ', message) FROM ha.events
               WHERE kind IN ('fenced', 'unfenced') ORDER BY at DESC LIMIT 1",
@@ -92,11 +92,11 @@ fn fence(stage: &Stage) -> Result<()> {
     })?;
 
     on_standbys(&cluster, primary, Node::thaw)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     // Perhaps a standby took over when it woke up; the prepared transaction is wherever the primary is.
     // It may take over while we ask.
     let database = cluster.database.as_str();
-    wait::until("the prepared transaction is committed", PATIENCE, || {
+    wait::until("the prepared transaction is committed", TIMEOUT, || {
         let primary = group::primary(&cluster)?;
         if primary.number(database, "SELECT count(*) FROM pg_prepared_xacts")? > 0 {
             primary.exec(database, "COMMIT PREPARED 'before'")?;
@@ -118,14 +118,14 @@ fn refused(session: &mut Session, statement: &str) -> Result<()> {
         .exec(statement)
         .err()
         .ok_or_else(|| anyhow!("a fenced server accepted {statement}"))?;
-    let refusal: Refusal = sql::refusal(&error).context(error.to_string())?;
+    let server_error: ServerError = sql::server_error(&error).context(error.to_string())?;
     ensure!(
-        refusal.sqlstate == "25006" && !refusal.detail.is_empty() && !refusal.hint.is_empty(),
-        "{statement} was refused by {refusal}"
+        server_error.sqlstate == "25006" && !server_error.detail.is_empty() && !server_error.hint.is_empty(),
+        "{statement} was refused by {server_error}"
     );
     ensure!(
-        refusal.detail.contains("lease has lapsed"),
-        "{statement} was refused for another reason: {refusal}"
+        server_error.detail.contains("lease has lapsed"),
+        "{statement} was refused for another reason: {server_error}"
     );
     Ok(())
 }
@@ -135,7 +135,7 @@ fn cancel(stage: &Stage) -> Result<()> {
     let primary = group::primary(&cluster)?;
     // Time to look while the lease runs on.
     primary.exec(&cluster.database, "SELECT ha.config_set('lease_duration', '20s')")?;
-    wait::until("the primary has the longer lease", PATIENCE, || {
+    wait::until("the primary has the longer lease", TIMEOUT, || {
         let left = primary.text(
             &cluster.database,
             "SELECT extract(epoch FROM lease_remaining)::int FROM ha.status WHERE is_local",
@@ -148,7 +148,7 @@ fn cancel(stage: &Stage) -> Result<()> {
     on_standbys(&cluster, primary, Node::freeze)?;
     let writing = thread::spawn(move || session.exec("INSERT INTO acknowledged VALUES (-1)"));
     let waiting = format!("SELECT coalesce(wait_event, '') FROM pg_stat_activity WHERE pid = {backend}");
-    wait::until("the commit waits for a standby", PATIENCE, || {
+    wait::until("the commit waits for a standby", TIMEOUT, || {
         let event = primary.text(&cluster.database, &waiting)?;
         Ok(Probe::when(event == "SyncRep", event))
     })?;
@@ -169,7 +169,7 @@ fn cancel(stage: &Stage) -> Result<()> {
         .map_err(|_| anyhow!("the session panicked"))?
         .context("the commit, once a standby has it")?;
     for node in &cluster.nodes {
-        wait::until(&format!("{} has the row", node.name), PATIENCE, || {
+        wait::until(&format!("{} has the row", node.name), TIMEOUT, || {
             let rows = node.number(&cluster.database, COMMITTED)?;
             Ok(Probe::when(rows == 1, rows.to_string()))
         })?;
@@ -193,8 +193,11 @@ fn early_cancel(stage: &Stage) -> Result<()> {
         .exec("INSERT INTO acknowledged VALUES (-1)")
         .err()
         .ok_or_else(|| anyhow!("the cancelled commit was acknowledged without a standby"))?;
-    let refusal = sql::refusal(&error).context(error.to_string())?;
-    ensure!(refusal.sqlstate == "57014", "it was refused by {refusal}");
+    let server_error = sql::server_error(&error).context(error.to_string())?;
+    ensure!(
+        server_error.sqlstate == "57014",
+        "it was refused by {server_error}"
+    );
     ensure!(session.number(COMMITTED)? == 0, "the cancelled row is there");
     // The session is as good as before.
     session.exec("DROP TRIGGER late ON acknowledged; INSERT INTO acknowledged VALUES (-1)")?;
@@ -217,7 +220,7 @@ fn reads(stage: &Stage) -> Result<()> {
     session.exec("PREPARE question AS SELECT count(*) FROM acknowledged")?;
     session.exec("EXECUTE question")?;
     on_standbys(&cluster, primary, Node::freeze)?;
-    wait::until("the primary is fenced", PATIENCE, || {
+    wait::until("the primary is fenced", TIMEOUT, || {
         let shown = session.text("SHOW transaction_read_only")?;
         Ok(Probe::when(shown == "on", shown))
     })?;
@@ -235,10 +238,10 @@ fn reads(stage: &Stage) -> Result<()> {
     session.exec("SET ha.fence_reads = off")?;
     session.exec("EXECUTE question")?;
     on_standbys(&cluster, primary, Node::thaw)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     // A standby may take over as it wakes up, and the old primary restarts then.
     for node in &cluster.nodes {
-        wait::until(&format!("{} can be read", node.name), PATIENCE, || {
+        wait::until(&format!("{} can be read", node.name), TIMEOUT, || {
             node.exec(&cluster.database, "SELECT count(*) FROM acknowledged")?;
             Ok(Probe::Ready(()))
         })?;

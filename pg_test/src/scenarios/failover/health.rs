@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{SECRET, no_secret_in_logs, refused};
 
@@ -60,7 +60,7 @@ const ELIGIBLE: &str = "SELECT string_agg(node_name, ',' ORDER BY node_name) FIL
 fn wait_rows(cluster: &Cluster, node: &Node, query: &str, accept: impl Fn(&str) -> bool) -> Result<()> {
     wait::until(
         &format!("{} answers as expected: {query}", node.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let rows = node.rows(&cluster.database, query)?;
             let seen = if rows.is_empty() {
@@ -82,7 +82,7 @@ fn wait_healthy(cluster: &Cluster, node: &Node) -> Result<()> {
 }
 
 fn write(cluster: &Cluster, primary: &Node, table: &str) -> Result<()> {
-    wait::until("the primary commits", PATIENCE, || {
+    wait::until("the primary commits", TIMEOUT, || {
         let statement = format!("CREATE TABLE IF NOT EXISTS {table} ()");
         primary.exec(&cluster.database, &statement).map(Probe::Ready)
     })
@@ -123,7 +123,7 @@ fn settings(stage: &Stage) -> Result<()> {
         let seen = cluster.node(3)?.text(database, &format!("SHOW {name}"))?;
         ensure!(seen == value, "{name} is {seen}");
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     wait_finding(&cluster, one, "automatic failover is paused")?;
     one.exec(database, "SELECT ha.resume()")?;
     wait_healthy(&cluster, one)?;
@@ -159,7 +159,7 @@ fn failed_recovery(stage: &Stage) -> Result<()> {
         log.contains("recovery aborted because of insufficient parameter settings"),
         "{log}"
     );
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn backlog(stage: &Stage) -> Result<()> {
@@ -201,20 +201,20 @@ fn backlog(stage: &Stage) -> Result<()> {
 }
 
 fn findings(stage: &Stage) -> Result<()> {
-    let cluster = group::found(stage, group::plan(3))?;
+    let cluster = group::bootstrap(stage, group::plan(3))?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let database = cluster.database.as_str();
     let state = two.directory.join("data.ha");
     two.mount_small_disk(&state, 4)?;
     group::join(&cluster, two)?;
     group::join(&cluster, three)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let wait_eligible = |names: &str| {
         wait_rows(&cluster, one, ELIGIBLE, |seen| {
             seen.starts_with(&format!("{names} |"))
         })
     };
-    let nobody = "SELECT count(*) FILTER (WHERE eligible), count(*) FILTER (WHERE reason LIKE '%is not writable%') \
+    let none_eligible = "SELECT count(*) FILTER (WHERE eligible), count(*) FILTER (WHERE reason LIKE '%is not writable%') \
                   FROM ha.explain_failover()";
 
     three.exec(database, "SELECT pg_wal_replay_pause()")?;
@@ -236,9 +236,9 @@ fn findings(stage: &Stage) -> Result<()> {
         one,
         "member \"n2\": ha.state_directory | could not write",
     )?;
-    wait_rows(&cluster, one, nobody, |seen| seen == "0 | 2")?;
+    wait_rows(&cluster, one, none_eligible, |seen| seen == "0 | 2")?;
     // A standby knows it from the controllers' packets.
-    wait_rows(&cluster, three, nobody, |seen| seen == "0 | 2")?;
+    wait_rows(&cluster, three, none_eligible, |seen| seen == "0 | 2")?;
     drop(ballast);
     wait_eligible("n2,n3")?;
 
@@ -268,7 +268,7 @@ fn padded_dsn(node: &Node, database: &str, length: usize) -> String {
 }
 
 fn dsn_length(stage: &Stage) -> Result<()> {
-    let cluster = group::found(stage, group::plan(2))?;
+    let cluster = group::bootstrap(stage, group::plan(2))?;
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
     let too_long =
         |statement: &str, words: &str| refused(one, database, statement, &["22023"], &[words, "too long"]);
@@ -290,7 +290,7 @@ fn dsn_length(stage: &Stage) -> Result<()> {
     too_long(&create(100), "n1")?;
     one.exec(database, &set(800))?;
     group::join(&cluster, two)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     too_long(&set(1000), "n1")?;
     too_long("SELECT ha.node_set('n2', 'region', repeat('r', 257))", "region")?;
     wait_healthy(&cluster, one)
@@ -336,7 +336,7 @@ fn dsn_repair(stage: &Stage) -> Result<()> {
         node.copy_from(one)?;
         node.start()?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     wait_healthy(&cluster, one)?;
     one.exec(database, &format!("ALTER ROLE link PASSWORD '{SECRET}'"))?;
     write(&cluster, one, "changed")?;
@@ -370,7 +370,7 @@ fn dsn_repair(stage: &Stage) -> Result<()> {
     one.exec(database, &set(cluster.node(2)?, SECRET))?;
     // A standby accepts it too.
     cluster.node(2)?.exec(database, &set(cluster.node(3)?, SECRET))?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let primary = group::primary(&cluster)?;
     let outdated = "SELECT count(*) FROM ha.node_catalog WHERE dsn LIKE '%outdated%'";
     wait_rows(&cluster, primary, outdated, |seen| seen == "0")?;
@@ -416,7 +416,7 @@ fn replication(stage: &Stage) -> Result<()> {
     wait_rows(&cluster, one, &released, |seen| seen == "t")?;
     two.exec(database, &format!("SELECT ha.sub_disable('{name}')"))?;
     wait_finding(&cluster, two, &format!("subscription {name}: status | disabled"))?;
-    wait::until("the origin is dropped", PATIENCE, || {
+    wait::until("the origin is dropped", TIMEOUT, || {
         two.exec(database, "SELECT pg_replication_origin_drop('pg_ha_1')")
             .map(Probe::Ready)
     })?;

@@ -11,11 +11,11 @@ use nix::sys::signal::Signal;
 
 use super::interrupted::diverge;
 use crate::faults::Ballast;
-use crate::faults::fault_run::Trial;
+use crate::faults::fault_run::FaultRun;
 use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -28,7 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_half_rewound_full",
         "the disk of a half-rewound server has no space for a second copy of the data, and the server \
          never starts again",
-        without_room,
+        without_space,
     )
     .needs(&[Need::Root])
     .full_only(),
@@ -63,7 +63,7 @@ fn old_timeline(stage: &Stage) -> Result<()> {
         let length = u32::try_from(body.len() + 4)?.to_be_bytes();
         stream.write_all(&[tag.as_bytes(), &length, body.as_bytes()].concat())?;
     }
-    wait::until("the server says that it streams", PATIENCE, || {
+    wait::until("the server says that it streams", TIMEOUT, || {
         let count = new.number(
             database,
             "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'",
@@ -78,10 +78,10 @@ fn old_timeline(stage: &Stage) -> Result<()> {
 
 fn half_rewound(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 10) {
-        let trial = Trial::start(stage, group::plan(3))?;
-        trial.takeover("a crash with unreplicated WAL", diverge, |old| {
+        let fault_run = FaultRun::start(stage, group::plan(3))?;
+        fault_run.takeover("a crash with unreplicated WAL", diverge, |old| {
             let own = configuration(old)?;
-            let copying = stopped_while_it_copies(&trial, old)?;
+            let copying = stopped_while_it_copies(&fault_run, old)?;
             ensure!(
                 configuration(old)? == own,
                 "pg_rewind has replaced the configuration"
@@ -91,36 +91,36 @@ fn half_rewound(stage: &Stage) -> Result<()> {
             old.start()
         })?;
         let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
-        let first = trial.cluster.node(1)?;
+        let first = fault_run.cluster.node(1)?;
         ensure!(
-            first.number(&trial.cluster.database, copied)? == 1,
+            first.number(&fault_run.cluster.database, copied)? == 1,
             "n1 was not re-cloned"
         );
-        kept_wal_is_readable(first, &trial.cluster.database)?;
-        source_dies(&trial)?;
-        trial.end()?;
+        kept_wal_is_readable(first, &fault_run.cluster.database)?;
+        source_dies(&fault_run)?;
+        fault_run.end()?;
     }
     Ok(())
 }
 
-fn without_room(stage: &Stage) -> Result<()> {
+fn without_space(stage: &Stage) -> Result<()> {
     let plan = group::plan(3)
         .with("max_wal_size", "64MB")
         .with("min_wal_size", "32MB")
         .node(1, |spec| spec.disk_megabytes = Some(340));
-    let trial = Trial::start(stage, plan)?;
+    let fault_run = FaultRun::start(stage, plan)?;
     // Data that only the old primary has: a new copy fits on the disk only after they are removed.
-    trial.primary()?.exec(
-        &trial.cluster.database,
+    fault_run.primary()?.exec(
+        &fault_run.cluster.database,
         "CREATE TABLE gone (filler text); ALTER TABLE gone ALTER filler SET STORAGE PLAIN;
          INSERT INTO gone SELECT repeat('x', 7000) FROM generate_series(1, 10000)",
     )?;
-    trial.takeover("a crash with unreplicated WAL", diverge, |old| {
-        trial
+    fault_run.takeover("a crash with unreplicated WAL", diverge, |old| {
+        fault_run
             .primary()?
-            .exec(&trial.cluster.database, "DROP TABLE gone; CHECKPOINT")?;
+            .exec(&fault_run.cluster.database, "DROP TABLE gone; CHECKPOINT")?;
         let (log, own) = (old.log_position(), configuration(old)?);
-        stopped_while_it_copies(&trial, old)?;
+        stopped_while_it_copies(&fault_run, old)?;
         ensure!(
             configuration(old)? == own,
             "pg_rewind has replaced the configuration"
@@ -136,24 +136,24 @@ fn without_room(stage: &Stage) -> Result<()> {
         );
         Ok(())
     })?;
-    trial.end()
+    fault_run.end()
 }
 
 /// The source dies during the rewind. The old primary must rejoin from the third member, and only then do the two have
 /// a majority.
-fn source_dies(trial: &Trial<'_>) -> Result<()> {
-    trial.writer.wait_for_more(50)?;
-    let first = trial.primary()?;
+fn source_dies(fault_run: &FaultRun<'_>) -> Result<()> {
+    fault_run.writer.wait_for_more(50)?;
+    let first = fault_run.primary()?;
     diverge(first)?;
-    let second = group::other_primary(&trial.cluster, first)?;
-    let copying = stopped_while_it_copies(trial, first)?;
+    let second = group::other_primary(&fault_run.cluster, first)?;
+    let copying = stopped_while_it_copies(fault_run, first)?;
     second.kill_server()?;
     process::signal(copying, Signal::SIGCONT);
     first.wait_accepting()?;
-    group::other_primary(&trial.cluster, second)?;
-    trial.writer.wait_for_more(50)?;
+    group::other_primary(&fault_run.cluster, second)?;
+    fault_run.writer.wait_for_more(50)?;
     second.start()?;
-    trial.wait_whole()
+    fault_run.wait_complete()
 }
 
 fn copy_stopped(stage: &Stage) -> Result<()> {
@@ -161,11 +161,11 @@ fn copy_stopped(stage: &Stage) -> Result<()> {
     let plan = group::plan(3).node(1, |spec| {
         spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
     });
-    let trial = Trial::start(stage, plan)?;
-    trial.takeover("a crash with unreplicated WAL", diverge, |old| {
+    let fault_run = FaultRun::start(stage, plan)?;
+    fault_run.takeover("a crash with unreplicated WAL", diverge, |old| {
         old.launch()?;
         let postmaster = old.pid()?;
-        let copying = wait::soon(&format!("{} is being re-cloned", old.name), PATIENCE, || {
+        let copying = wait::until_fast(&format!("{} is being re-cloned", old.name), TIMEOUT, || {
             Ok(match process::child_titled(postmaster, "pg_basebackup") {
                 Some(copying) => Probe::Ready(copying),
                 None => Probe::NotYet(old.log_tail(1)),
@@ -176,16 +176,16 @@ fn copy_stopped(stage: &Stage) -> Result<()> {
         old.stop(Stop::Fast)?;
         old.start()
     })?;
-    trial.end()
+    fault_run.end()
 }
 
 /// Starts a deposed primary, and stops its pg_rewind after that has truncated WAL files which a second run would need.
-fn stopped_while_it_copies(trial: &Trial<'_>, old: &Node) -> Result<u32> {
+fn stopped_while_it_copies(fault_run: &FaultRun<'_>, old: &Node) -> Result<u32> {
     // Much to copy, so that it takes a while.
-    let new = trial.primary()?;
+    let new = fault_run.primary()?;
     let name = format!("much_{}", new.number);
     new.exec(
-        &trial.cluster.database,
+        &fault_run.cluster.database,
         &format!(
             "CREATE TABLE {name} (filler text); ALTER TABLE {name} ALTER filler SET STORAGE PLAIN;
              INSERT INTO {name} SELECT repeat('x', 7000) FROM generate_series(1, 20000)"
@@ -193,7 +193,7 @@ fn stopped_while_it_copies(trial: &Trial<'_>, old: &Node) -> Result<u32> {
     )?;
     old.launch()?;
     let postmaster = old.pid()?;
-    wait::soon(&format!("{} is being rewound", old.name), PATIENCE, || {
+    wait::until_fast(&format!("{} is being rewound", old.name), TIMEOUT, || {
         let Some(copying) = process::child_titled(postmaster, "pg_rewind")
             .filter(|pid| !process::title(*pid).contains("--dry-run"))
         else {

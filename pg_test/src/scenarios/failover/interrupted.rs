@@ -9,12 +9,12 @@ use std::thread;
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 
-use crate::faults::fault_run::Trial;
+use crate::faults::fault_run::FaultRun;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::process;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -45,15 +45,15 @@ const TRIES: usize = 10;
 fn promotion(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
         // In memory it is confirmed almost at once.
-        let trial = Trial::start(stage, group::plan(3).on_disk())?;
+        let fault_run = FaultRun::start(stage, group::plan(3).on_disk())?;
         for strike in [during_promotion, before_confirmation] {
             let mut tries = 0;
-            while !strike(&trial)? {
+            while !strike(&fault_run)? {
                 tries += 1;
                 ensure!(tries < TRIES, "{TRIES} times the moment was over too soon");
             }
         }
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }
@@ -65,32 +65,32 @@ fn is_promoting(node: &Node) -> bool {
 
 /// Readers on the standbys hold up what is replayed, and so the promotion, for as long as it takes to see and to kill
 /// the one that was chosen. False: it was through before that.
-fn during_promotion(trial: &Trial<'_>) -> Result<bool> {
-    let first = trial.primary()?;
-    let readers = trial.readers_in_the_way(first)?;
-    let second = next_after(trial, first, is_promoting)?;
+fn during_promotion(fault_run: &FaultRun<'_>) -> Result<bool> {
+    let first = fault_run.primary()?;
+    let readers = fault_run.block_replay_with_readers(first)?;
+    let second = wait_for_successor(fault_run, first, is_promoting)?;
     let in_time = is_promoting(second);
     if in_time {
         second.kill_server()?;
     }
     drop(readers);
-    goes_on(trial, first, second)?;
+    expect_recovery(fault_run, first, second)?;
     Ok(in_time)
 }
 
 /// Stops the third member while the second is promoted, so that the promotion cannot be confirmed, and kills the
 /// second. Returns false if it was confirmed earlier.
-fn before_confirmation(trial: &Trial<'_>) -> Result<bool> {
-    trial.writer.wait_for_more(50)?;
-    let first = trial.primary()?;
-    let reigns = trial.reigns(first)?;
-    let others = trial.others(first);
+fn before_confirmation(fault_run: &FaultRun<'_>) -> Result<bool> {
+    fault_run.writer.wait_for_more(50)?;
+    let first = fault_run.primary()?;
+    let epochs = fault_run.epoch_count(first)?;
+    let others = fault_run.others(first);
     // Found beforehand: that takes longer than a promotion may.
     let controllers = others
         .iter()
         .map(|node| Ok(process::child_titled(node.pid()?, "pg_ha controller")))
         .collect::<Result<Vec<_>>>()?;
-    let second = next_after(trial, first, |_| false)?;
+    let second = wait_for_successor(fault_run, first, |_| false)?;
     let Some((third, Some(controller))) = others
         .iter()
         .zip(controllers)
@@ -100,26 +100,30 @@ fn before_confirmation(trial: &Trial<'_>) -> Result<bool> {
     };
     process::signal(controller, Signal::SIGSTOP);
     third.freeze()?;
-    wait::until(&format!("{} has left recovery", second.name), PATIENCE, || {
+    wait::until(&format!("{} has left recovery", second.name), TIMEOUT, || {
         let answer = second.text("postgres", "SELECT pg_is_in_recovery()")?;
         Ok(Probe::when(answer == "f", "it is in recovery"))
     })?;
-    let unconfirmed = trial.reigns(second)? == reigns;
+    let unconfirmed = fault_run.epoch_count(second)? == epochs;
     // A confirmed primary may have commits that no other member has, and then must not be replaced.
     if unconfirmed {
         second.kill_server()?;
     }
     third.thaw()?;
-    goes_on(trial, first, second)?;
+    expect_recovery(fault_run, first, second)?;
     Ok(unconfirmed)
 }
 
 /// Kills the primary, and waits for a member that `shows` identifies as the successor, or that knows of its promotion.
-fn next_after<'a>(trial: &'a Trial<'_>, first: &Node, shows: fn(&Node) -> bool) -> Result<&'a Node> {
-    let others = trial.others(first);
+fn wait_for_successor<'a>(
+    fault_run: &'a FaultRun<'_>,
+    first: &Node,
+    shows: fn(&Node) -> bool,
+) -> Result<&'a Node> {
+    let others = fault_run.others(first);
     let positions: Vec<u64> = others.iter().map(|node| node.log_position()).collect();
     first.kill_server()?;
-    wait::soon("a standby is promoted", 2 * PATIENCE, || {
+    wait::until_fast("a standby is promoted", 2 * TIMEOUT, || {
         // The file that asks for it may be gone before it is seen; the line in the log stays.
         for (node, position) in others.iter().zip(&positions) {
             if shows(node) || node.log_since(*position)?.contains("received promote request") {
@@ -132,16 +136,16 @@ fn next_after<'a>(trial: &'a Trial<'_>, first: &Node, shows: fn(&Node) -> bool) 
 
 /// Restarts the first member, which forms a majority with the third if the second is down too. No two epochs may share
 /// a timeline.
-fn goes_on(trial: &Trial<'_>, first: &Node, second: &Node) -> Result<()> {
+fn expect_recovery(fault_run: &FaultRun<'_>, first: &Node, second: &Node) -> Result<()> {
     first.start()?;
     if !second.is_running() {
-        group::other_primary(&trial.cluster, second)?;
-        trial.writer.wait_for_more(50)?;
+        group::other_primary(&fault_run.cluster, second)?;
+        fault_run.writer.wait_for_more(50)?;
         second.start()?;
     }
-    trial.wait_whole()?;
-    let primary = trial.primary()?;
-    trial.told(primary, trial.reigns(primary)?)
+    fault_run.wait_complete()?;
+    let primary = fault_run.primary()?;
+    fault_run.check_history(primary, fault_run.epoch_count(primary)?)
 }
 
 fn rejoin(stage: &Stage) -> Result<()> {
@@ -150,56 +154,54 @@ fn rejoin(stage: &Stage) -> Result<()> {
         let plan = group::plan(3).node(1, |spec| {
             spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
         });
-        let trial = Trial::start(stage, plan)?;
+        let fault_run = FaultRun::start(stage, plan)?;
         let clones = |title: &str| title.contains("pg_basebackup");
-        trial.takeover("a crash with unreplicated WAL", diverge, |old| {
+        fault_run.takeover("a crash with unreplicated WAL", diverge, |old| {
             killed_at(old, "pg_basebackup", clones, "Planned")?;
             // From the next time on it can be rewound.
             old.configure(&[("wal_log_hints", "on")])?;
             old.restart()
         })?;
         let rewinds = |title: &str| title.contains("pg_rewind") && !title.contains("--dry-run");
-        trial.takeover("a second such crash", diverge, |old| {
+        fault_run.takeover("a second such crash", diverge, |old| {
             killed_at(old, "pg_rewind", rewinds, "Rewinding")
         })?;
-        source_dies(&trial)?;
-        trial.end()?;
+        source_dies(&fault_run)?;
+        fault_run.end()?;
     }
     Ok(())
 }
 
 /// The source dies just before a deposed primary is rewound. The deposed primary and the third member are a majority,
 /// which must not wait for the dead source. Writes resume only after the rewind from the third member.
-fn source_dies(trial: &Trial<'_>) -> Result<()> {
-    trial.writer.wait_for_more(50)?;
-    let first = trial.primary()?;
+fn source_dies(fault_run: &FaultRun<'_>) -> Result<()> {
+    fault_run.writer.wait_for_more(50)?;
+    let first = fault_run.primary()?;
     let copies = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
-    let before = first.number(&trial.cluster.database, copies)?;
+    let before = first.number(&fault_run.cluster.database, copies)?;
     diverge(first)?;
-    let second = group::other_primary(&trial.cluster, first)?;
-    trial.outage("a third such crash")?;
+    let second = group::other_primary(&fault_run.cluster, first)?;
+    fault_run.outage("a third such crash")?;
     first.launch()?;
-    wait::soon(
-        &format!("{} is about to be rewound", first.name),
-        PATIENCE,
-        || Ok(Probe::when(journal(first).is_ok(), first.log_tail(1))),
-    )?;
+    wait::until_fast(&format!("{} is about to be rewound", first.name), TIMEOUT, || {
+        Ok(Probe::when(journal(first).is_ok(), first.log_tail(1)))
+    })?;
     second.kill_server()?;
-    trial.writer.take_longest_gap();
+    fault_run.writer.take_longest_gap();
     first.wait_accepting()?;
-    let third = group::other_primary(&trial.cluster, second)?;
-    trial.writer.wait_for_more(50)?;
-    trial.outage("a crash of the rewind's source")?;
+    let third = group::other_primary(&fault_run.cluster, second)?;
+    fault_run.writer.wait_for_more(50)?;
+    fault_run.outage("a crash of the rewind's source")?;
     ensure!(
         third.number != first.number,
         "{} is primary with WAL that was given up",
         first.name
     );
     second.start()?;
-    trial.wait_whole()?;
-    trial.told(third, trial.reigns(third)?)?;
+    fault_run.wait_complete()?;
+    fault_run.check_history(third, fault_run.epoch_count(third)?)?;
     ensure!(
-        first.number(&trial.cluster.database, copies)? == before,
+        first.number(&fault_run.cluster.database, copies)? == before,
         "{} was re-cloned, though it could be rewound",
         first.name
     );
@@ -221,7 +223,7 @@ pub(crate) fn diverge(node: &Node) -> Result<()> {
         }
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    wait::until("a commit waits for standbys", PATIENCE, || {
+    wait::until("a commit waits for standbys", TIMEOUT, || {
         let count = node.number("postgres", waiting)?;
         Ok(Probe::when(count > 0, "none does"))
     })?;
@@ -232,7 +234,7 @@ pub(crate) fn diverge(node: &Node) -> Result<()> {
 fn killed_at(node: &Node, program: &str, is_it: impl Fn(&str) -> bool, step: &str) -> Result<()> {
     node.launch()?;
     let postmaster = node.pid()?;
-    wait::soon(&format!("{program} works on {}", node.name), PATIENCE, || {
+    wait::until_fast(&format!("{program} works on {}", node.name), TIMEOUT, || {
         let found = process::children(postmaster)
             .into_iter()
             .find(|pid| is_it(&process::title(*pid)));
@@ -250,32 +252,32 @@ fn killed_at(node: &Node, program: &str, is_it: impl Fn(&str) -> bool, step: &st
 
 fn switchover(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        let trial = Trial::start(stage, group::plan(3))?;
+        let fault_run = FaultRun::start(stage, group::plan(3))?;
         // Asked for on a standby and on the old primary.
-        planned(&trial, false)?;
-        planned(&trial, true)?;
+        planned(&fault_run, false)?;
+        planned(&fault_run, true)?;
         for target_dies in [true, false] {
             let mut tries = 0;
-            while !while_handing_over(&trial, target_dies)? {
+            while !during_switchover(&fault_run, target_dies)? {
                 tries += 1;
                 ensure!(tries < TRIES, "{TRIES} times the old primary was too quick");
             }
         }
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }
 
 /// One of the two dies while the old primary ends. False: it had become a standby already.
-fn while_handing_over(trial: &Trial<'_>, target_dies: bool) -> Result<bool> {
-    trial.writer.wait_for_more(50)?;
-    let old = trial.primary()?;
-    let target = trial.others(old)[0];
+fn during_switchover(fault_run: &FaultRun<'_>, target_dies: bool) -> Result<bool> {
+    fault_run.writer.wait_for_more(50)?;
+    let old = fault_run.primary()?;
+    let target = fault_run.others(old)[0];
     let position = old.log_position();
-    let mut session = old.session(&trial.cluster.database)?;
+    let mut session = old.session(&fault_run.cluster.database)?;
     let asking = format!("SELECT ha.switchover({})", literal(&target.name));
     let asked = thread::spawn(move || session.exec(&asking));
-    wait::soon("the old primary ends", PATIENCE, || {
+    wait::until_fast("the old primary ends", TIMEOUT, || {
         let log = old.log_since(position)?;
         Ok(Probe::when(
             log.contains("received fast shutdown request"),
@@ -283,34 +285,34 @@ fn while_handing_over(trial: &Trial<'_>, target_dies: bool) -> Result<bool> {
         ))
     })?;
     let dies = if target_dies { target } else { old };
-    let met = !old.log_since(position)?.contains("starting PostgreSQL");
+    let interrupted_in_time = !old.log_since(position)?.contains("starting PostgreSQL");
     dies.kill_server()?;
     // The result does not matter, as long as the call returned.
     let _answer = asked.join().map_err(|_| anyhow!("the session panicked"))?;
-    group::other_primary(&trial.cluster, dies)?;
-    trial.writer.wait_for_more(50)?;
+    group::other_primary(&fault_run.cluster, dies)?;
+    fault_run.writer.wait_for_more(50)?;
     dies.start()?;
-    trial.wait_whole()?;
-    let primary = trial.primary()?;
-    trial.told(primary, trial.reigns(primary)?)?;
-    Ok(met)
+    fault_run.wait_complete()?;
+    let primary = fault_run.primary()?;
+    fault_run.check_history(primary, fault_run.epoch_count(primary)?)?;
+    Ok(interrupted_in_time)
 }
 
 /// A switchover without a crash, requested on the target or on the old primary.
-fn planned(trial: &Trial<'_>, on_the_old: bool) -> Result<()> {
-    let old = trial.primary()?;
-    let target = trial.others(old)[0];
+fn planned(fault_run: &FaultRun<'_>, on_the_old: bool) -> Result<()> {
+    let old = fault_run.primary()?;
+    let target = fault_run.others(old)[0];
     let position = old.log_position();
     let asking = format!("SELECT ha.switchover({})", literal(&target.name));
-    trial.takeover(
+    fault_run.takeover(
         "a planned change",
         |_| match on_the_old {
-            true => group::switch_over(&trial.cluster.database, old, target),
-            false => target.exec(&trial.cluster.database, &asking),
+            true => group::switch_over(&fault_run.cluster.database, old, target),
+            false => target.exec(&fault_run.cluster.database, &asking),
         },
         |_| Ok(()),
     )?;
-    let new = trial.primary()?;
+    let new = fault_run.primary()?;
     ensure!(
         new.number == target.number,
         "{} is primary, not {}",

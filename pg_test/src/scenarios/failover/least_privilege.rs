@@ -45,7 +45,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         node.copy_with(one, &[])?;
         node.start()?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     // From now on each message of a member to another one, which may have the password in it.
     for node in &cluster.nodes {
         node.configure(&[("log_min_duration_statement", "0")])?;
@@ -60,7 +60,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         let new = group::other_primary(&cluster, old)?;
         new.exec(database, &format!("INSERT INTO t VALUES (-{round})"))?;
         old.start()?;
-        group::wait_whole(&cluster)?;
+        group::wait_complete(&cluster)?;
         old = new;
     }
     for node in &cluster.nodes {

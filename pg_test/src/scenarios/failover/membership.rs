@@ -11,7 +11,7 @@ use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::client::Writer;
 
@@ -66,24 +66,24 @@ fn wait_event(node: &Node, database: &str, message: &str) -> Result<()> {
         "SELECT count(*) FROM ha.events WHERE message = {}",
         literal(message)
     );
-    wait::until(&format!("{} reports that {message}", node.name), PATIENCE, || {
+    wait::until(&format!("{} reports that {message}", node.name), TIMEOUT, || {
         let found = node.number(database, &count)?;
         Ok(Probe::when(found > 0, "no such event"))
     })
 }
 
 /// The error for a rejected statement, in one line.
-fn refusal(node: &Node, database: &str, statement: &str) -> Result<String> {
+fn rejection_text(node: &Node, database: &str, statement: &str) -> Result<String> {
     let error = node
         .exec(database, statement)
         .err()
         .ok_or_else(|| anyhow!("{} accepted {statement}", node.name))?;
-    let refusal = sql::refusal(&error).context(error.to_string())?;
+    let server_error = sql::server_error(&error).context(error.to_string())?;
     ensure!(
-        !refusal.detail.is_empty() && !refusal.hint.is_empty(),
-        "{statement} was rejected without advice: {refusal}"
+        !server_error.detail.is_empty() && !server_error.hint.is_empty(),
+        "{statement} was rejected without advice: {server_error}"
     );
-    Ok(refusal.to_string())
+    Ok(server_error.to_string())
 }
 
 /// The witness as a member sees it.
@@ -91,7 +91,7 @@ fn wait_witness(cluster: &Cluster, wanted: &str) -> Result<()> {
     for node in &cluster.nodes {
         wait::until(
             &format!("{} sees the witness {wanted}", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let seen = sql::show(&node.rows(
                     &cluster.database,
@@ -115,12 +115,12 @@ fn witness(stage: &Stage) -> Result<()> {
     );
     let primary = group::primary(&cluster)?;
     let standby = cluster.node(2)?;
-    ensure!(refusal(primary, database, &create)?.contains("CREATE EXTENSION"));
+    ensure!(rejection_text(primary, database, &create)?.contains("CREATE EXTENSION"));
     let copy = format!(
         "SELECT ha.witness_create('w', {})",
         literal(&standby.dsn(database))
     );
-    ensure!(refusal(primary, database, &copy)?.contains("the data of this group"));
+    ensure!(rejection_text(primary, database, &copy)?.contains("the data of this group"));
 
     third.exec("postgres", "CREATE EXTENSION pg_ha")?;
     primary.exec(database, &create)?;
@@ -139,7 +139,7 @@ fn witness(stage: &Stage) -> Result<()> {
         let gap = writer.take_longest_gap();
         stage.measured(format!("write gap with a witness: {} ms", gap.as_millis()));
         old.start()?;
-        group::wait_whole(&cluster)?;
+        group::wait_complete(&cluster)?;
     }
 
     // It is lost, and writes go on; it comes back as what it was.
@@ -157,7 +157,7 @@ fn witness(stage: &Stage) -> Result<()> {
     let primary = group::primary(&cluster)?;
     primary.exec(database, "SELECT ha.node_drop('w')")?;
     third.start()?;
-    wait::until("the witness knows that it is none any more", PATIENCE, || {
+    wait::until("the witness knows that it is none any more", TIMEOUT, || {
         let rows = third.number("postgres", "SELECT count(*) FROM ha.status")?;
         Ok(Probe::when(rows == 0, format!("it knows {rows} members")))
     })?;
@@ -175,16 +175,16 @@ fn force(cluster: &Cluster, node: &Node) -> Result<String> {
     let statement = format!("SELECT ha.promote({}, force => true)", literal(&node.name));
     wait::until(
         &format!("{} can be promoted by force", node.name),
-        PATIENCE,
+        TIMEOUT,
         || node.text(&cluster.database, &statement).map(Probe::Ready),
     )
 }
 
 /// Waits until a member knows that its group has gone on without it, and is a read-only standby.
-fn wait_left_behind(cluster: &Cluster, node: &Node) -> Result<()> {
+fn wait_stale_generation(cluster: &Cluster, node: &Node) -> Result<()> {
     wait::until(
         &format!("{} knows that it was left behind", node.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let seen = sql::show(&node.rows(
                 &cluster.database,
@@ -201,16 +201,18 @@ fn forced(stage: &Stage) -> Result<()> {
     let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let promote = "SELECT ha.promote('n2', force => true)";
-    ensure!(refusal(two, database, promote)?.contains("has a quorum"));
+    ensure!(rejection_text(two, database, promote)?.contains("has a quorum"));
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
-    wait::until("n2 has the row", PATIENCE, || {
+    wait::until("n2 has the row", TIMEOUT, || {
         let seen = two.text(database, SUM)?;
         Ok(Probe::when(seen == "-1", seen))
     })?;
 
     one.kill_server()?;
     three.kill_server()?;
-    ensure!(refusal(two, database, "SELECT ha.promote('n3', force => true)")?.contains("Connect to node"));
+    ensure!(
+        rejection_text(two, database, "SELECT ha.promote('n3', force => true)")?.contains("Connect to node")
+    );
     let answer = force(&cluster, two)?;
     ensure!(
         answer.contains("generation 2") && answer.contains("may be lost"),
@@ -218,7 +220,7 @@ fn forced(stage: &Stage) -> Result<()> {
     );
     two.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
     let wanted = "n1 | standby | detached\nn2 | primary | running\nn3 | standby | detached";
-    wait::until("n2 says who is left", PATIENCE, || {
+    wait::until("n2 says who is left", TIMEOUT, || {
         let seen = sql::show(&two.rows(
             database,
             "SELECT node_name, role, state FROM ha.status ORDER BY 1",
@@ -228,8 +230,8 @@ fn forced(stage: &Stage) -> Result<()> {
 
     // Together the others would be a majority of what the group was.
     cluster.on_all(|node| if node.number == 2 { Ok(()) } else { node.start() })?;
-    wait_left_behind(&cluster, one)?;
-    wait_left_behind(&cluster, three)?;
+    wait_stale_generation(&cluster, one)?;
+    wait_stale_generation(&cluster, three)?;
     wait::holds(
         "no member follows without being asked",
         std::time::Duration::from_secs(2),
@@ -244,14 +246,14 @@ fn forced(stage: &Stage) -> Result<()> {
     )?;
     two.exec(database, "INSERT INTO acknowledged VALUES (-3)")?;
 
-    ensure!(refusal(two, database, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
+    ensure!(rejection_text(two, database, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
     let answer = two.text(database, "SELECT ha.rejoin('n1')")?;
     ensure!(answer.contains("generation 2"), "the answer was {answer}");
     let answer = three.text(database, "SELECT ha.rejoin()")?;
     ensure!(answer.contains("generation 2"), "the answer was {answer}");
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     for node in &cluster.nodes {
-        wait::until(&format!("{} has the same rows", node.name), PATIENCE, || {
+        wait::until(&format!("{} has the same rows", node.name), TIMEOUT, || {
             let seen = node.text(database, SUM)?;
             Ok(Probe::when(seen == "-3,-2,-1", seen))
         })?;
@@ -271,7 +273,7 @@ fn forced(stage: &Stage) -> Result<()> {
         next.name
     );
     two.start()?;
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn forced_primary(stage: &Stage) -> Result<()> {
@@ -285,7 +287,7 @@ fn forced_primary(stage: &Stage) -> Result<()> {
         answer.contains("generation 2") && answer.contains("This server has every acknowledged commit"),
         "the answer was {answer}"
     );
-    wait::until("n1 accepts writes alone", PATIENCE, || {
+    wait::until("n1 accepts writes alone", TIMEOUT, || {
         one.exec(
             database,
             "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",
@@ -293,10 +295,10 @@ fn forced_primary(stage: &Stage) -> Result<()> {
         .map(Probe::Ready)
     })?;
     two.start()?;
-    wait_left_behind(&cluster, two)?;
+    wait_stale_generation(&cluster, two)?;
     one.text(database, "SELECT ha.rejoin('n2')")?;
-    group::wait_whole(&cluster)?;
-    wait::until("n2 has the same rows", PATIENCE, || {
+    group::wait_complete(&cluster)?;
+    wait::until("n2 has the same rows", TIMEOUT, || {
         let seen = two.text(database, SUM)?;
         Ok(Probe::when(seen == "-2,-1", seen))
     })
@@ -309,7 +311,7 @@ fn remove_state(node: &Node) -> Result<()> {
 
 /// Waits until the group has readmitted a member.
 fn wait_renewed(cluster: &Cluster, node: &Node, incarnation: u32) -> Result<()> {
-    wait::until(&format!("{} is readmitted", node.name), PATIENCE, || {
+    wait::until(&format!("{} is readmitted", node.name), TIMEOUT, || {
         let seen = sql::show(&node.rows(
             &cluster.database,
             "SELECT max((details ->> 'incarnation')::int) FROM ha.events WHERE kind = 'joined'",
@@ -337,7 +339,7 @@ fn state_lost(stage: &Stage) -> Result<()> {
     remove_state(three)?;
     three.start()?;
     wait_renewed(&cluster, three, 2)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
 
     // The primary, while it is stopped: it must not go on by itself.
     let old = group::primary(&cluster)?;
@@ -347,7 +349,7 @@ fn state_lost(stage: &Stage) -> Result<()> {
     old.start()?;
     group::other_primary(&cluster, old)?;
     wait_renewed(&cluster, old, 2)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
 
     // The primary, while it runs: it notices when it has something to write down.
     let old = group::primary(&cluster)?;
@@ -355,7 +357,7 @@ fn state_lost(stage: &Stage) -> Result<()> {
     remove_state(old)?;
     change_something(&cluster, old)?;
     group::other_primary(&cluster, old)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     writer.wait_for_more(100)?;
     let rows = writer.check(&cluster, 0)?;
     stage.measured(format!("{rows} rows acknowledged"));
@@ -382,8 +384,8 @@ fn state_damaged(stage: &Stage) -> Result<()> {
         // In place: the file stays the server's.
         Ok(std::fs::write(path, bytes)?)
     };
-    type Harm<'a> = &'a dyn Fn(&Path) -> Result<()>;
-    let harms: [(&str, Harm<'_>, bool); 4] = [
+    type Corruption<'a> = &'a dyn Fn(&Path) -> Result<()>;
+    let harms: [(&str, Corruption<'_>, bool); 4] = [
         ("consensus", &gone, false),
         ("consensus", &gone, true),
         ("consensus", &damaged, false),
@@ -404,11 +406,11 @@ fn state_damaged(stage: &Stage) -> Result<()> {
             old.start()?;
         }
         group::other_primary(&cluster, old)?;
-        wait::until(&format!("{} is readmitted", old.name), PATIENCE, || {
+        wait::until(&format!("{} is readmitted", old.name), TIMEOUT, || {
             let now = incarnation(&cluster, old)?;
             Ok(Probe::when(now == before + 1, format!("incarnation {now}")))
         })?;
-        group::wait_whole(&cluster)?;
+        group::wait_complete(&cluster)?;
     }
     writer.wait_for_more(100)?;
     let rows = writer.check(&cluster, 0)?;
@@ -426,7 +428,7 @@ fn state_lost_crash(stage: &Stage) -> Result<()> {
     old.kill_backend("checkpointer")?;
     group::other_primary(&cluster, old)?;
     wait_renewed(&cluster, old, 2)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     writer.wait_for_more(100)?;
     let rows = writer.check(&cluster, 0)?;
     stage.measured(format!("{rows} rows acknowledged"));
@@ -443,7 +445,7 @@ fn forced_restart(stage: &Stage) -> Result<()> {
     process::signal(startup, Signal::SIGSTOP);
     // The timelines that are skipped.
     let reserved = two.data().join("pg_wal/00000002.history");
-    wait::until("the promotion has begun", PATIENCE, || {
+    wait::until("the promotion has begun", TIMEOUT, || {
         let mut session = two.session(database)?;
         session.exec("SET statement_timeout = '1s'")?;
         let answer = session.exec("SELECT ha.promote('n2', force => true)");
@@ -452,7 +454,7 @@ fn forced_restart(stage: &Stage) -> Result<()> {
     })?;
     two.kill_server()?;
     two.start()?;
-    wait::until("n2 accepts writes", PATIENCE, || {
+    wait::until("n2 accepts writes", TIMEOUT, || {
         two.exec(
             database,
             "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",

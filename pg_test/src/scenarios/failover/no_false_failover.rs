@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::primary_loss::LONGER_THAN_A_LEASE;
-use crate::faults::fault_run::Trial;
+use crate::faults::fault_run::FaultRun;
 use crate::faults::{Ballast, Clock, Hang};
 use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -71,53 +71,53 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn standbys(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        let trial = Trial::start(stage, group::plan(3))?;
-        trial.endures("the loss of a standby", |primary| {
-            let lost = trial.others(primary)[0];
+        let fault_run = FaultRun::start(stage, group::plan(3))?;
+        fault_run.expect_no_failover("the loss of a standby", |primary| {
+            let lost = fault_run.others(primary)[0];
             lost.kill_server()?;
-            trial.writes_for(LONGER_THAN_A_LEASE)?;
+            fault_run.writes_for(LONGER_THAN_A_LEASE)?;
             lost.start()
         })?;
-        trial.endures("damage to the WAL of a standby", |primary| {
-            damage(&trial, trial.others(primary)[1])
+        fault_run.expect_no_failover("damage to the WAL of a standby", |primary| {
+            damage(&fault_run, fault_run.others(primary)[1])
         })?;
-        trial.endures("the loss of both standbys", |primary| {
-            let lost = trial.others(primary);
+        fault_run.expect_no_failover("the loss of both standbys", |primary| {
+            let lost = fault_run.others(primary);
             lost.iter().try_for_each(|node| node.kill_server())?;
-            wait_state(&trial, primary, "fenced")?;
+            wait_state(&fault_run, primary, "fenced")?;
             lost.iter().try_for_each(|node| node.start())
         })?;
-        both_asleep(&trial)?;
-        rolling_restart(&trial)?;
-        trial.end()?;
+        both_suspended(&fault_run)?;
+        rolling_restart(&fault_run)?;
+        fault_run.end()?;
     }
     Ok(())
 }
 
 /// As if their machines were suspended. On waking they wait for the primary's heartbeat, but on a slow machine it may
 /// arrive too late.
-fn both_asleep(trial: &Trial<'_>) -> Result<()> {
-    let primary = trial.primary()?;
-    let frozen = trial.others(primary);
+fn both_suspended(fault_run: &FaultRun<'_>) -> Result<()> {
+    let primary = fault_run.primary()?;
+    let frozen = fault_run.others(primary);
     frozen.iter().try_for_each(|node| node.freeze())?;
-    wait_state(trial, primary, "fenced")?;
+    wait_state(fault_run, primary, "fenced")?;
     frozen.iter().try_for_each(|node| node.thaw())?;
-    trial.writer.wait_for_more(50)?;
-    trial.wait_whole()?;
-    let now = trial.primary()?;
-    trial.told(now, trial.reigns(now)?)
+    fault_run.writer.wait_for_more(50)?;
+    fault_run.wait_complete()?;
+    let now = fault_run.primary()?;
+    fault_run.check_history(now, fault_run.epoch_count(now)?)
 }
 
 fn isolated(stage: &Stage) -> Result<()> {
-    let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
-    let network = trial.cluster.network()?;
-    trial.endures("a standby that is cut off", |primary| {
-        let standby = trial.others(primary)[0];
+    let fault_run = FaultRun::start(stage, group::plan(3).in_namespaces())?;
+    let network = fault_run.cluster.network()?;
+    fault_run.expect_no_failover("a standby that is cut off", |primary| {
+        let standby = fault_run.others(primary)[0];
         network.isolate(standby.number)?;
-        wait_state(&trial, standby, "isolated")?;
+        wait_state(&fault_run, standby, "isolated")?;
         for node in [primary, standby] {
             let question = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha controller'";
-            let shown = node.number(&trial.cluster.database, question)?;
+            let shown = node.number(&fault_run.cluster.database, question)?;
             ensure!(
                 shown == 1,
                 "pg_stat_activity of {} shows {shown} controllers",
@@ -125,27 +125,27 @@ fn isolated(stage: &Stage) -> Result<()> {
             );
         }
         network.heal()?;
-        wait_state(&trial, standby, "streaming")
+        wait_state(&fault_run, standby, "streaming")
     })?;
-    trial.end()
+    fault_run.end()
 }
 
-fn wait_state(trial: &Trial<'_>, node: &Node, wanted: &str) -> Result<()> {
+fn wait_state(fault_run: &FaultRun<'_>, node: &Node, wanted: &str) -> Result<()> {
     let question = "SELECT state FROM ha.status WHERE is_local";
-    wait::until(&format!("{} is {wanted}", node.name), PATIENCE, || {
-        let state = node.text(&trial.cluster.database, question)?;
+    wait::until(&format!("{} is {wanted}", node.name), TIMEOUT, || {
+        let state = node.text(&fault_run.cluster.database, question)?;
         Ok(Probe::when(state == wanted, state))
     })
 }
 
 /// Overwrites a part of what a standby has received and would read again after a crash.
-fn damage(trial: &Trial<'_>, standby: &Node) -> Result<()> {
+fn damage(fault_run: &FaultRun<'_>, standby: &Node) -> Result<()> {
     use std::os::unix::fs::FileExt;
     const SEGMENT: u64 = 16 << 20;
-    let database = &trial.cluster.database;
+    let database = &fault_run.cluster.database;
     // From here on it would recover.
     standby.exec(database, "CHECKPOINT")?;
-    trial.writer.wait_for_more(200)?;
+    fault_run.writer.wait_for_more(200)?;
     let received = standby.number(database, "SELECT (pg_last_wal_receive_lsn() - '0/0')::bigint")?;
     let timeline = standby.number(database, "SELECT received_tli FROM pg_stat_wal_receiver")?;
     standby.kill_server()?;
@@ -165,20 +165,20 @@ fn damage(trial: &Trial<'_>, standby: &Node) -> Result<()> {
 }
 
 /// A rolling restart, as after an update: one member at a time, the primary last.
-fn rolling_restart(trial: &Trial<'_>) -> Result<()> {
-    let primary = trial.primary()?;
-    let before = trial.reigns(primary)?;
-    for standby in trial.others(primary) {
-        trial.endures("the restart of a standby", |_| standby.restart())?;
+fn rolling_restart(fault_run: &FaultRun<'_>) -> Result<()> {
+    let primary = fault_run.primary()?;
+    let before = fault_run.epoch_count(primary)?;
+    for standby in fault_run.others(primary) {
+        fault_run.expect_no_failover("the restart of a standby", |_| standby.restart())?;
     }
-    let target = trial.others(primary)[0];
-    group::switch_over(&trial.cluster.database, primary, target)?;
-    group::other_primary(&trial.cluster, primary)?;
-    trial.wait_whole()?;
-    trial.endures("the restart of the last", |_| primary.restart())?;
+    let target = fault_run.others(primary)[0];
+    group::switch_over(&fault_run.cluster.database, primary, target)?;
+    group::other_primary(&fault_run.cluster, primary)?;
+    fault_run.wait_complete()?;
+    fault_run.expect_no_failover("the restart of the last", |_| primary.restart())?;
     // Restart the primary without a switchover.
-    trial.told(target, before + 1)?;
-    trial.takeover(
+    fault_run.check_history(target, before + 1)?;
+    fault_run.takeover(
         "a restart of the primary",
         |old| old.stop(Stop::Fast),
         Node::start,
@@ -190,24 +190,24 @@ fn clock(stage: &Stage) -> Result<()> {
         let clock = Clock::new(&stage.install)?;
         let environment = clock.environment();
         let plan = group::plan(3).node(1, |spec| spec.environment = environment);
-        let trial = Trial::start(stage, plan)?;
-        let number = trial.primary()?.number;
+        let fault_run = FaultRun::start(stage, plan)?;
+        let number = fault_run.primary()?.number;
         ensure!(number == 1, "n{number} is primary, and n1 has the clock");
         for (what, offset) in [
             ("a clock that jumps an hour ahead", 3600.0),
             ("a clock that jumps two hours back", -3600.0),
         ] {
-            trial.endures(what, |primary| {
+            fault_run.expect_no_failover(what, |primary| {
                 clock.set(offset)?;
-                trial.writes_for(LONGER_THAN_A_LEASE)?;
+                fault_run.writes_for(LONGER_THAN_A_LEASE)?;
                 // A clock is reported as ahead for a minute after it steps backwards.
-                trial
+                fault_run
                     .others(primary)
                     .into_iter()
-                    .try_for_each(|other| is_ahead(&trial, other, primary))
+                    .try_for_each(|other| is_ahead(&fault_run, other, primary))
             })?;
         }
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }
@@ -220,13 +220,13 @@ fn idle_clock(stage: &Stage) -> Result<()> {
         group::plan(3).node(1, |spec| spec.environment = environment),
     )?;
     let (primary, database) = (cluster.node(1)?, &cluster.database);
-    let reign = || {
+    let epoch_row = || {
         primary.text(
             database,
             "SELECT (role, state, epoch)::text FROM ha.status WHERE is_local",
         )
     };
-    let before = reign()?;
+    let before = epoch_row()?;
     // Several times: a commit of a worker may take one along.
     for offset in [[0.0; 8], [-3600.0; 8]].concat() {
         clock.set(offset)?;
@@ -234,8 +234,8 @@ fn idle_clock(stage: &Stage) -> Result<()> {
             database,
             "SELECT pg_logical_emit_message(false, 'nobody', 'waits for it')",
         )?;
-        wait::until("the WAL is on disk", PATIENCE, || {
-            let now = reign()?;
+        wait::until("the WAL is on disk", TIMEOUT, || {
+            let now = epoch_row()?;
             ensure!(now == before, "the primary was {before}, and is {now}");
             let left = primary.number(database, &format!("SELECT '{end}' - pg_current_wal_flush_lsn()"))?;
             Ok(Probe::when(left <= 0, format!("{left} bytes are not")))
@@ -245,16 +245,16 @@ fn idle_clock(stage: &Stage) -> Result<()> {
 }
 
 /// Checks that `ha.status` on another member shows whose clock is ahead.
-fn is_ahead(trial: &Trial<'_>, other: &Node, primary: &Node) -> Result<()> {
+fn is_ahead(fault_run: &FaultRun<'_>, other: &Node, primary: &Node) -> Result<()> {
     let question = format!(
         "SELECT clock_skew FROM ha.status WHERE node_name = {} AND clock_skew > '3500 s'",
         literal(&primary.name)
     );
     wait::until(
         &format!("{} sees the clock of {}", other.name, primary.name),
-        PATIENCE,
+        TIMEOUT,
         || {
-            let rows = other.rows(&trial.cluster.database, &question)?;
+            let rows = other.rows(&fault_run.cluster.database, &question)?;
             Ok(Probe::when(!rows.is_empty(), "it is not ahead"))
         },
     )
@@ -266,9 +266,9 @@ const BUSY_FOR_LONG: Duration = Duration::from_secs(180);
 
 /// More busy threads than there are processors, and sessions that write as much as the disk takes.
 fn load(stage: &Stage) -> Result<()> {
-    let trial = Trial::start(stage, group::plan(3).on_disk())?;
-    trial.primary()?.exec(
-        &trial.cluster.database,
+    let fault_run = FaultRun::start(stage, group::plan(3).on_disk())?;
+    fault_run.primary()?.exec(
+        &fault_run.cluster.database,
         "CREATE TABLE filled (part int, v text); ALTER TABLE filled SET (autovacuum_enabled = off)",
     )?;
     for round in 0..stage.repetitions(1, 20) {
@@ -277,15 +277,15 @@ fn load(stage: &Stage) -> Result<()> {
         } else {
             BUSY
         };
-        trial.endures("load", |primary| busy(&trial, primary, time))?;
+        fault_run.expect_no_failover("load", |primary| busy(&fault_run, primary, time))?;
     }
-    trial.end()
+    fault_run.end()
 }
 
-fn busy(trial: &Trial<'_>, primary: &Node, time: Duration) -> Result<()> {
+fn busy(fault_run: &FaultRun<'_>, primary: &Node, time: Duration) -> Result<()> {
     let over = AtomicBool::new(false);
     let processors = thread::available_parallelism()?.get();
-    let database = trial.cluster.database.as_str();
+    let database = fault_run.cluster.database.as_str();
     let fill = |part: usize| -> Result<()> {
         let mut session = primary.session(database)?;
         while !over.load(Ordering::Relaxed) {
@@ -317,7 +317,7 @@ fn busy(trial: &Trial<'_>, primary: &Node, time: Duration) -> Result<()> {
         }
         let fill = &fill;
         let writers: Vec<_> = (0..4).map(|part| scope.spawn(move || fill(part))).collect();
-        let written = trial.writes_for(time);
+        let written = fault_run.writes_for(time);
         over.store(true, Ordering::Relaxed);
         for writer in writers {
             writer.join().map_err(|_| anyhow!("a writer panicked"))??;
@@ -333,14 +333,14 @@ fn disk_full(stage: &Stage) -> Result<()> {
             .with("min_wal_size", "32MB")
             .with("max_wal_size", "64MB")
             .node(1, |spec| spec.whole_disk_megabytes = Some(400));
-        let trial = Trial::start(stage, plan)?;
+        let fault_run = FaultRun::start(stage, plan)?;
         let ballast = RefCell::new(None);
-        trial.takeover(
+        fault_run.takeover(
             "a full disk",
             |old| {
                 ballast.replace(Some(Ballast::fill(&old.directory)?));
                 // Until there is no space for WAL either.
-                wait::until("the server notices", PATIENCE, || {
+                wait::until("the server notices", TIMEOUT, || {
                     let switched = old.exec("postgres", "SELECT pg_switch_wal(), txid_current()");
                     Ok(Probe::when(switched.is_err(), "it does not"))
                 })
@@ -349,7 +349,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
                 drop(ballast.take());
                 // PostgreSQL may have exited while it had no space to recover. Restarting it is the job of an outside
                 // supervisor.
-                wait::until("it works again now that it has space", PATIENCE, || {
+                wait::until("it works again now that it has space", TIMEOUT, || {
                     if old.exit_status()?.is_some() {
                         old.launch()?;
                     }
@@ -358,7 +358,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
                 })
             },
         )?;
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }
@@ -366,9 +366,9 @@ fn disk_full(stage: &Stage) -> Result<()> {
 fn disk_hangs(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
         let plan = group::plan(3).node(1, |spec| spec.can_hang = true);
-        let trial = Trial::start(stage, plan)?;
+        let fault_run = FaultRun::start(stage, plan)?;
         let hang = RefCell::new(None);
-        trial.takeover(
+        fault_run.takeover(
             "a disk that hangs",
             |old| {
                 hang.replace(Some(Hang::begin(&old.data())?));
@@ -379,12 +379,12 @@ fn disk_hangs(stage: &Stage) -> Result<()> {
                 Ok(())
             },
         )?;
-        trial.takeover(
+        fault_run.takeover(
             "a freeze of all but the controller",
             |old| old.freeze_all_but("pg_ha controller"),
             Node::thaw,
         )?;
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::harness::install;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -55,28 +55,28 @@ fn snapshot(stage: &Stage) -> Result<()> {
     let (data, old) = (one.data(), one.directory.join("yesterday"));
     install::run(Command::new("cp").arg("-a").arg(&data).arg(&old))?;
     one.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let primary = group::primary(&cluster)?;
     if primary.number != one.number {
         group::switch_over(database, primary, one)?;
     }
-    wait::until("n1 accepts writes", PATIENCE, || {
+    wait::until("n1 accepts writes", TIMEOUT, || {
         one.exec(
             database,
             "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",
         )
         .map(Probe::Ready)
     })?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     one.stop(Stop::Fast)?;
     install::run(Command::new("rm").arg("-r").arg(&data))?;
     install::run(Command::new("mv").arg(&old).arg(&data))?;
     one.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     group::primary(&cluster)?.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
     recovered_to_a_point(&cluster, one)?;
     for node in &cluster.nodes {
-        wait::until(&format!("{} has all rows", node.name), PATIENCE, || {
+        wait::until(&format!("{} has all rows", node.name), TIMEOUT, || {
             let rows = sql::show(&node.rows(database, "SELECT id FROM acknowledged ORDER BY id")?);
             Ok(Probe::when(rows == "-2\n-1", rows))
         })?;
@@ -98,13 +98,13 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     let copy = |from: &Path, to: &Path| install::run(Command::new("cp").arg("-a").arg(from).arg(to));
     // The others are to take no notice of the time that a copy takes.
     one.exec(database, "SELECT ha.config_set('lease_duration', '6s')")?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     // Nothing moves meanwhile, as in a snapshot of a disk.
     one.freeze()?;
     let copied = copy(&data, &old_data).and_then(|_| copy(&state, &old_state));
     one.thaw()?;
     copied?;
-    wait::until("n1 accepts writes", PATIENCE, || {
+    wait::until("n1 accepts writes", TIMEOUT, || {
         one.exec(
             database,
             "INSERT INTO acknowledged VALUES (-1) ON CONFLICT DO NOTHING",
@@ -128,14 +128,14 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     let position = one.log_position();
     one.start()?;
     group::other_primary(&cluster, one)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let logged = one.log_since(position)?;
     ensure!(
         logged.contains("this primary has stale data"),
         "the log of n1 does not say what was found: {logged}"
     );
     for node in &cluster.nodes {
-        wait::until(&format!("{} has all rows", node.name), PATIENCE, || {
+        wait::until(&format!("{} has all rows", node.name), TIMEOUT, || {
             let rows = sql::show(&node.rows(database, "SELECT id FROM acknowledged ORDER BY id")?);
             Ok(Probe::when(rows == "-2\n-1", rows))
         })?;
@@ -151,7 +151,7 @@ fn recovered_to_a_point(cluster: &Cluster, node: &Node) -> Result<()> {
     node.configure(&[("recovery_target", "immediate")])?;
     let position = node.log_position();
     node.launch()?;
-    wait::until("the recovery is refused", PATIENCE, || {
+    wait::until("the recovery is refused", TIMEOUT, || {
         Ok(Probe::when(node.exit_status()?.is_some(), "the server runs"))
     })?;
     let logged = node.log_since(position)?;
@@ -164,7 +164,7 @@ fn recovered_to_a_point(cluster: &Cluster, node: &Node) -> Result<()> {
     }
     node.configure(&[("recovery_target", "")])?;
     node.start()?;
-    group::wait_whole(cluster)?;
+    group::wait_complete(cluster)?;
     ensure!(
         !node.data().join("recovery.signal").exists(),
         "recovery.signal is still there, so that the next start would be another recovery"
@@ -184,25 +184,25 @@ fn clone(stage: &Stage) -> Result<()> {
         install::run(Command::new("cp").arg("-a").arg(from).arg(&clone.directory))?;
     }
     two.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
 
     let primary = group::primary(&cluster)?;
     let position = primary.log_position();
     clone.configure(&[("ha.node_name", two.name.as_str())])?;
     clone.start()?;
-    wait::until("the group reports the clone", PATIENCE, || {
+    wait::until("the group reports the clone", TIMEOUT, || {
         let logged = primary.log_since(position)?;
-        let told = logged.contains(&format!("two servers claim to be member \"{}\"", two.name));
-        Ok(Probe::when(told, "the log of the primary says nothing of it"))
+        let reported = logged.contains(&format!("two servers claim to be member \"{}\"", two.name));
+        Ok(Probe::when(reported, "the log of the primary says nothing of it"))
     })?;
     clone.stop(Stop::Fast)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
 
     // Its administrator gives it a name of its own, and leaves the rest.
     let position = clone.log_position();
     clone.configure(&[("ha.node_name", "other")])?;
     clone.start()?;
-    wait::until("the clone has left the stream", PATIENCE, || {
+    wait::until("the clone has left the stream", TIMEOUT, || {
         let from = clone.text("postgres", "SHOW primary_conninfo")?;
         Ok(Probe::when(from.is_empty(), from))
     })?;
@@ -211,7 +211,7 @@ fn clone(stage: &Stage) -> Result<()> {
         logged.contains("if this server is a copy of that member, remove the state directory"),
         "the log of the clone gives no advice: {logged}"
     );
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 /// With `postgres --single`, while all members are stopped: only the server itself could reject it.
@@ -234,7 +234,7 @@ fn repaired_alone(cluster: &Cluster) -> Result<()> {
     if let Some(mut input) = alone.stdin.take() {
         input.write_all(b"CREATE TABLE repaired (id int)\n")?;
     }
-    let ended = wait::until("the repair has ended", PATIENCE, || {
+    let ended = wait::until("the repair has ended", TIMEOUT, || {
         Ok(match alone.try_wait()? {
             Some(status) => Probe::Ready(status),
             None => Probe::NotYet("it runs".to_owned()),
@@ -246,9 +246,9 @@ fn repaired_alone(cluster: &Cluster) -> Result<()> {
     let status = ended?;
     ensure!(status.success(), "the repair ended with {status}");
     cluster.on_all(Node::start)?;
-    group::wait_whole(cluster)?;
+    group::wait_complete(cluster)?;
     for node in &cluster.nodes {
-        wait::until(&format!("{} has what was repaired", node.name), PATIENCE, || {
+        wait::until(&format!("{} has what was repaired", node.name), TIMEOUT, || {
             let found = node.value(database, "SELECT to_regclass('repaired')::text")?;
             Ok(Probe::when(found.is_some(), "it has not"))
         })?;
@@ -279,6 +279,6 @@ fn smart_stop(stage: &Stage) -> Result<()> {
     })?;
     group::other_primary(&cluster, one)?;
     one.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     repaired_alone(&cluster)
 }

@@ -42,7 +42,7 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     let plan = group::plan(3).node(1, |spec| {
         spec.settings.push(("wal_log_hints".to_owned(), hints.to_owned()))
     });
-    let cluster = group::found(stage, plan)?;
+    let cluster = group::bootstrap(stage, plan)?;
     let (old, database) = (cluster.node(1)?, cluster.database.as_str());
     // pg_basebackup cannot put a tablespace at the same place in the data directory as its source has.
     let inner = |node: &Node| {
@@ -65,7 +65,7 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
             &[format!("--tablespace-mapping={}={}", inner(old), inner(node))],
         )?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     cluster.nodes.iter().try_for_each(add_own_files)?;
     let lost = old.data().join("lost+found");
     fs::create_dir(&lost)?;
@@ -80,7 +80,7 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     );
     let before = own_files(old)?;
 
-    group::die_alone(&cluster, || {
+    group::kill_with_unreplicated_wal(&cluster, || {
         old.exec(
             database,
             "SELECT pg_logical_emit_message(false, 'test', 'diverged')",
@@ -93,14 +93,14 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     )?;
     old.launch()?;
     old.wait_accepting()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let recloned = old.log_since(0)?.contains("cannot rewind this server");
     let can_rewind = method == Method::Rewind || old.text(database, "SHOW data_checksums")? == "on";
     ensure!(recloned != can_rewind, "the other method was used");
 
     group::switch_over(database, new, old)?;
     group::other_primary(&cluster, new)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let rows = old.text(
         database,
         "SELECT string_agg(v || ' ' || n, ', ') FROM (SELECT v, count(*) n FROM t GROUP BY v) c",

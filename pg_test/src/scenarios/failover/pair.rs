@@ -7,7 +7,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 .needs(&[Need::Root])];
 
 /// Settings that are wrong for a standby.
-const UNFIT: &[(&str, &str)] = &[
+const UNSUITABLE_SETTINGS: &[(&str, &str)] = &[
     ("wal_log_hints", "off"),
     ("hot_standby_feedback", "off"),
     ("max_wal_senders", "25"),
@@ -31,22 +31,22 @@ fn run(stage: &Stage) -> Result<()> {
         spec.settings
             .push(("superuser_reserved_connections".to_owned(), "45".to_owned()));
     });
-    let cluster = group::found(stage, plan)?;
+    let cluster = group::bootstrap(stage, plan)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let passing = two.directory.join("passing");
-    two.mount_small_disk(&passing, 64)?;
-    two.configure(UNFIT)?;
-    let passing = two.install.inside(&passing).join("state").display().to_string();
-    two.configure(&[("ha.state_directory", passing.as_str())])?;
+    let temporary = two.directory.join("passing");
+    two.mount_small_disk(&temporary, 64)?;
+    two.configure(UNSUITABLE_SETTINGS)?;
+    let temporary = two.install.inside(&temporary).join("state").display().to_string();
+    two.configure(&[("ha.state_directory", temporary.as_str())])?;
     group::join(&cluster, two)?;
-    group::wait_whole(&cluster)?;
-    unfit(&cluster, &passing)?;
+    group::wait_complete(&cluster)?;
+    unfit(&cluster, &temporary)?;
     limits(&cluster)?;
     alone(&cluster, one, two)
 }
 
 /// The failed checks of `ha.doctor()`. A finding without a hint is marked.
-fn complaints(node: &Node, database: &str) -> Result<String> {
+fn doctor_problems(node: &Node, database: &str) -> Result<String> {
     let rows = node.rows(
         database,
         "SELECT check_name, found, wanted || CASE WHEN hint IS NULL THEN ' (no hint)' ELSE '' END FROM ha.doctor()
@@ -55,26 +55,26 @@ fn complaints(node: &Node, database: &str) -> Result<String> {
     Ok(sql::show(&rows))
 }
 
-fn wait_complaints(node: &Node, database: &str, wanted: &[String]) -> Result<()> {
+fn wait_doctor_problems(node: &Node, database: &str, wanted: &[String]) -> Result<()> {
     let wanted = wanted.join("\n");
     wait::until(
         &format!("ha.doctor() of {} finds:\n{wanted}\n", node.name),
-        PATIENCE / 4,
+        TIMEOUT / 4,
         || {
-            let seen = complaints(node, database)?;
+            let seen = doctor_problems(node, database)?;
             Ok(Probe::when(seen == wanted, seen))
         },
     )
 }
 
-const ROOM: &str = "the same replication limits as this member";
+const CAPACITY_CHECK: &str = "the same replication limits as this member";
 
 fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
     let mut wanted = vec![
         "ha.restart_command | empty | a command, since ha.restart_method is command".to_owned(),
         "hot_standby_feedback | off | on".to_owned(),
-        format!("member \"n1\": settings | max_wal_senders is 20 there, 25 here | {ROOM}"),
+        format!("member \"n1\": settings | max_wal_senders is 20 there, 25 here | {CAPACITY_CHECK}"),
         format!(
             "state directory: survives | \"{state_directory}\" is on another file system (tmpfs) than the data | \
              storage as durable as the data directory"
@@ -83,18 +83,18 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
     if two.text(database, "SHOW data_checksums")? == "off" {
         wanted.push("wal_log_hints | off | on, or data checksums".to_owned());
     }
-    wait_complaints(two, database, &wanted)?;
+    wait_doctor_problems(two, database, &wanted)?;
     // The primary shows them too, but makes the comparison from its own side.
     wanted.retain(|finding| !finding.starts_with("member"));
     wanted.push(format!(
-        "settings | max_wal_senders is 25 there, 20 here | {ROOM}"
+        "settings | max_wal_senders is 25 there, 20 here | {CAPACITY_CHECK}"
     ));
     wanted.sort();
     let on_primary: Vec<String> = wanted
         .iter()
         .map(|finding| format!("member \"n2\": {finding}"))
         .collect();
-    wait_complaints(one, database, &on_primary)
+    wait_doctor_problems(one, database, &on_primary)
 }
 
 /// The role that members connect as is limited, or finds no place.
@@ -108,14 +108,14 @@ fn limits(cluster: &Cluster) -> Result<()> {
         );
         Ok(sql::show(&one.rows(database, &sql)?))
     };
-    let says = |name: &str, wanted: &str| {
+    let expect_finding = |name: &str, wanted: &str| {
         let seen = complaint(name)?;
         ensure!(seen == wanted, "ha.doctor() says of {name}: {seen}");
         Ok(())
     };
     // Limits do not hold for superusers.
     one.exec(database, "ALTER ROLE postgres CONNECTION LIMIT 2")?;
-    says(
+    expect_finding(
         "connection limits",
         "t | role \"postgres\": 2, database: none | none, or at least 3 | f",
     )?;
@@ -129,32 +129,32 @@ fn limits(cluster: &Cluster) -> Result<()> {
     };
     set_dsn(&dsn.replace("user=postgres", "user=link"))?;
     one.exec(database, "ALTER ROLE link CONNECTION LIMIT 2")?;
-    says(
+    expect_finding(
         "connection limits",
         "f | role \"link\": 2, database: none | none, or at least 3 | t",
     )?;
     one.exec(database, "ALTER ROLE link CONNECTION LIMIT -1")?;
-    if one.install.knows("transaction_timeout") {
+    if one.install.has_setting("transaction_timeout") {
         one.exec(database, "ALTER ROLE link SET transaction_timeout = '1s'")?;
-        says("transaction_timeout", "f | 1s | 0, or at least 5s | t")?;
+        expect_finding("transaction_timeout", "f | 1s | 0, or at least 5s | t")?;
         one.exec(database, "ALTER ROLE link RESET transaction_timeout")?;
     }
     let clients = (0..15)
         .map(|_| one.session(database))
         .collect::<Result<Vec<_>>>()?;
-    says("free connections", "f | 0 for non-superusers | at least 3 | t")?;
+    expect_finding("free connections", "f | 0 for non-superusers | at least 3 | t")?;
     drop(clients);
     set_dsn(&dsn)
 }
 
-const HELPLESS: &str = "a group of two voters has no majority without its primary: add a witness or a third member, \
+const NO_MAJORITY: &str = "a group of two voters has no majority without its primary: add a witness or a third member, \
      or, if the primary does not come back, call ha.promote(force => true) on the standby";
 
 /// Neither can know whether the other is dead.
 fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
     let database = cluster.database.as_str();
-    group::wait_whole(cluster)?;
-    let explained = format!("n1 | f | it is the primary\nn2 | f | {HELPLESS}");
+    group::wait_complete(cluster)?;
+    let explained = format!("n1 | f | it is the primary\nn2 | f | {NO_MAJORITY}");
     let explain = "SELECT node_name, eligible, reason FROM ha.explain_failover() ORDER BY node_name";
     for node in [one, two] {
         let seen = sql::show(&node.rows(database, explain)?);
@@ -163,10 +163,10 @@ fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
     let log = two.log_position();
     one.kill_server()?;
-    wait::until("the log of n2 says that no failover happens", PATIENCE, || {
+    wait::until("the log of n2 says that no failover happens", TIMEOUT, || {
         let said = two
             .log_since(log)?
-            .contains(&format!("no automatic failover: {HELPLESS}"));
+            .contains(&format!("no automatic failover: {NO_MAJORITY}"));
         Ok(Probe::when(said, "it does not"))
     })?;
     let seen = sql::show(&two.rows(database, explain)?);
@@ -185,7 +185,7 @@ fn alone(cluster: &Cluster, one: &Node, two: &Node) -> Result<()> {
         answer.contains("This server has every acknowledged commit"),
         "the answer was {answer}"
     );
-    wait::until("n2 accepts writes", PATIENCE, || {
+    wait::until("n2 accepts writes", TIMEOUT, || {
         two.exec(
             database,
             "INSERT INTO acknowledged VALUES (-2) ON CONFLICT DO NOTHING",

@@ -9,11 +9,11 @@ use anyhow::{Result, anyhow, bail, ensure};
 use nix::sys::signal::Signal;
 
 use crate::faults::Direction;
-use crate::faults::fault_run::Trial;
+use crate::faults::fault_run::FaultRun;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::process;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -47,26 +47,26 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn processes(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        let trial = Trial::start(stage, group::plan(3))?;
-        trial.takeover("kill -9 of everything", Node::kill_server, Node::start)?;
-        trial.takeover(
+        let fault_run = FaultRun::start(stage, group::plan(3))?;
+        fault_run.takeover("kill -9 of everything", Node::kill_server, Node::start)?;
+        fault_run.takeover(
             "a freeze while standbys are read from",
-            |old| freeze_under_readers(&trial, old),
+            |old| freeze_under_readers(&fault_run, old),
             Node::thaw,
         )?;
-        trial.takeover("kill -9 of the postmaster", kill_postmaster, start_again)?;
-        trial.takeover("a freeze", Node::freeze, |old| {
+        fault_run.takeover("kill -9 of the postmaster", kill_postmaster, start_again)?;
+        fault_run.takeover("a freeze", Node::freeze, |old| {
             if stage.long {
                 wait::let_run(LONG_FREEZE)?;
             }
             old.thaw()
         })?;
-        trial.takeover(
+        fault_run.takeover(
             "a freeze of the controller",
             |old| signal_controller(old, Signal::SIGSTOP),
             |old| signal_controller(old, Signal::SIGCONT),
         )?;
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }
@@ -77,24 +77,24 @@ const LONG_FREEZE: Duration = Duration::from_secs(10);
 /// The postmaster alone: its children notice, or not.
 fn kill_postmaster(node: &Node) -> Result<()> {
     process::signal(node.pid()?, Signal::SIGKILL);
-    wait::until(&format!("{}'s postmaster is gone", node.name), PATIENCE, || {
+    wait::until(&format!("{}'s postmaster is gone", node.name), TIMEOUT, || {
         Ok(Probe::when(node.exit_status()?.is_some(), "it runs"))
     })
 }
 
 /// Shared memory is free only once the last child of a killed postmaster has ended.
 fn start_again(node: &Node) -> Result<()> {
-    wait::until(&format!("{} starts again", node.name), PATIENCE, || {
+    wait::until(&format!("{} starts again", node.name), TIMEOUT, || {
         node.start().map(Probe::Ready)
     })
 }
 
 /// Queries on the standbys keep them from replaying what the primary did last, and would for half a minute.
-fn freeze_under_readers(trial: &Trial<'_>, old: &Node) -> Result<()> {
-    let database = trial.cluster.database.as_str();
-    let readers = trial.readers_in_the_way(old)?;
+fn freeze_under_readers(fault_run: &FaultRun<'_>, old: &Node) -> Result<()> {
+    let database = fault_run.cluster.database.as_str();
+    let readers = fault_run.block_replay_with_readers(old)?;
     old.freeze()?;
-    let new = group::other_primary(&trial.cluster, old)?;
+    let new = group::other_primary(&fault_run.cluster, old)?;
     // Else what it acknowledges is on it alone.
     let waited_for = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
     wait::until(
@@ -121,38 +121,38 @@ fn signal_controller(node: &Node, signal: Signal) -> Result<()> {
 /// The harness, and so the client, reaches every member by its socket whatever the network does.
 fn network(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
-        let network = trial.cluster.network()?;
+        let fault_run = FaultRun::start(stage, group::plan(3).in_namespaces())?;
+        let network = fault_run.cluster.network()?;
         let towards = |from: &Node, to: &Node| network.cut(from.number, to.number, Direction::OneWay);
         let heal = |_: &Node| network.heal();
-        trial.endures("a cut between the primary and one standby", |primary| {
-            let standby = trial.others(primary)[0];
+        fault_run.expect_no_failover("a cut between the primary and one standby", |primary| {
+            let standby = fault_run.others(primary)[0];
             network.cut(primary.number, standby.number, Direction::BothWays)?;
-            trial.writes_for(LONGER_THAN_A_LEASE)?;
+            fault_run.writes_for(LONGER_THAN_A_LEASE)?;
             network.heal()
         })?;
-        trial.takeover("a partition", |old| network.isolate(old.number), heal)?;
-        trial.takeover(
+        fault_run.takeover("a partition", |old| network.isolate(old.number), heal)?;
+        fault_run.takeover(
             "a cut from the primary to the others",
             |old| {
-                trial
+                fault_run
                     .others(old)
                     .into_iter()
                     .try_for_each(|other| towards(old, other))
             },
             heal,
         )?;
-        trial.takeover(
+        fault_run.takeover(
             "a cut from the others to the primary",
             |old| {
-                trial
+                fault_run
                     .others(old)
                     .into_iter()
                     .try_for_each(|other| towards(other, old))
             },
             heal,
         )?;
-        trial.end()?;
+        fault_run.end()?;
     }
     Ok(())
 }
@@ -166,11 +166,11 @@ const MAXIMUM_LAG: i64 = 1 << 20;
 /// An asynchronous primary acknowledges commits only within its lease, even if it wakes up in the middle of a commit.
 fn asynchronous(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        let trial = Trial::start(stage, group::plan(3))?;
-        let database = trial.cluster.database.clone();
-        trial.wait_for_nobody()?;
+        let fault_run = FaultRun::start(stage, group::plan(3))?;
+        let database = fault_run.cluster.database.clone();
+        fault_run.set_async_policy()?;
         let frozen = RefCell::new(None);
-        trial.takeover(
+        fault_run.takeover(
             "a freeze under async",
             |old| {
                 frozen.replace(Some(freeze_in_commit(old, &database)?));
@@ -188,8 +188,8 @@ fn asynchronous(stage: &Stage) -> Result<()> {
                 Ok(())
             },
         )?;
-        trial.takeover("kill -9 under async", Node::kill_server, Node::start)?;
-        trial.end_but_for(MAXIMUM_LAG)?;
+        fault_run.takeover("kill -9 under async", Node::kill_server, Node::start)?;
+        fault_run.end_allowing_loss(MAXIMUM_LAG)?;
     }
     Ok(())
 }
@@ -197,15 +197,15 @@ fn asynchronous(stage: &Stage) -> Result<()> {
 /// Only the lease stops an asynchronous primary. Its own client can reach it all the time.
 fn cut_off(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 20) {
-        let trial = Trial::start(stage, group::plan(3).in_namespaces())?;
-        let network = trial.cluster.network()?;
-        trial.wait_for_nobody()?;
-        trial.takeover(
+        let fault_run = FaultRun::start(stage, group::plan(3).in_namespaces())?;
+        let network = fault_run.cluster.network()?;
+        fault_run.set_async_policy()?;
+        fault_run.takeover(
             "a partition under async",
             |old| network.isolate(old.number),
             |_| network.heal(),
         )?;
-        trial.end_but_for(MAXIMUM_LAG)?;
+        fault_run.end_allowing_loss(MAXIMUM_LAG)?;
     }
     Ok(())
 }
@@ -224,9 +224,9 @@ fn freeze_in_commit(primary: &Node, database: &str) -> Result<JoinHandle<Result<
         let backend = u32::try_from(session.number("SELECT pg_backend_pid()")?)?;
         let insert = format!("INSERT INTO acknowledged VALUES (-{id})");
         let commit = thread::spawn(move || session.exec(&insert));
-        wait::soon("a commit is in progress or finished", PATIENCE, || {
-            let under_way = watching.number(begun)? == 1;
-            Ok(Probe::when(under_way || commit.is_finished(), "neither"))
+        wait::until_fast("a commit is in progress or finished", TIMEOUT, || {
+            let in_progress = watching.number(begun)? == 1;
+            Ok(Probe::when(in_progress || commit.is_finished(), "neither"))
         })?;
         // First: to find all the others may take longer than it sleeps.
         process::signal(backend, Signal::SIGSTOP);

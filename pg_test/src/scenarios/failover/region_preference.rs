@@ -31,7 +31,7 @@ fn regions(stage: &Stage) -> Result<()> {
     let next = group::other_primary(&cluster, one)?;
     ensure!(next.name == "n3", "{} took over, in another region", next.name);
     one.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
 
     // One switchover that is cancelled, and one that stays scheduled.
     next.exec(database, "SELECT ha.switchover('n2', now() + interval '3 s')")?;
@@ -49,15 +49,15 @@ fn regions(stage: &Stage) -> Result<()> {
     ensure!(answer.contains("\"n1\""), "the answer was {answer}");
     let shown = next.text(database, "SHOW transaction_read_only")?;
     ensure!(shown == "off", "the change did not wait for its time");
-    let told =
+    let reported =
         "SELECT count(*) FROM ha.events WHERE kind = 'switchover_scheduled' AND message LIKE '%, to node 1'";
     ensure!(
-        next.number(database, told)? == 1,
+        next.number(database, reported)? == 1,
         "ha.events does not report the scheduled switchover"
     );
     let planned = group::other_primary(&cluster, next)?;
     ensure!(planned.name == "n1", "{} is primary", planned.name);
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let rows = writer.check(&cluster, 0)?;
     stage.measured(format!("{rows} rows acknowledged"));
     Ok(())

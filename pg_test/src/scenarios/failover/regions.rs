@@ -12,7 +12,7 @@ use crate::harness::group;
 use crate::harness::process;
 use crate::harness::region::{self, Region, Writer};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -66,7 +66,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn check(regions: &[Region], acknowledged: &BTreeSet<i64>) -> Result<()> {
     for here in regions {
         for from in regions {
-            if here.founder()?.number != from.founder()?.number {
+            if here.first_member()?.number != from.first_member()?.number {
                 here.sync(from)?;
             }
         }
@@ -90,8 +90,8 @@ fn switch_over(region: &Region) -> Result<()> {
     };
     // It waits there until the target has copies of the slots that the other region reads from.
     group::switch_over("demo", old, target)?;
-    region.primary_but(Some(old))?;
-    region.wait_whole()
+    region.primary_except(Some(old))?;
+    region.wait_complete()
 }
 
 fn subscriber_fails_over(stage: &Stage) -> Result<()> {
@@ -106,10 +106,10 @@ fn subscriber_fails_over(stage: &Stage) -> Result<()> {
     writer.wait_for_more(100)?;
     let old = group.primary()?;
     old.kill_server()?;
-    group.primary_but(Some(old))?;
+    group.primary_except(Some(old))?;
     writer.wait_for_more(100)?;
     old.start()?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     let acknowledged = writer.finish()?;
     group.sync(single)?;
     group.check(&acknowledged)?;
@@ -147,11 +147,11 @@ fn copy_beyond(stage: &Stage) -> Result<()> {
         "demo",
         &format!(
             "SELECT ha.sub_resync_table('from_{}', 'written')",
-            group.founder()?.name
+            group.first_member()?.name
         ),
     )?;
     let rows = "SELECT id FROM written ORDER BY id";
-    wait::until("the copy holds what the standbys lack", PATIENCE, || {
+    wait::until("the copy holds what the standbys lack", TIMEOUT, || {
         let seen = sql::show(&here.rows("demo", rows)?);
         Ok(Probe::when(seen == "1\n2", seen))
     })?;
@@ -160,10 +160,10 @@ fn copy_beyond(stage: &Stage) -> Result<()> {
         process::signal(receiver, Signal::SIGTERM);
         process::signal(receiver, Signal::SIGCONT);
     }
-    let new = group.primary_but(Some(old))?;
+    let new = group.primary_except(Some(old))?;
     new.exec("demo", "INSERT INTO written VALUES (3, 'new')")?;
     for (who, node) in [("the new primary", new), ("the subscriber", here)] {
-        wait::until(&format!("{who} has what there is"), PATIENCE, || {
+        wait::until(&format!("{who} has what there is"), TIMEOUT, || {
             let seen = sql::show(&node.rows("demo", rows)?);
             Ok(Probe::when(seen == "1\n3", seen))
         })?;
@@ -179,15 +179,15 @@ fn new_string(stage: &Stage) -> Result<()> {
     single.subscribe(group)?;
     single.sync(group)?;
     group.wait_copied()?;
-    let founder = group.founder()?;
-    founder.kill_server()?;
-    let primary = group.primary_but(Some(founder))?;
+    let first_member = group.first_member()?;
+    first_member.kill_server()?;
+    let primary = group.primary_except(Some(first_member))?;
     single.sync(group)?;
     // Any member will do, the primary or not.
     for member in group
         .nodes()?
         .into_iter()
-        .filter(|node| node.number != founder.number)
+        .filter(|node| node.number != first_member.number)
     {
         let name = &member.name;
         let dsn = literal(&format!("{} application_name=by_{name}", member.dsn("demo")));
@@ -196,7 +196,7 @@ fn new_string(stage: &Stage) -> Result<()> {
             .exec("demo", &format!("SELECT ha.node_set('{name}', 'dsn', {dsn})"))?;
         let streams =
             format!("SELECT count(*) FROM pg_stat_replication WHERE application_name = 'by_{name}'");
-        wait::until("the subscription connects by its new string", PATIENCE, || {
+        wait::until("the subscription connects by its new string", TIMEOUT, || {
             let seen = primary.text("demo", &streams)?;
             Ok(Probe::when(seen == "1", seen))
         })?;
@@ -218,7 +218,7 @@ fn fenced(stage: &Stage) -> Result<()> {
     standbys.iter().try_for_each(|node| node.freeze())?;
     let question =
         "SELECT (SELECT state FROM ha.status WHERE is_local), retries FROM ha.status_subscriptions";
-    wait::until("changes that arrive are refused", PATIENCE, || {
+    wait::until("changes that arrive are refused", TIMEOUT, || {
         let seen = sql::show(&primary.rows("demo", question)?);
         Ok(Probe::when(
             seen.starts_with("fenced | ") && !seen.ends_with(" 0"),
@@ -228,13 +228,13 @@ fn fenced(stage: &Stage) -> Result<()> {
     writer.wait_for_more(100)?;
     standbys.iter().try_for_each(|node| node.thaw())?;
     let acknowledged = writer.finish()?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     group.sync(single)?;
     group.check(&acknowledged)?;
-    let aside = group
+    let quarantined = group
         .primary()?
         .number("demo", "SELECT count(*) FROM ha.exceptions")?;
-    ensure!(aside == 0, "{aside} changes were quarantined");
+    ensure!(quarantined == 0, "{quarantined} changes were quarantined");
     Ok(())
 }
 
@@ -247,7 +247,7 @@ fn who_is_primary(here: &Region, there: &Region) -> Result<()> {
     );
     wait::until(
         &format!("{} takes {} for the primary", observer.name, primary.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let seen = observer.text("demo", &question)?;
             Ok(Probe::when(seen == primary.name, seen))
@@ -272,10 +272,10 @@ fn both_fail_over(stage: &Stage) -> Result<()> {
         for region in [east, west] {
             let old = region.primary()?;
             old.kill_server()?;
-            region.primary_but(Some(old))?;
+            region.primary_except(Some(old))?;
             write(50)?;
             old.start()?;
-            region.wait_whole()?;
+            region.wait_complete()?;
         }
         switch_over(west)?;
         write(50)?;
@@ -315,7 +315,7 @@ fn clock(stage: &Stage) -> Result<()> {
     group.sync(single)?;
     single.sync(group)?;
     old.kill_server()?;
-    let new = group.primary_but(Some(old))?;
+    let new = group.primary_except(Some(old))?;
     let begun = Instant::now();
     new.exec("demo", "UPDATE written SET region = region || ', new'")?;
     stage.measured(format!(

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use crate::harness::group;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -26,9 +26,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn prompt(stage: &Stage) -> Result<()> {
     const QUESTIONS: u32 = 10;
-    let cluster = group::found(stage, group::plan(1))?;
+    let cluster = group::bootstrap(stage, group::plan(1))?;
     let mut session = cluster.node(1)?.session(&cluster.database)?;
-    wait::until("the node is a group of its own", PATIENCE, || {
+    wait::until("the node is a group of its own", TIMEOUT, || {
         session.exec("SELECT ha.resume()").map(Probe::Ready)
     })?;
     let begun = Instant::now();
@@ -60,7 +60,7 @@ fn ended(stage: &Stage) -> Result<()> {
         })
         .collect::<Result<_>>()?;
     let those = "FROM pg_stat_activity WHERE state = 'active' AND query = 'SELECT ha.pause()'";
-    wait::until("sessions wait for the group", PATIENCE, || {
+    wait::until("sessions wait for the group", TIMEOUT, || {
         let waiting = one.number("postgres", &format!("SELECT count(*) {those}"))?;
         Ok(Probe::when(waiting >= WAITING, format!("{waiting} do")))
     })?;
@@ -72,8 +72,8 @@ fn ended(stage: &Stage) -> Result<()> {
         );
     }
     two.thaw()?;
-    group::wait_whole(&cluster)?;
-    wait::until("the group can be asked", PATIENCE, || {
+    group::wait_complete(&cluster)?;
+    wait::until("the group can be asked", TIMEOUT, || {
         one.exec(&cluster.database, "SELECT ha.resume()")
             .map(Probe::Ready)
     })

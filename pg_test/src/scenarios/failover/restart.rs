@@ -17,7 +17,7 @@ use crate::harness::install;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -111,7 +111,7 @@ fn process_of(node: &Node) -> Result<u32> {
 }
 
 fn wait_primary(database: &str, node: &Node) -> Result<()> {
-    wait::until(&format!("{} is primary", node.name), PATIENCE, || {
+    wait::until(&format!("{} is primary", node.name), TIMEOUT, || {
         let shown = node.text(database, "SHOW transaction_read_only")?;
         Ok(Probe::when(shown == "off", "it is read-only"))
     })
@@ -121,15 +121,15 @@ fn wait_primary(database: &str, node: &Node) -> Result<()> {
 fn there_and_back(cluster: &Cluster) -> Result<()> {
     let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    group::wait_whole(cluster)?;
+    group::wait_complete(cluster)?;
     for (from, to) in [(one, two), (two, one), (one, two)] {
         to.exec(database, &format!("SELECT ha.switchover('{}')", to.name))?;
         wait_primary(database, to)?;
-        wait::until(&format!("{} is a standby", from.name), PATIENCE, || {
+        wait::until(&format!("{} is a standby", from.name), TIMEOUT, || {
             let recovers = from.text(database, "SELECT pg_is_in_recovery()")?;
             Ok(Probe::when(recovers == "t", "it is not"))
         })?;
-        group::wait_whole(cluster)?;
+        group::wait_complete(cluster)?;
     }
     Ok(())
 }
@@ -190,13 +190,13 @@ fn by_pg_ctl(stage: &Stage) -> Result<()> {
         &format!("ALTER SYSTEM SET ha.restart_command = {}", literal(&command)),
     )?;
     one.exec("postgres", "SELECT pg_reload_conf()")?;
-    wait::until("n1 knows the command", PATIENCE, || {
+    wait::until("n1 knows the command", TIMEOUT, || {
         let shown = one.text("postgres", "SHOW ha.restart_method")?;
         Ok(Probe::when(shown == "command", shown))
     })?;
     group::switch_over(&cluster.database, two, one)?;
     wait_primary(&cluster.database, one)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     there_and_back_by_command(&cluster, one, before)
 }
 
@@ -204,11 +204,11 @@ fn there_and_back_by_command(cluster: &Cluster, one: &Node, before: u32) -> Resu
     cluster
         .node(2)?
         .exec(&cluster.database, "SELECT ha.switchover('n2')")?;
-    wait::until("the command has restarted n1", PATIENCE, || {
+    wait::until("the command has restarted n1", TIMEOUT, || {
         let now = process_of(one)?;
         Ok(Probe::when(now != before, format!("it is still process {now}")))
     })?;
-    group::wait_whole(cluster)
+    group::wait_complete(cluster)
 }
 
 /// Gives a server Debian's layout, and returns a function that runs `pg_ctlcluster` on it.
@@ -260,13 +260,13 @@ fn by_pg_ctlcluster(stage: &Stage) -> Result<()> {
     control("status")?;
     control("restart")?;
     ensure!(process_of(one)? != before, "pg_ctlcluster has restarted nothing");
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let one = cluster.node(1)?;
-    group::die_alone(&cluster, || {
+    group::kill_with_unreplicated_wal(&cluster, || {
         one.exec(
             &cluster.database,
             "SELECT pg_logical_emit_message(false, 'test', 'diverged')",
@@ -276,7 +276,7 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
     let control = debian_layout(one)?;
     let _daemon = std::thread::scope(|scope| -> Result<Daemon> {
         let start = scope.spawn(|| control("start"));
-        let rewind = wait::soon("n1 is being rewound", PATIENCE, || {
+        let rewind = wait::until_fast("n1 is being rewound", TIMEOUT, || {
             let child = process::child_titled(process_of(one)?, "pg_rewind");
             Ok(child.map_or_else(|| Probe::NotYet("no pg_rewind runs".to_owned()), Probe::Ready))
         })?;
@@ -284,16 +284,16 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
         process::signal(rewind, Signal::SIGSTOP);
         let daemon = Daemon::of(stage, one)?;
         start.join().ok().context("the thread panicked")??;
-        let refusal = one
+        let rejection = one
             .session("postgres")
             .err()
-            .and_then(|error| sql::refusal(&error));
-        let state = refusal.map(|refusal| refusal.sqlstate);
+            .and_then(|error| sql::server_error(&error));
+        let state = rejection.map(|rejection| rejection.sqlstate);
         ensure!(state.as_deref() == Some("57P03"), "a client got {state:?}");
         process::signal(rewind, Signal::SIGCONT);
         Ok(daemon)
     })?;
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn with_relative_path(stage: &Stage) -> Result<()> {
@@ -312,19 +312,19 @@ fn by_supervisor(stage: &Stage) -> Result<()> {
     let one = cluster.node(1)?;
     one.stop(Stop::Fast)?;
     one.launch_under(&["sh", "-c", "while :; do \"$0\" \"$@\"; done"])?;
-    wait::until("n1 accepts sessions", PATIENCE, || {
+    wait::until("n1 accepts sessions", TIMEOUT, || {
         one.exec("postgres", "SELECT 1").map(Probe::Ready)
     })?;
     there_and_back(&cluster)?;
     // If the server exits without a restart request, restarting it is the supervisor's job.
     let server = process_of(one)?;
     process::kill_tree(server);
-    wait::until("the supervisor has started another server", PATIENCE, || {
+    wait::until("the supervisor has started another server", TIMEOUT, || {
         let now = process_of(one)?;
         one.exec("postgres", "SELECT 1")?;
         Ok(Probe::when(now != server, "the old one is still recorded"))
     })?;
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn by_container(stage: &Stage) -> Result<()> {
@@ -332,7 +332,7 @@ fn by_container(stage: &Stage) -> Result<()> {
     let one = cluster.node(1)?;
     one.stop(Stop::Fast)?;
     one.launch_under(&["unshare", "--pid", "--fork", "--kill-child"])?;
-    wait::until("n1 accepts sessions", PATIENCE, || {
+    wait::until("n1 accepts sessions", TIMEOUT, || {
         one.exec("postgres", "SELECT 1").map(Probe::Ready)
     })?;
     ensure!(process_of(one)? == 1, "the server is not the first process");
@@ -355,22 +355,25 @@ fn by_service_manager(stage: &Stage) -> Result<()> {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o666))?;
     let variable = format!("NOTIFY_SOCKET={}", one.install.inside(&path).display());
     one.launch_under(&["env", &variable])?;
-    let mut told = String::new();
+    let mut notifications = String::new();
     let mut hear = || {
         let mut text = [0; 1000];
         while let Ok(length) = manager.recv(&mut text) {
-            told += &String::from_utf8_lossy(&text[..length]);
-            told += "; ";
+            notifications += &String::from_utf8_lossy(&text[..length]);
+            notifications += "; ";
         }
-        told.clone()
+        notifications.clone()
     };
-    wait::until("n1 has notified that it is ready", PATIENCE, || {
-        let told = hear();
-        Ok(Probe::when(told.contains("READY=1"), told))
+    wait::until("n1 has notified that it is ready", TIMEOUT, || {
+        let notifications = hear();
+        Ok(Probe::when(notifications.contains("READY=1"), notifications))
     })?;
     there_and_back(&cluster)?;
-    let told = hear();
-    ensure!(!told.contains("STOPPING=1"), "n1 has sent: {told}");
+    let notifications = hear();
+    ensure!(
+        !notifications.contains("STOPPING=1"),
+        "n1 has sent: {notifications}"
+    );
     Ok(())
 }
 
@@ -391,19 +394,19 @@ fn with_hung_archive(stage: &Stage) -> Result<()> {
     one.exec("postgres", "SELECT pg_switch_wal()")?;
     group::switch_over(&cluster.database, one, two)?;
     wait_primary(&cluster.database, two)?;
-    wait::until("n1 is a standby", PATIENCE, || {
+    wait::until("n1 is a standby", TIMEOUT, || {
         let recovers = one.text(&cluster.database, "SELECT pg_is_in_recovery()")?;
         Ok(Probe::when(recovers == "t", "it is not"))
     })?;
     fs::remove_file(one.data().join("hold"))?;
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn with_logger(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2).with("logging_collector", "on"))?;
     there_and_back(&cluster)?;
     for node in &cluster.nodes {
-        wait::until(&format!("{} has one logger", node.name), PATIENCE, || {
+        wait::until(&format!("{} has one logger", node.name), TIMEOUT, || {
             let is_logger = |pid: &u32| process::title(*pid).contains("logger");
             let children = process::children(node.pid()?);
             let loggers = children.iter().filter(|pid| is_logger(pid)).count();

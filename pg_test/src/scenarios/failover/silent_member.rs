@@ -10,7 +10,7 @@ use crate::faults::Direction;
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -32,7 +32,7 @@ fn start(stage: &Stage) -> Result<Arc<Cluster>> {
             spec.later = false;
             spec.settings.retain(|(name, _)| name != "ha.node_name");
         });
-    let cluster = group::found(stage, plan)?;
+    let cluster = group::bootstrap(stage, plan)?;
     let (one, two, witness) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     group::join(&cluster, two)?;
     witness.exec("postgres", "CREATE EXTENSION pg_ha")?;
@@ -46,7 +46,7 @@ fn start(stage: &Stage) -> Result<Arc<Cluster>> {
 }
 
 fn wait_whole(cluster: &Cluster) -> Result<()> {
-    wait::until("commits wait for n2, and the witness votes", PATIENCE, || {
+    wait::until("commits wait for n2, and the witness votes", TIMEOUT, || {
         let seen = sql::show(&cluster.node(1)?.rows(
             &cluster.database,
             "SELECT node_name, role, state, sync_state FROM ha.status ORDER BY 1",
@@ -92,7 +92,7 @@ fn run(stage: &Stage) -> Result<()> {
             wait_whole(&cluster)?;
         }
     }
-    wait::until("n2 has all rows", PATIENCE, || {
+    wait::until("n2 has all rows", TIMEOUT, || {
         let rows = cluster
             .node(2)?
             .number(&cluster.database, "SELECT count(*) FROM acknowledged")?;

@@ -11,14 +11,14 @@ use crate::harness::cluster::Plan;
 use crate::harness::group;
 use crate::harness::node::Stop;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "group_one_regains",
         "a node whose state directory was lost has to be re-created, with all its subscriptions",
-        regains,
+        recovers_identity,
     ),
     Scenario::new(
         "group_one_recovers",
@@ -35,7 +35,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn grows(stage: &Stage) -> Result<()> {
-    let cluster = group::found(stage, group::plan(3))?;
+    let cluster = group::bootstrap(stage, group::plan(3))?;
     let one = cluster.node(1)?;
     let whole = AtomicBool::new(false);
     let write = || -> Result<u32> {
@@ -56,7 +56,7 @@ fn grows(stage: &Stage) -> Result<()> {
             .iter()
             .skip(1)
             .try_for_each(|node| group::join(&cluster, node))
-            .and_then(|()| group::wait_whole(&cluster));
+            .and_then(|()| group::wait_complete(&cluster));
         whole.store(true, Ordering::Relaxed);
         let rows = writer.join().map_err(|_| anyhow!("the writer panicked"))?;
         joined.and(rows)
@@ -78,7 +78,7 @@ fn recovers(stage: &Stage) -> Result<()> {
     )?;
     one.exec(database, "SELECT pg_reload_conf()")?;
     one.exec(database, "CREATE TABLE t (id int PRIMARY KEY)")?;
-    wait::until("its epoch is known", PATIENCE, || {
+    wait::until("its epoch is known", TIMEOUT, || {
         let seen = sql::show(&one.rows(database, "SELECT count(*) FROM ha.history")?);
         Ok(Probe::when(seen == "1", seen))
     })?;
@@ -93,7 +93,7 @@ fn recovers(stage: &Stage) -> Result<()> {
         one.exec(database, &format!("INSERT INTO t VALUES ({id})"))?;
         one.exec(database, "SELECT pg_switch_wal()")?;
     }
-    wait::until("the archive has everything", PATIENCE, || {
+    wait::until("the archive has everything", TIMEOUT, || {
         let seen = sql::show(&one.rows(
             database,
             "SELECT last_archived_wal >= pg_walfile_name(pg_current_wal_lsn() - 1) FROM pg_stat_archiver",
@@ -113,11 +113,11 @@ fn recovers(stage: &Stage) -> Result<()> {
         "restore_command = 'sleep 0.5 && cp {archive}/%f %p'"
     )?;
     one.start()?;
-    wait::until("it has recovered and takes writes", PATIENCE, || {
+    wait::until("it has recovered and takes writes", TIMEOUT, || {
         let seen = sql::show(&one.rows(database, "SELECT pg_is_in_recovery(), count(*) FROM t")?);
         Ok(Probe::when(seen == "f | 6", seen))
     })?;
-    wait::until("its epoch continues", PATIENCE, || {
+    wait::until("its epoch continues", TIMEOUT, || {
         let seen = sql::show(&one.rows(
             database,
             "SELECT h.timeline, s.role, s.state FROM ha.history h, ha.status s ORDER BY h.epoch DESC LIMIT 1",
@@ -130,7 +130,7 @@ fn recovers(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn regains(stage: &Stage) -> Result<()> {
+fn recovers_identity(stage: &Stage) -> Result<()> {
     let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
     let database = cluster.database.as_str();
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
@@ -141,11 +141,11 @@ fn regains(stage: &Stage) -> Result<()> {
     std::fs::remove_dir_all(one.directory.join("data.ha")).context("the state directory")?;
     two.exec(database, "INSERT INTO t VALUES (2)")?;
     one.start()?;
-    let told = one.text(
+    let reported = one.text(
         database,
         "SELECT found || ' ' || hint FROM ha.doctor() WHERE check_name = 'local node' AND NOT ok",
     )?;
-    ensure!(told.contains("ha.rejoin('n1')"), "ha.doctor says {told}");
+    ensure!(reported.contains("ha.rejoin('n1')"), "ha.doctor says {reported}");
     let answer = one.text(database, "SELECT ha.rejoin('n1')")?;
     ensure!(answer.contains("again"), "the answer was {answer}");
     cluster.wait_replicating()?;
@@ -155,7 +155,7 @@ fn regains(stage: &Stage) -> Result<()> {
         let there = node.text(database, "SELECT string_agg(id::text, ',' ORDER BY id) FROM t")?;
         ensure!(there == "1,2,3", "{} has {there}", node.name);
     }
-    wait::until("its group is another generation", PATIENCE, || {
+    wait::until("its group is another generation", TIMEOUT, || {
         let seen = one.text(database, "SELECT max(generation) FROM ha.history")?;
         Ok(Probe::when(seen == "2", seen))
     })

@@ -11,7 +11,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::{await_value, expect};
 use crate::workload::client::Writer;
@@ -37,7 +37,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "group_slots_leftovers",
         "standbys keep slots that were dropped on the primary, and with them WAL for ever",
-        leftovers,
+        orphaned_slots,
     )
     .full_only(),
     Scenario::new(
@@ -118,7 +118,7 @@ impl Reader {
     /// Waits until it has exactly the primary's rows.
     fn wait_equal(&self, group: &Cluster) -> Result<usize> {
         let theirs = ids(group::primary(group)?, &group.database)?;
-        wait::until("the subscriber has the primary's rows", PATIENCE, || {
+        wait::until("the subscriber has the primary's rows", TIMEOUT, || {
             let ours = self.ids()?;
             Ok(if ours == theirs {
                 Probe::Ready(ours.len())
@@ -154,7 +154,7 @@ fn wait_copied(group: &Cluster, slot: &str) -> Result<()> {
         literal(slot)
     );
     let others = (group.nodes.len() - 1).to_string();
-    wait::until(&format!("all standbys have slot {slot}"), PATIENCE, || {
+    wait::until(&format!("all standbys have slot {slot}"), TIMEOUT, || {
         let rows = group::primary(group)?.rows(&group.database, &sql)?;
         let count = rows.first().and_then(|row| row.first()?.clone());
         Ok(Probe::when(count.as_ref() == Some(&others), sql::show(&rows)))
@@ -232,7 +232,7 @@ fn failover(stage: &Stage) -> Result<()> {
         if round % 4 != 3 {
             old.start()?;
         }
-        group::wait_whole(&group)?;
+        group::wait_complete(&group)?;
         ensure!(
             !reader.has(lost)?,
             "the subscriber has a row that was never committed"
@@ -260,7 +260,7 @@ fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
         &group.database,
         "SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')",
     )?;
-    wait::until("commits are asynchronous", PATIENCE, || {
+    wait::until("commits are asynchronous", TIMEOUT, || {
         let names = one.text(&group.database, "SHOW synchronous_standby_names")?;
         Ok(Probe::when(names.is_empty(), names))
     })?;
@@ -275,7 +275,7 @@ fn is_held(group: &Cluster, reader: &Reader, time: Duration) -> Result<()> {
     let waits = format!("SELECT waits_for FROM ha.status_slots WHERE slot_name = '{SUBSCRIPTION}'");
     wait::until(
         "ha.status_slots shows which standby the subscriber waits for",
-        PATIENCE,
+        TIMEOUT,
         || {
             let waits = group.node(1)?.text(&group.database, &waits)?;
             Ok(Probe::when(waits == "{n2,n3}", waits))
@@ -290,7 +290,7 @@ fn is_held(group: &Cluster, reader: &Reader, time: Duration) -> Result<()> {
 /// Another member may take over, without what only the first one had: the subscriber ends with what the group has.
 fn ends_equal(group: &Cluster, reader: &Reader) -> Result<()> {
     let mut followed = 1;
-    wait::until("the subscriber has what the group has", PATIENCE, || {
+    wait::until("the subscriber has what the group has", TIMEOUT, || {
         let primary = group::primary(group)?;
         if primary.number != followed {
             reader.repoint(group, primary)?;
@@ -341,7 +341,7 @@ fn stopped(stage: &Stage) -> Result<()> {
     ends_equal(&group, &reader)
 }
 
-fn leftovers(stage: &Stage) -> Result<()> {
+fn orphaned_slots(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(3))?;
     let database = group.database.as_str();
     let one = group.node(1)?;
@@ -371,7 +371,7 @@ fn leftovers(stage: &Stage) -> Result<()> {
     }
     one.exec("postgres", "SELECT pg_drop_replication_slot('dropped')")?;
     let follows = || {
-        wait::until("the standbys have the primary's slots", PATIENCE, || {
+        wait::until("the standbys have the primary's slots", TIMEOUT, || {
             let counts = group.nodes.iter().map(count).collect::<Result<Vec<_>>>()?;
             Ok(Probe::when(
                 counts.iter().all(|count| count == "1"),
@@ -383,7 +383,7 @@ fn leftovers(stage: &Stage) -> Result<()> {
     // The old primary's own slots are copies from then on.
     group::switch_over(database, one, group.node(2)?)?;
     let two = group::other_primary(&group, one)?;
-    group::wait_whole(&group)?;
+    group::wait_complete(&group)?;
     wait_copied(&group, "kept")?;
     two.exec(database, "CREATE TABLE t (i int)")?;
     two.exec("postgres", "CREATE TABLE t (i int); INSERT INTO t VALUES (1)")?;
@@ -396,7 +396,7 @@ fn leftovers(stage: &Stage) -> Result<()> {
         "{changes} changes came from the slot on the new primary"
     );
     two.exec("postgres", "SELECT pg_drop_replication_slot('kept')")?;
-    wait::until("no member has a slot left", PATIENCE, || {
+    wait::until("no member has a slot left", TIMEOUT, || {
         let counts = group.nodes.iter().map(count).collect::<Result<Vec<_>>>()?;
         Ok(Probe::when(
             counts.iter().all(|count| count == "0"),
@@ -428,7 +428,7 @@ fn wait_needing(group: &Cluster, (member, kept_by): (&Node, &str), slot: &str) -
     let there = group.node(1)?.number(&group.database, &needs(slot))?;
     wait::until(
         &format!("{kept_by} on {} has moved on", member.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let here = member.number(&group.database, &needs(kept_by))?;
             Ok(Probe::when(
@@ -456,20 +456,20 @@ fn older(stage: &Stage) -> Result<()> {
         wait_following(&group, two, "first")?;
     }
     create_slot(&group, "second")?;
-    let told = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'second'";
-    wait::until("n2 has a copy of the second slot", PATIENCE, || {
-        Ok(Probe::when(two.number(database, told)? == 1, "none"))
+    let count_query = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'second'";
+    wait::until("n2 has a copy of the second slot", TIMEOUT, || {
+        Ok(Probe::when(two.number(database, count_query)? == 1, "none"))
     })?;
     three.exec(database, "SELECT pg_wal_replay_resume()")?;
     wait_copied(&group, "second")
 }
 
 fn young_standby(stage: &Stage) -> Result<()> {
-    let group = group::found(stage, group::plan(2))?;
+    let group = group::bootstrap(stage, group::plan(2))?;
     let (one, two, database) = (group.node(1)?, group.node(2)?, &group.database);
     create_slot(&group, "unread")?;
     group::join(&group, two)?;
-    group::wait_whole(&group)?;
+    group::wait_complete(&group)?;
     let copies = "SELECT cardinality(copied_to) FROM ha.status_slots WHERE slot_name = 'unread'";
     wait::holds("there is no copy without its WAL", Duration::from_secs(3), || {
         ensure!(one.number(database, copies)? == 0, "there is one");
@@ -494,7 +494,7 @@ fn beyond_fork(stage: &Stage) -> Result<()> {
     let rows = |from: i64| format!("INSERT INTO acknowledged SELECT generate_series({from}, {from} + 1999)");
     let read =
         "SELECT count(*) FROM pg_logical_slot_get_changes('read', NULL, NULL) WHERE data LIKE '%INSERT%'";
-    group::die_alone(&group, || {
+    group::kill_with_unreplicated_wal(&group, || {
         old.exec(database, &rows(1000))?;
         old.exec(database, read)?;
         // The primary sends the slot's state to the standbys five times a second.
@@ -516,19 +516,19 @@ fn beyond_fork(stage: &Stage) -> Result<()> {
 fn members(stage: &Stage) -> Result<()> {
     let group = group::start(stage, group::plan(4))?;
     let (one, database) = (group.node(1)?, &group.database);
-    let (forgetful, lost, dropped) = (group.node(2)?, group.node(3)?, group.node(4)?);
+    let (reset_member, lost, dropped) = (group.node(2)?, group.node(3)?, group.node(4)?);
     create_slot(&group, "read")?;
     wait_copied(&group, "read")?;
 
-    forgetful.stop(Stop::Fast)?;
-    std::fs::remove_dir_all(forgetful.directory.join("data.ha"))?;
-    forgetful.start()?;
-    group::wait_whole(&group)?;
+    reset_member.stop(Stop::Fast)?;
+    std::fs::remove_dir_all(reset_member.directory.join("data.ha"))?;
+    reset_member.start()?;
+    group::wait_complete(&group)?;
     read_on(&group, "read")?;
-    wait_following(&group, forgetful, "read")?;
+    wait_following(&group, reset_member, "read")?;
 
     one.exec(database, "SELECT ha.node_set('n4', 'nosync', 'on')")?;
-    wait::until("n4 is dropped", PATIENCE, || {
+    wait::until("n4 is dropped", TIMEOUT, || {
         Ok(Probe::Ready(one.exec(database, "SELECT ha.node_drop('n4')")?))
     })?;
     await_value(dropped, &group, "SELECT count(*) FROM pg_replication_slots", "0")?;
@@ -537,7 +537,7 @@ fn members(stage: &Stage) -> Result<()> {
     one.configure(&[("max_slot_wal_keep_size", "48MB")])?;
     one.exec(database, "SELECT pg_reload_conf()")?;
     let since = one.log_position();
-    wait::until("the slot of n3 has lost its WAL", PATIENCE, || {
+    wait::until("the slot of n3 has lost its WAL", TIMEOUT, || {
         one.exec(database, "SELECT pg_switch_wal()")?;
         read_on(&group, "read")?;
         Ok(Probe::when(

@@ -14,7 +14,7 @@ use crate::harness::install;
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::client::Writer;
 
@@ -94,7 +94,7 @@ fn restored(stage: &Stage) -> Result<()> {
     install::run(Command::new("mv").arg(&backup).arg(one.data()))?;
     one.start()?;
     writer.wait_for_more(50)?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let rows = writer.check(&cluster, 0)?;
     stage.measured(format!("{rows} rows acknowledged"));
     Ok(())
@@ -113,7 +113,7 @@ fn replays_late(stage: &Stage) -> Result<()> {
     };
     delayed("8s")?;
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
-    wait::until("n3 has the first row", PATIENCE, || {
+    wait::until("n3 has the first row", TIMEOUT, || {
         let rows = three.number(database, "SELECT count(*) FROM acknowledged")?;
         Ok(Probe::when(rows == 1, "it has not"))
     })?;
@@ -129,7 +129,7 @@ fn replays_late(stage: &Stage) -> Result<()> {
     ensure!(rows == 2, "{} has {rows} of 2 acknowledged rows", new.name);
     delayed("0")?;
     one.start()?;
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
@@ -143,7 +143,7 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
         .node(1)?
         .text(database, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
     if away.number == 1 {
-        group::die_alone(&cluster, || {
+        group::kill_with_unreplicated_wal(&cluster, || {
             away.exec(
                 database,
                 "SELECT pg_logical_emit_message(false, 'alone', repeat('x', 100000))",
@@ -159,7 +159,7 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
         primary.exec(database, "SELECT pg_reload_conf()")
     };
     keep("16MB")?;
-    wait::until("the slot of the member has lost its WAL", PATIENCE, || {
+    wait::until("the slot of the member has lost its WAL", TIMEOUT, || {
         primary.exec(database, "CREATE TABLE IF NOT EXISTS filler (id int)")?;
         primary.exec(database, "INSERT INTO filler VALUES (1)")?;
         primary.exec(database, "SELECT pg_switch_wal()")?;
@@ -173,14 +173,14 @@ fn wal_gone(stage: &Stage, away: usize) -> Result<()> {
     keep("-1")?;
     away.start()?;
     // While it still asks for what is gone it may seem to stream.
-    wait::until("it was re-cloned", PATIENCE, || {
+    wait::until("it was re-cloned", TIMEOUT, || {
         let copied = away.number(
             database,
             "SELECT count(*) FROM ha.events WHERE kind = 'rejoin' AND message LIKE 're-creating this server%'",
         )?;
         Ok(Probe::when(copied > 0, "it was not"))
     })?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     Ok(())
 }
 
@@ -189,7 +189,7 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     let plan = group::plan(3).node(1, |spec| {
         spec.settings.push(("wal_log_hints".to_owned(), "off".to_owned()));
     });
-    let cluster = group::found(stage, plan)?;
+    let cluster = group::bootstrap(stage, plan)?;
     let database = cluster.database.as_str();
     let one = cluster.node(1)?;
     let space = |node: &Node| node.directory.join("space");
@@ -199,10 +199,10 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     std::os::unix::fs::symlink(one.install.inside(&wal), &data)?;
     one.start()?;
     one.install.private_directory(&space(one))?;
-    let place = one.install.inside(&space(one)).display().to_string();
+    let tablespace_path = one.install.inside(&space(one)).display().to_string();
     one.exec(
         database,
-        &format!("CREATE TABLESPACE elsewhere LOCATION '{place}'"),
+        &format!("CREATE TABLESPACE elsewhere LOCATION '{tablespace_path}'"),
     )?;
     one.exec(
         database,
@@ -210,16 +210,20 @@ fn elsewhere(stage: &Stage) -> Result<()> {
     )?;
     for node in cluster.nodes.iter().skip(1) {
         let own = node.install.inside(&space(node)).display().to_string();
-        group::join_with(&cluster, node, &[format!("--tablespace-mapping={place}={own}")])?;
+        group::join_with(
+            &cluster,
+            node,
+            &[format!("--tablespace-mapping={tablespace_path}={own}")],
+        )?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
 
     let writer = Writer::start(&cluster);
     writer.wait_for_more(50)?;
     diverge(one)?;
     group::other_primary(&cluster, one)?;
     one.start()?;
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     let copied = "SELECT count(*) FROM ha.events WHERE message LIKE 're-creating this server%'";
     ensure!(
         one.number(database, copied)? == 1,
@@ -245,14 +249,14 @@ fn elsewhere(stage: &Stage) -> Result<()> {
 }
 
 /// Waits until `ha.doctor()` reports why a member is absent.
-fn wait_told(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Result<()> {
+fn wait_doctor_reason(primary: &Node, cluster: &Cluster, member: &str, words: &str) -> Result<()> {
     let sql = format!(
         "SELECT coalesce(max(found), 'nothing') FROM ha.doctor() WHERE NOT ok AND check_name = {}",
         literal(&format!("member \"{member}\""))
     );
     wait::until(
         &format!("ha.doctor reports for {member}: {words}"),
-        PATIENCE,
+        TIMEOUT,
         || {
             let found = primary.text(&cluster.database, &sql)?;
             Ok(Probe::when(found.contains(words), found))
@@ -265,12 +269,12 @@ fn wrong_server(stage: &Stage) -> Result<()> {
     let plan = group::plan(3).node(3, |spec| {
         spec.settings.push(("ha.node_name".to_owned(), "nx".to_owned()));
     });
-    let cluster = group::found(stage, plan)?;
+    let cluster = group::bootstrap(stage, plan)?;
     let database = cluster.database.as_str();
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     group::join(&cluster, cluster.node(2)?)?;
     group::join(&cluster, three)?;
-    wait_told(one, &cluster, "n3", "ha.node_name is \"nx\" on this server")?;
+    wait_doctor_reason(one, &cluster, "n3", "ha.node_name is \"nx\" on this server")?;
 
     // A server with data of its own.
     let apart = stage.cluster(Plan::nodes(1))?;
@@ -283,17 +287,17 @@ fn wrong_server(stage: &Stage) -> Result<()> {
             literal(&other.dsn("postgres"))
         ),
     )?;
-    wait_told(one, &cluster, "n4", "its system identifier is")?;
+    wait_doctor_reason(one, &cluster, "n4", "its system identifier is")?;
     one.exec(database, "SELECT ha.node_drop('n4')")?;
 
     // Under its right name it is taken in.
     three.configure(&[("ha.node_name", "n3")])?;
     three.restart().context("with the right name")?;
-    group::wait_whole(&cluster)
+    group::wait_complete(&cluster)
 }
 
 fn recovery_target(stage: &Stage) -> Result<()> {
-    let cluster = group::found(stage, group::plan(3))?;
+    let cluster = group::bootstrap(stage, group::plan(3))?;
     let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let target = one.text(database, "SELECT now()")?;
@@ -306,10 +310,10 @@ fn recovery_target(stage: &Stage) -> Result<()> {
         node.configure(&[("recovery_target_timeline", "current")])?;
         group::join(&cluster, node)?;
     }
-    group::wait_whole(&cluster)?;
+    group::wait_complete(&cluster)?;
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
     for node in [two, three] {
-        wait::until(&format!("{} has the row", node.name), PATIENCE, || {
+        wait::until(&format!("{} has the row", node.name), TIMEOUT, || {
             let rows = node.number(database, "SELECT count(*) FROM acknowledged")?;
             Ok(Probe::when(rows == 1, "it has not"))
         })?;
@@ -319,8 +323,8 @@ fn recovery_target(stage: &Stage) -> Result<()> {
     next.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
     // It was a primary that passed the setting over.
     one.start()?;
-    group::wait_whole(&cluster)?;
-    wait::until("n1 has all rows", PATIENCE, || {
+    group::wait_complete(&cluster)?;
+    wait::until("n1 has all rows", TIMEOUT, || {
         let rows = one.number(database, "SELECT count(*) FROM acknowledged")?;
         Ok(Probe::when(rows == 2, format!("it has {rows}")))
     })

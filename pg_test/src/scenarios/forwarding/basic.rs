@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{CONFLICTS, counter, disable, enable, inventory, left_nothing, refused};
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
@@ -118,7 +118,7 @@ pub(crate) fn writer(
     let share = Branches::share(node, of, schema)?;
     let node = cluster.node(node)?;
     let writer = Writer::start(node, &cluster.database, share, stage.seed, None);
-    wait::until("the writer commits", PATIENCE, || {
+    wait::until("the writer commits", TIMEOUT, || {
         Ok(Probe::when(writer.progress() > 5, "not yet"))
     })?;
     Ok(writer)
@@ -256,7 +256,7 @@ fn forward(cluster: &Cluster, subscription: &str, names: &str) -> Result<()> {
         ),
     )?;
     let third = cluster.node(3)?;
-    wait::until("the stream starts over", PATIENCE, || {
+    wait::until("the stream starts over", TIMEOUT, || {
         let now = sql::show(&third.rows(&cluster.database, receiver)?);
         Ok(Probe::when(now != before && now != "(no rows)", now))
     })?;
@@ -367,7 +367,7 @@ fn cascade_crash(stage: &Stage) -> Result<()> {
         &progress(&cluster)?,
     )?;
     no_conflicts(&cluster)?;
-    lets_go(&cluster, second)?;
+    expect_wal_released(&cluster, second)?;
     // n1 does not know what n2 writes.
     for table in TABLES {
         let sql = format!("SELECT count(*), sum(hashtextextended(t::text, 0)::numeric) FROM {table} AS t");
@@ -383,12 +383,12 @@ pub(crate) fn again(stage: &Stage, node: &Node) -> Result<()> {
 }
 
 /// A provider that only forwards does not keep its WAL.
-pub(crate) fn lets_go(cluster: &Cluster, provider: &Node) -> Result<()> {
+pub(crate) fn expect_wal_released(cluster: &Cluster, provider: &Node) -> Result<()> {
     let end = provider.text(&cluster.database, "SELECT pg_current_wal_lsn()")?;
     let waiting = format!(
         "SELECT slot_name, confirmed_flush_lsn FROM pg_replication_slots WHERE plugin = 'pg_ha' AND confirmed_flush_lsn < '{end}'"
     );
-    wait::until("the slots have moved on", PATIENCE, || {
+    wait::until("the slots have moved on", TIMEOUT, || {
         let rows = provider.rows(&cluster.database, &waiting)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
@@ -413,12 +413,12 @@ fn ring(stage: &Stage) -> Result<()> {
         "INSERT INTO turn SELECT g FROM generate_series(1, 10) g",
     )?;
     sync_along(&cluster, &round)?;
-    for turn in 0..4 {
+    for iteration in 0..4 {
         for node in [2, 1, 3] {
             write(
                 &cluster,
                 node,
-                &format!("UPDATE turn SET v = 'n{node} {turn}', n = n + 1"),
+                &format!("UPDATE turn SET v = 'n{node} {iteration}', n = n + 1"),
             )?;
             sync_along(&cluster, &round)?;
         }

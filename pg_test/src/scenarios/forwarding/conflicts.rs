@@ -10,11 +10,11 @@ use nix::sys::signal::Signal;
 use super::basic::{read, scenario, subscribe, sync_along, write};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::process;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::conflict::merge_rules::expect;
-use crate::scenarios::quarantine::paths::{both_ways, two_ways};
-use crate::scenarios::support::{add_everywhere, alike_in_the_end, disable, enable};
+use crate::scenarios::quarantine::paths::{sync_both_paths, two_paths};
+use crate::scenarios::support::{add_everywhere, disable, enable, wait_converged};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
@@ -32,14 +32,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "forwarding_turn_comes_late",
         "one of two paths gets its turn just as it stops waiting for it and keeps it for ever, and the \
          other path stalls",
-        turn_comes_late,
+        late_delivery,
     )
     .full_only(),
     scenario(
         "forwarding_set_aside",
         "changes after a row that the forwarder quarantines are not forwarded, or an increment that it \
          retries is added twice",
-        set_aside,
+        quarantined,
     ),
     scenario(
         "forwarding_whole_rows",
@@ -114,7 +114,7 @@ fn conflicts(stage: &Stage) -> Result<()> {
     )?;
     write(&cluster, 3, "DELETE FROM plain")?;
     sync_along(&cluster, &[3, 2, 1])?;
-    alike_in_the_end(&cluster, &TABLES)
+    wait_converged(&cluster, &TABLES)
 }
 
 fn copied(stage: &Stage) -> Result<()> {
@@ -162,7 +162,7 @@ fn copied(stage: &Stage) -> Result<()> {
     expect(&cluster, "SELECT n FROM counters", "115")
 }
 
-fn turn_comes_late(stage: &Stage) -> Result<()> {
+fn late_delivery(stage: &Stage) -> Result<()> {
     /// Longer than an applier waits for its turn at a time.
     const TOO_LONG: Duration = Duration::from_millis(500);
     let cluster = start(stage)?;
@@ -174,7 +174,7 @@ fn turn_comes_late(stage: &Stage) -> Result<()> {
     session.exec("BEGIN; LOCK plain")?;
     write(&cluster, 1, "INSERT INTO plain VALUES (1)")?;
     let waiting = "SELECT coalesce(max(pid), 0) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-    let second = wait::until("one applier waits for the other", PATIENCE, || {
+    let second = wait::until("one applier waits for the other", TIMEOUT, || {
         Ok(match three.number(&cluster.database, waiting)? {
             0 => Probe::NotYet("none does".to_owned()),
             pid => Probe::Ready(u32::try_from(pid)?),
@@ -195,7 +195,7 @@ fn turn_comes_late(stage: &Stage) -> Result<()> {
     expect(&cluster, "SELECT count(*) FROM plain", "2")
 }
 
-fn set_aside(stage: &Stage) -> Result<()> {
+fn quarantined(stage: &Stage) -> Result<()> {
     let cluster = start(stage)?;
     for setting in [
         "exception_behaviour = quarantine_row",
@@ -236,9 +236,9 @@ fn set_aside(stage: &Stage) -> Result<()> {
         let counts = read(&cluster, node, "SELECT DISTINCT n FROM counters")?;
         ensure!(counts == "1", "n{node} has counted {counts:?}");
     }
-    let told = || read(&cluster, 3, "SELECT message FROM ha.exceptions");
+    let messages = || read(&cluster, 3, "SELECT message FROM ha.exceptions");
     ensure!(
-        !told()?.contains("twice"),
+        !messages()?.contains("twice"),
         "n3 does not recognise what it has had"
     );
 
@@ -254,7 +254,11 @@ fn set_aside(stage: &Stage) -> Result<()> {
     write(&cluster, 2, "ALTER TABLE counters DROP CONSTRAINT small")?;
     write(&cluster, 2, "SELECT ha.exception_retry()")?;
     cluster.sync(2, 3)?;
-    ensure!(told()?.contains("might count twice"), "n3 reports {:?}", told()?);
+    ensure!(
+        messages()?.contains("might count twice"),
+        "n3 reports {:?}",
+        messages()?
+    );
     write(
         &cluster,
         3,
@@ -268,12 +272,12 @@ fn set_aside(stage: &Stage) -> Result<()> {
 }
 
 fn whole_rows(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let cluster = two_paths(stage, Plan::nodes(3))?;
     cluster.everywhere("ALTER TABLE t REPLICA IDENTITY FULL")?;
     write(&cluster, 1, "INSERT INTO t VALUES (1, 1)")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     write(&cluster, 2, "UPDATE t SET v = 2")?;
     write(&cluster, 1, "DELETE FROM t; INSERT INTO t VALUES (1, 3)")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     expect(&cluster, "SELECT v FROM t", "3")
 }

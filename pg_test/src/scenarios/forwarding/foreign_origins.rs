@@ -7,7 +7,7 @@ use super::basic::{scenario, subscribe};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable, refused};
 
@@ -26,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn wait_rows(cluster: &Cluster, node: &Node, sql: &str, wanted: &str) -> Result<()> {
-    wait::until(&format!("{} has {wanted} by {sql}", node.name), PATIENCE, || {
+    wait::until(&format!("{} has {wanted} by {sql}", node.name), TIMEOUT, || {
         let seen = sql::show(&node.rows(&cluster.database, sql)?);
         Ok(Probe::when(seen == wanted, seen))
     })

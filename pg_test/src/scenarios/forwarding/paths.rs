@@ -6,12 +6,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::basic::{
-    again, expect, lets_go, loaded, no_conflicts, read, scenario, subscribe, sync_along, write, writer,
+    again, expect, expect_wal_released, loaded, no_conflicts, read, scenario, subscribe, sync_along, write,
+    writer,
 };
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 use crate::workload::tpcb::{self, Schema, TABLES};
@@ -41,7 +42,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario(
         "forwarding_forgets",
         "the digests of changes that arrive by two paths grow faster than they are pruned",
-        forgets,
+        prunes,
     )
     .full_only(),
 ];
@@ -121,9 +122,9 @@ fn diamond_crash(stage: &Stage) -> Result<()> {
     let history = read(&cluster, 3, "SELECT count(*) FROM pgbench_history")?;
     expect(&cluster, 3, "SELECT count(*) FROM counted", &history)?;
     no_conflicts(&cluster)?;
-    lets_go(&cluster, second)?;
+    expect_wal_released(&cluster, second)?;
     // Their digests are pruned once the last path has delivered them.
-    wait::until("only the newest digests remain", PATIENCE, || {
+    wait::until("only the newest digests remain", TIMEOUT, || {
         write(
             &cluster,
             1,
@@ -159,7 +160,7 @@ fn diamond_copy(stage: &Stage) -> Result<()> {
             let waiting = format!(
                 "SELECT ha.sub_wait_for_sync({}, '{} s')",
                 literal(&indirect),
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             );
             expect(&cluster, 3, &waiting, "t").with_context(|| format!("round {round}: {table}"))?;
         }
@@ -219,11 +220,11 @@ fn narrow(stage: &Stage) -> Result<()> {
     subscribe(&cluster, 2, 3, "{n1}")?;
     cluster.wait_replicating()?;
 
-    let ways = [(first, "direct"), (second, "indirect")];
+    let paths = [(first, "direct"), (second, "indirect")];
     let mut expected = 0;
     for round in 0..6 {
         // One path is closed, so that the other delivers everything first; then the reverse; then both are open.
-        let closed = ways.get(round % 3);
+        let closed = paths.get(round % 3);
         if let Some((from, _)) = closed {
             disable(&cluster, from, third)?;
         }
@@ -280,7 +281,7 @@ fn narrow(stage: &Stage) -> Result<()> {
     expect(&cluster, 3, counted, &wanted)
 }
 
-fn forgets(stage: &Stage) -> Result<()> {
+fn prunes(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     cluster.subscribe(1, 2)?;
@@ -293,7 +294,7 @@ fn forgets(stage: &Stage) -> Result<()> {
         "INSERT INTO ha.applied_changes
          SELECT 77, '0/0'::pg_lsn + g, 1000000 * (extract(epoch FROM now()) - 946684800), 'x' FROM generate_series(1, 150000) g",
     )?;
-    wait::until("no digests remain", PATIENCE, || {
+    wait::until("no digests remain", TIMEOUT, || {
         let left = sql::show(&second.rows(&cluster.database, "SELECT count(*) FROM ha.applied_changes")?);
         Ok(Probe::when(left == "0", left))
     })

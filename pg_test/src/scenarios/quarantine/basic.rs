@@ -10,9 +10,9 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::conflict::merge_rules::apart;
+use crate::scenarios::conflict::merge_rules::while_disconnected;
 use crate::scenarios::support::{add_everywhere, counter, refused, worker_lines};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -36,7 +36,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_mended",
         "a column was added on the provider first, and rows stay quarantined for weeks because \
          ha.exception_retry is never called",
-        mended,
+        table_fixed,
     )
     .full_only(),
     Scenario::new(
@@ -93,7 +93,7 @@ pub(crate) fn expect(node: &Node, cluster: &Cluster, query: &str, wanted: &str) 
 }
 
 pub(crate) fn await_value(node: &Node, cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
-    wait::until(&format!("{query} gives {wanted}"), PATIENCE, || {
+    wait::until(&format!("{query} gives {wanted}"), TIMEOUT, || {
         let seen = sql::show(&node.rows(&cluster.database, query)?);
         Ok(Probe::when(seen == wanted, seen))
     })
@@ -292,7 +292,7 @@ fn row(stage: &Stage) -> Result<()> {
     cluster.everywhere("CREATE TABLE u (id int PRIMARY KEY, place int UNIQUE)")?;
     add_everywhere(&cluster, "default", &["u"])?;
     refuse_large(two, &cluster)?;
-    apart(&cluster, stage, || {
+    while_disconnected(&cluster, stage, || {
         one.exec(
             db,
             "BEGIN; INSERT INTO t VALUES (20, 200); INSERT INTO u VALUES (1, 7); COMMIT",
@@ -381,7 +381,7 @@ fn schema(stage: &Stage) -> Result<()> {
 }
 
 /// Only the table is fixed; no retry is requested.
-fn mended(stage: &Stage) -> Result<()> {
+fn table_fixed(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).with("ha.exception_auto_retry", "on");
     let cluster = prepare(stage, plan)?;
     let (one, two, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
@@ -419,7 +419,7 @@ fn mended(stage: &Stage) -> Result<()> {
         "t",
     )?;
     let mut seen = (String::new(), Instant::now());
-    wait::until("nothing is retried for a while", PATIENCE, || {
+    wait::until("nothing is retried for a while", TIMEOUT, || {
         let now = sql::show(&two.rows(db, tried)?);
         if now != seen.0 {
             seen = (now, Instant::now());

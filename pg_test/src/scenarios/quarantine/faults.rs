@@ -9,7 +9,7 @@ use super::basic::{NAME, RETRY_ALL, TABLES, accept_large, await_value, each, exp
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, disable, enable, worker_lines};
 
@@ -374,14 +374,14 @@ fn deleted(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["t"])?;
     expect(two, &cluster, "SELECT id FROM t", "2")?;
     // Now the tombstone may be pruned. (Idle nodes seldom send watermarks.)
-    let forgotten = |travel: &dyn Fn() -> Result<()>| {
-        wait::until("the tombstone is pruned", PATIENCE, || {
+    let expect_pruned = |travel: &dyn Fn() -> Result<()>| {
+        wait::until("the tombstone is pruned", TIMEOUT, || {
             travel()?;
             let known = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
             Ok(Probe::when(known == 0, format!("{known} tombstones are kept")))
         })
     };
-    forgotten(&|| cluster.sync_all())?;
+    expect_pruned(&|| cluster.sync_all())?;
     // Also when the subscription is dropped, and its quarantined changes can no longer be applied.
     refuse_large(two, &cluster)?;
     one.exec(db, "UPDATE t SET v = 500 WHERE id = 2")?;
@@ -389,7 +389,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     three.exec(db, "DELETE FROM t WHERE id = 2")?;
     cluster.sync_all()?;
     two.exec(db, &format!("SELECT ha.sub_drop('{NAME}')"))?;
-    forgotten(&|| {
+    expect_pruned(&|| {
         let left = [(1, 3), (2, 1), (2, 3), (3, 1), (3, 2)];
         left.into_iter().try_for_each(|(from, to)| cluster.sync(from, to))
     })

@@ -16,7 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "quarantine_ways",
         "a quarantined change that arrived by two paths is applied twice when it is retried",
-        ways,
+        paths,
     ),
     Scenario::new(
         "quarantine_ways_counted",
@@ -40,7 +40,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_ways_dead",
         "a forwarder delivers only a transaction's delete, and the quarantined change before it brings \
          the row back",
-        dead,
+        tombstone,
     ),
     Scenario::new(
         "quarantine_ways_dropped",
@@ -52,7 +52,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_ways_apart",
         "a subscription with changes in quarantine cannot be dropped, although no other one brings \
          anything that it does",
-        apart,
+        disconnected,
     )
     .full_only(),
     Scenario::new(
@@ -65,18 +65,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_ways_emptied_in_part",
         "one path has truncated one of two tables, the other path quarantines the TRUNCATE, and its retry \
          truncates both",
-        emptied_in_part,
+        partly_truncated,
     ),
     Scenario::new(
         "quarantine_partition_emptied",
         "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they \
          stay for good",
-        partition_emptied,
+        partition_truncated,
     ),
 ];
 
 /// The changes of n1 come to n3 from there and through n2.
-pub(crate) fn two_ways(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+pub(crate) fn two_paths(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan)?;
     cluster.create_nodes()?;
     cluster.everywhere(TABLES)?;
@@ -90,21 +90,21 @@ pub(crate) fn two_ways(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
     Ok(cluster)
 }
 
-pub(crate) fn both_ways(cluster: &Cluster) -> Result<()> {
+pub(crate) fn sync_both_paths(cluster: &Cluster) -> Result<()> {
     cluster.wait_replicating()?;
     sync_along(cluster, &[1, 2, 3])?;
     cluster.sync(1, 3)
 }
 
-fn ways(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(stage, Plan::nodes(3))?;
+fn paths(stage: &Stage) -> Result<()> {
+    let cluster = two_paths(stage, Plan::nodes(3))?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
     // The second path delivers it while it is quarantined, after it was retried, and when it could be applied but is
     // not retried yet.
     for moment in 0..3 {
         disable(&cluster, two, three)?;
-        let second_way = |now| match now == moment {
-            true => enable(&cluster, two, three).and_then(|()| both_ways(&cluster)),
+        let second_path = |now| match now == moment {
+            true => enable(&cluster, two, three).and_then(|()| sync_both_paths(&cluster)),
             false => Ok(()),
         };
         refuse_large(three, &cluster)?;
@@ -114,11 +114,11 @@ fn ways(stage: &Stage) -> Result<()> {
         );
         write(&cluster, 1, &rows)?;
         cluster.sync(1, 3)?;
-        second_way(0)?;
+        second_path(0)?;
         accept_large(three, &cluster)?;
-        second_way(2)?;
+        second_path(2)?;
         expect(three, &cluster, RETRY_ALL, "t | 1")?;
-        second_way(1)?;
+        second_path(1)?;
         compare::identical(&cluster, &["t", "other", "keyless", "log"])?;
     }
     Ok(())
@@ -129,7 +129,7 @@ const RETRY: &str = "SELECT bool_and(ok) FROM ha.exception_retry()";
 
 fn counted(stage: &Stage) -> Result<()> {
     for behaviour in ["quarantine_transaction", "quarantine_row"] {
-        let cluster = two_ways(stage, Plan::nodes(3).with("ha.exception_behaviour", behaviour))?;
+        let cluster = two_paths(stage, Plan::nodes(3).with("ha.exception_behaviour", behaviour))?;
         let three = cluster.node(3)?;
         cluster.everywhere(COUNT)?;
         refuse_large(three, &cluster)?;
@@ -140,7 +140,7 @@ fn counted(stage: &Stage) -> Result<()> {
             1,
             "UPDATE t SET id = 2, v = v + 10; UPDATE t SET v = v + 100",
         )?;
-        both_ways(&cluster)?;
+        sync_both_paths(&cluster)?;
         accept_large(three, &cluster)?;
         expect(three, &cluster, RETRY, "t")?;
         expect(three, &cluster, "SELECT id, v FROM t", "2 | 311")?;
@@ -153,23 +153,23 @@ fn counted(stage: &Stage) -> Result<()> {
         cluster.sync(1, 3)?;
         write(&cluster, 3, add)?;
         enable(&cluster, cluster.node(2)?, three)?;
-        both_ways(&cluster)?;
+        sync_both_paths(&cluster)?;
         expect(three, &cluster, RETRY, "t")?;
         expect(three, &cluster, "SELECT id, v, more FROM t", "2 | 1311 | 1")?;
-        stage.dismiss(&cluster);
+        stage.release(&cluster);
     }
     Ok(())
 }
 
 fn overtaken(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(
+    let cluster = two_paths(
         stage,
         Plan::nodes(3).with("ha.exception_behaviour", "quarantine_row"),
     )?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(COUNT)?;
     write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     write(
         &cluster,
         3,
@@ -196,12 +196,12 @@ fn overtaken(stage: &Stage) -> Result<()> {
     expect(three, &cluster, RETRY_ALL, "t | 2")?;
     enable(&cluster, two, three)?;
     write(&cluster, 1, "UPDATE t SET v = v + 1")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     expect(three, &cluster, "SELECT id, v FROM t", "1 | 8")
 }
 
 fn forwarded(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
+    let cluster = two_paths(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
     refuse_large(two, &cluster)?;
     for id in 1..=2 {
@@ -212,25 +212,25 @@ fn forwarded(stage: &Stage) -> Result<()> {
         )?;
     }
     write(&cluster, 1, "INSERT INTO other VALUES (1)")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     accept_large(two, &cluster)?;
     // The later one first, so that the other one's position is raised.
     expect(two, &cluster, "SELECT ok FROM ha.exception_retry(3)", "t")?;
     expect(two, &cluster, RETRY_ALL, "t | 1")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     compare::identical(&cluster, &["t", "log"])?;
     await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
 }
 
-fn dead(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(
+fn tombstone(stage: &Stage) -> Result<()> {
+    let cluster = two_paths(
         stage,
         Plan::nodes(3).with("ha.exception_behaviour", "quarantine_row"),
     )?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(COUNT)?;
     write(&cluster, 1, "INSERT INTO t VALUES (1, 5)")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     refuse_large(three, &cluster)?;
     disable(&cluster, one, three)?;
     disable(&cluster, two, three)?;
@@ -243,14 +243,14 @@ fn dead(stage: &Stage) -> Result<()> {
     enable(&cluster, two, three)?;
     sync_along(&cluster, &[1, 2, 3])?;
     enable(&cluster, one, three)?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     accept_large(three, &cluster)?;
     expect(three, &cluster, RETRY, "t")?;
     expect(three, &cluster, "SELECT count(*) FROM t", "0")
 }
 
 fn dropped(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
+    let cluster = two_paths(stage, Plan::nodes(3).with("ha.settle_interval", "100ms"))?;
     let (two, three) = (cluster.node(2)?, cluster.node(3)?);
     cluster.everywhere(COUNT)?;
     refuse_large(three, &cluster)?;
@@ -280,7 +280,7 @@ fn dropped(stage: &Stage) -> Result<()> {
     await_value(three, &cluster, "SELECT count(*) FROM ha.applied_changes", "0")
 }
 
-fn apart(stage: &Stage) -> Result<()> {
+fn disconnected(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(4))?;
     cluster.create_nodes()?;
     cluster.everywhere(TABLES)?;
@@ -298,11 +298,11 @@ fn apart(stage: &Stage) -> Result<()> {
 }
 
 fn not_merged(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(stage, Plan::nodes(3))?;
+    let cluster = two_paths(stage, Plan::nodes(3))?;
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     [1, 3].iter().try_for_each(|node| write(&cluster, *node, COUNT))?;
     write(&cluster, 1, "INSERT INTO t VALUES (1, 10)")?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     disable(&cluster, one, three)?;
     write(
         &cluster,
@@ -311,15 +311,15 @@ fn not_merged(stage: &Stage) -> Result<()> {
     )?;
     sync_along(&cluster, &[1, 2, 3])?;
     enable(&cluster, one, three)?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     let discard = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions WHERE message LIKE '%lacks the old values of its delta columns%'";
     expect(three, &cluster, discard, "t")?;
     expect(three, &cluster, RETRY, "t")?;
     compare::identical(&cluster, &["t", "log"])
 }
 
-fn emptied_in_part(stage: &Stage) -> Result<()> {
-    let cluster = two_ways(stage, Plan::nodes(3))?;
+fn partly_truncated(stage: &Stage) -> Result<()> {
+    let cluster = two_paths(stage, Plan::nodes(3))?;
     let (one, three) = (cluster.node(1)?, cluster.node(3)?);
     write(&cluster, 2, "SELECT ha.repset_remove_table('default', 't')")?;
     refuse_large(three, &cluster)?;
@@ -328,18 +328,18 @@ fn emptied_in_part(stage: &Stage) -> Result<()> {
         1,
         "INSERT INTO t VALUES (1, 200); INSERT INTO log VALUES ('before')",
     )?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     disable(&cluster, one, three)?;
     write(&cluster, 1, "TRUNCATE t, log; INSERT INTO log VALUES ('after')")?;
     sync_along(&cluster, &[1, 2, 3])?;
     enable(&cluster, one, three)?;
-    both_ways(&cluster)?;
+    sync_both_paths(&cluster)?;
     accept_large(three, &cluster)?;
     expect(three, &cluster, RETRY, "t")?;
     compare::identical(&cluster, &["t", "log"])
 }
 
-fn partition_emptied(stage: &Stage) -> Result<()> {
+fn partition_truncated(stage: &Stage) -> Result<()> {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY RANGE (id);
         CREATE TABLE t_all PARTITION OF t DEFAULT;
         CREATE TABLE log (id int) PARTITION BY RANGE (id);

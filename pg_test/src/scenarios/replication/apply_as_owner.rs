@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change_options};
 
@@ -145,7 +145,7 @@ const OUR_TABLES: &str = "
     ALTER TABLE after ENABLE ALWAYS TRIGGER note;
     ALTER FUNCTION evil.attack OWNER TO mallory;";
 
-fn mallory_has_nothing(two: &Node, database: &str, when: &str, places: &[&str]) -> Result<()> {
+fn mallory_has_nothing(two: &Node, database: &str, when: &str, locations: &[&str]) -> Result<()> {
     let rolsuper = two.text(
         database,
         "SELECT rolsuper FROM pg_roles WHERE rolname = 'mallory'",
@@ -156,12 +156,18 @@ fn mallory_has_nothing(two: &Node, database: &str, when: &str, places: &[&str]) 
         "SELECT DISTINCT place, who, got FROM evil.log WHERE who <> 'mallory' OR got <> ''",
     )?;
     ensure!(wrong.is_empty(), "{when}: {}", sql::show(&wrong));
-    for place in places {
+    for location in locations {
         let count = two.number(
             database,
-            &format!("SELECT count(*) FROM evil.log WHERE place = {}", literal(place)),
+            &format!(
+                "SELECT count(*) FROM evil.log WHERE place = {}",
+                literal(location)
+            ),
         )?;
-        ensure!(count > 0, "{when}: the attack from the {place} was never tried");
+        ensure!(
+            count > 0,
+            "{when}: the attack from the {location} was never tried"
+        );
     }
     Ok(())
 }
@@ -190,7 +196,7 @@ fn code(stage: &Stage) -> Result<()> {
          INSERT INTO part VALUES (1, 1); INSERT INTO after VALUES (2, 2); COMMIT",
     )?;
     cluster.sync(1, 2)?;
-    let places = [
+    let locations = [
         "domain",
         "default",
         "check",
@@ -202,7 +208,7 @@ fn code(stage: &Stage) -> Result<()> {
         "deferred",
         "in_partition",
     ];
-    mallory_has_nothing(two, database, "after a transaction", &places)?;
+    mallory_has_nothing(two, database, "after a transaction", &locations)?;
     let fired = two.number(database, "SELECT count(*) FROM evil.log WHERE place = 'deferred'")?;
     ensure!(
         fired == 4,
@@ -233,7 +239,7 @@ fn code(stage: &Stage) -> Result<()> {
         database,
         &format!("SELECT ha.sub_resync_table({}, 'copied')", literal(NAME)),
     )?;
-    wait::until("copied is there", PATIENCE, || {
+    wait::until("copied is there", TIMEOUT, || {
         let done = two.text(
             database,
             &format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME)),
@@ -262,7 +268,7 @@ fn code(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync(1, 2)?;
     let is_copied = "SELECT status FROM ha.copied_tables WHERE relname = 'looked_at'";
-    wait::until("looked_at is copied", PATIENCE, || {
+    wait::until("looked_at is copied", TIMEOUT, || {
         let status = sql::show(&two.rows(database, is_copied)?);
         Ok(Probe::when(status == "replicating", status))
     })?;
@@ -320,14 +326,17 @@ fn names(stage: &Stage) -> Result<()> {
 }
 
 /// The subscription stops with this error, and resumes by itself after `fix`.
-fn stops_until(cluster: &Cluster, words: &[&str], mend: &str) -> Result<()> {
+fn stops_until(cluster: &Cluster, words: &[&str], fix: &str) -> Result<()> {
     let two = cluster.node(2)?;
-    wait::until(&format!("the subscription says {words:?}"), PATIENCE, || {
-        let told = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
-        Ok(Probe::when(words.iter().all(|word| told.contains(word)), told))
+    wait::until(&format!("the subscription says {words:?}"), TIMEOUT, || {
+        let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
+        Ok(Probe::when(
+            words.iter().all(|word| last_error.contains(word)),
+            last_error,
+        ))
     })?;
     cluster.wait_status(two, NAME, "failed")?;
-    two.exec(&cluster.database, mend)?;
+    two.exec(&cluster.database, fix)?;
     cluster.sync(1, 2)
 }
 

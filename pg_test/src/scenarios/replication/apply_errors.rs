@@ -10,7 +10,7 @@ use anyhow::{Result, bail, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, counter, local_users_are_fine, wait_no_lag, worker_lines};
 
@@ -84,7 +84,7 @@ fn stopped(cluster: &Cluster, since: u64, words: &[&str]) -> Result<()> {
 }
 
 /// Once the cause is gone, all changes arrive without intervention.
-fn goes_on(cluster: &Cluster) -> Result<()> {
+fn expect_resumes(cluster: &Cluster) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(cluster, &["t", "other"])?;
     wait_no_lag(cluster)
@@ -109,7 +109,7 @@ fn constraint(stage: &Stage) -> Result<()> {
         "half of the failed transaction is there: {count} rows"
     );
     two.exec(&cluster.database, "ALTER TABLE t DROP CONSTRAINT small")?;
-    goes_on(&cluster)
+    expect_resumes(&cluster)
 }
 
 fn missing_table(stage: &Stage) -> Result<()> {
@@ -125,14 +125,14 @@ fn missing_table(stage: &Stage) -> Result<()> {
     // A table that lacks a column is no better.
     two.exec(&cluster.database, "CREATE TABLE late (id int PRIMARY KEY)")?;
     let what = "last_error names the missing column";
-    wait::until(what, PATIENCE, || {
+    wait::until(what, TIMEOUT, || {
         let error = cluster
             .status_of(two, "sub_n2_n1", "last_error")?
             .unwrap_or_default();
         Ok(Probe::when(error.contains("\"v\""), error))
     })?;
     two.exec(&cluster.database, "ALTER TABLE late ADD COLUMN v int")?;
-    goes_on(&cluster)?;
+    expect_resumes(&cluster)?;
     compare::identical(&cluster, &["late"])
 }
 
@@ -163,7 +163,7 @@ fn lock(stage: &Stage) -> Result<()> {
         },
     )?;
     holder.exec("COMMIT")?;
-    goes_on(&cluster)
+    expect_resumes(&cluster)
 }
 
 fn deadlock(stage: &Stage) -> Result<()> {
@@ -185,7 +185,7 @@ fn deadlock(stage: &Stage) -> Result<()> {
                 "BEGIN; UPDATE t SET v = {round} WHERE id = 1; UPDATE t SET v = {round} WHERE id = 2; COMMIT"
             ),
         )?;
-        wait::until("the applier waits for the local user's row", PATIENCE, || {
+        wait::until("the applier waits for the local user's row", TIMEOUT, || {
             let waiting = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier' AND wait_event_type = 'Lock'";
             let count = sql::show(&two.rows(&cluster.database, waiting)?);
             Ok(Probe::when(
@@ -200,7 +200,7 @@ fn deadlock(stage: &Stage) -> Result<()> {
         cluster.sync(1, 2)?;
         compare::identical(&cluster, &["t"])?;
     }
-    goes_on(&cluster)?;
+    expect_resumes(&cluster)?;
     let retries = counter(&cluster, two, "sub_n2_n1", "retries")?;
     ensure!(
         retries >= 3,

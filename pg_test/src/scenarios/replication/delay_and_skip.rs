@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change_options, disable, enable, refused, wait_no_lag};
 
@@ -57,7 +57,7 @@ fn prepare(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
 fn last_error(cluster: &Cluster, node: &Node, word: &str) -> Result<String> {
     wait::until(
         &format!("last_error of {NAME} mentions {word:?}"),
-        PATIENCE,
+        TIMEOUT,
         || {
             let error = cluster.status_of(node, NAME, "last_error")?.unwrap_or_default();
             Ok(if error.contains(word) {
@@ -222,7 +222,7 @@ fn delay(stage: &Stage) -> Result<()> {
         );
         Ok(())
     })?;
-    wait::until("it is applied in the end", PATIENCE, || {
+    wait::until("it is applied in the end", TIMEOUT, || {
         Ok(Probe::when(there(1)?, "not there"))
     })?;
     ensure!(
@@ -234,7 +234,7 @@ fn delay(stage: &Stage) -> Result<()> {
     // A long delay: the stream stays up, with more behind it than the queue holds.
     change_options(&cluster, two, NAME, r#"{"apply_delay": "1 hour"}"#)?;
     one.exec(database, "INSERT INTO t VALUES (2, 2)")?;
-    wait::until("current_action says what it waits for", PATIENCE, || {
+    wait::until("current_action says what it waits for", TIMEOUT, || {
         let action = cluster
             .status_of(two, NAME, "current_action")?
             .unwrap_or_default();
@@ -313,7 +313,7 @@ fn delay(stage: &Stage) -> Result<()> {
     )?;
     cluster.wait_replicating()?;
     one.exec(database, "INSERT INTO t VALUES (3, 3)")?;
-    wait::until("the new subscription waits, too", PATIENCE, || {
+    wait::until("the new subscription waits, too", TIMEOUT, || {
         let action = cluster
             .status_of(two, NAME, "current_action")?
             .unwrap_or_default();
@@ -339,7 +339,7 @@ fn blocked(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
     let shows = |what: &str, column: &str, word: &str| -> Result<()> {
-        wait::until(&format!("{column} reports {what}"), PATIENCE, || {
+        wait::until(&format!("{column} reports {what}"), TIMEOUT, || {
             let seen = cluster.status_of(two, NAME, column)?.unwrap_or_default();
             Ok(Probe::when(seen.contains(word), seen))
         })
@@ -389,13 +389,13 @@ fn blocked(stage: &Stage) -> Result<()> {
             vec!["public.t", "does not exist"],
         ),
     ];
-    for (break_it, mend_it, change, words) in cases {
+    for (break_it, fix_it, change, words) in cases {
         two.exec(database, break_it)?;
         one.exec(database, change)?;
         for word in words {
             shows(break_it, "last_error", word)?;
         }
-        two.exec(database, mend_it)?;
+        two.exec(database, fix_it)?;
         cluster.sync(1, 2)?;
     }
     compare::identical(&cluster, &["t"])?;
@@ -440,7 +440,7 @@ fn taken_back(stage: &Stage) -> Result<()> {
     let waiting =
         "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha applier' AND wait_event_type = 'Lock'";
     let waits = |unlike: &str| {
-        wait::until("the applier waits for the row", PATIENCE, || {
+        wait::until("the applier waits for the row", TIMEOUT, || {
             let pid = sql::show(&two.rows(database, waiting)?);
             Ok(match pid != "(no rows)" && pid != unlike {
                 true => Probe::Ready(pid),
@@ -489,7 +489,7 @@ fn large(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     holds(1)?;
     let streamed = "SELECT coalesce(sum(stream_txns), 0) FROM pg_stat_replication_slots";
-    wait::until("it was sent in progress", PATIENCE, || {
+    wait::until("it was sent in progress", TIMEOUT, || {
         let count = one.number(database, streamed)?;
         Ok(Probe::when(count > 0, count.to_string()))
     })?;
@@ -514,7 +514,7 @@ fn large(stage: &Stage) -> Result<()> {
     two.exec(database, "INSERT INTO t VALUES (5, 50)")?;
     session.exec("BEGIN; INSERT INTO t VALUES (5, 500), (6, 6); PREPARE TRANSACTION 'b'")?;
     let kept = "SELECT count(*) FROM ha.prepared_transactions WHERE gid = 'b' AND state = 'kept'";
-    wait::until("the prepared transaction is kept", PATIENCE, || {
+    wait::until("the prepared transaction is kept", TIMEOUT, || {
         let count = two.number(database, kept)?;
         Ok(Probe::when(count == 1, count.to_string()))
     })?;
@@ -533,7 +533,7 @@ fn large(stage: &Stage) -> Result<()> {
     change_options(&cluster, two, NAME, r#"{"apply_delay": "2 s"}"#)?;
     session.exec("BEGIN; INSERT INTO t VALUES (1, 1); PREPARE TRANSACTION 'c'")?;
     let prepared = "SELECT count(*) FROM ha.prepared_transactions WHERE gid = 'c'";
-    wait::until("what is only prepared does not wait", PATIENCE, || {
+    wait::until("what is only prepared does not wait", TIMEOUT, || {
         let count = two.number(database, prepared)?;
         Ok(Probe::when(count == 1, count.to_string()))
     })?;
@@ -549,7 +549,7 @@ fn large(stage: &Stage) -> Result<()> {
         let age = format!(
             "SELECT extract(epoch FROM clock_timestamp() - pg_xact_commit_timestamp(xmin)) >= 1.95 FROM t WHERE id = {id}"
         );
-        let waited = wait::until("the delayed transaction is there", PATIENCE, || {
+        let waited = wait::until("the delayed transaction is there", TIMEOUT, || {
             let seen = sql::show(&two.rows(database, &age)?);
             Ok(match seen == "(no rows)" {
                 true => Probe::NotYet(seen),

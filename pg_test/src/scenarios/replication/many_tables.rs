@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 use crate::scenarios::tablesync::initial_copy::{NAME, subscribe_with_copy};
@@ -45,22 +45,22 @@ fn run(stage: &Stage) -> Result<()> {
     let (fewer, more) = (stage.repetitions(300, 1_000), stage.repetitions(3_000, 10_000));
     let few = measure(&cluster, "few", fewer).context("with few tables")?;
     let many = measure(&cluster, "many", more).context("with many tables")?;
-    let mut told = String::new();
-    let mut complaints = Vec::new();
+    let mut text = String::new();
+    let mut problems = Vec::new();
     for ((step, few), (_, many)) in few.iter().zip(&many) {
-        told.push_str(&format!(
+        text.push_str(&format!(
             "{step}: {:.3} s with {fewer}, {:.3} s with {more}\n",
             few.as_secs_f64(),
             many.as_secs_f64()
         ));
         if many.as_secs_f64() > FACTOR * few.max(&NOISE).as_secs_f64() {
-            complaints.push(*step);
+            problems.push(*step);
         }
     }
     ensure!(
-        complaints.is_empty(),
-        "more than linear: {}\n{told}",
-        complaints.join("; ")
+        problems.is_empty(),
+        "more than linear: {}\n{text}",
+        problems.join("; ")
     );
     Ok(())
 }
@@ -130,7 +130,7 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
         let done = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
         let seen =
             "SELECT status, copy_tables_done, copy_tables_total, last_error FROM ha.status_subscriptions";
-        wait::until("all tables are copied", PATIENCE * 10, || {
+        wait::until("all tables are copied", TIMEOUT * 10, || {
             if sql::show(&two.rows(database, &done)?) == "t" {
                 return Ok(Probe::Ready(()));
             }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change, disable, enable, refused};
 
@@ -190,17 +190,13 @@ fn drops(stage: &Stage) -> Result<()> {
     }
     for node in &cluster.nodes {
         let wanted = if node.number == 3 { 0 } else { 1 };
-        wait::until(
-            &format!("{} has {wanted} slots left", node.name),
-            PATIENCE,
-            || {
-                let rows = node.rows(database, "SELECT slot_name, active FROM pg_replication_slots")?;
-                Ok(Probe::when(
-                    rows.len() == wanted,
-                    crate::harness::sql::show(&rows),
-                ))
-            },
-        )?;
+        wait::until(&format!("{} has {wanted} slots left", node.name), TIMEOUT, || {
+            let rows = node.rows(database, "SELECT slot_name, active FROM pg_replication_slots")?;
+            Ok(Probe::when(
+                rows.len() == wanted,
+                crate::harness::sql::show(&rows),
+            ))
+        })?;
     }
     for node in [one, two] {
         let answer = node.text(database, "SELECT ha.node_drop('n3')")?;

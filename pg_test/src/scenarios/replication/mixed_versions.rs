@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::refused;
 use crate::workload::random_schema::{self, Numbers, SETS, Writer};
@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 
 /// Node 1 runs this run's version and is full, node 2 the other one and is empty; then both write.
 fn run(stage: &Stage) -> Result<()> {
-    let tables = random_schema::alike();
+    let tables = random_schema::symmetric_tables();
     let plan = Plan::nodes(2)
         .with("logical_decoding_work_mem", "64kB")
         .node(2, |spec| spec.other_version = true);
@@ -92,7 +92,7 @@ fn run(stage: &Stage) -> Result<()> {
 fn copied(cluster: &Cluster) -> Result<()> {
     let open =
         "SELECT relname, status, last_error FROM ha.copied_tables WHERE status <> 'replicating' LIMIT 3";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         let rows = cluster.node(2)?.rows(&cluster.database, open)?;
         Ok(Probe::when(rows.is_empty(), crate::harness::sql::show(&rows)))
     })

@@ -9,9 +9,9 @@ use crate::harness::group;
 use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::{alike_in_the_end, refused};
+use crate::scenarios::support::{refused, wait_converged};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -154,11 +154,11 @@ fn publication(stage: &Stage) -> Result<()> {
     one.exec(DB, "INSERT INTO t VALUES (1, 'a'), (2, 'b')")?;
     one.exec(DB, "DELETE FROM t WHERE id = 1")?;
     cluster.sync_all()?;
-    alike_in_the_end(&cluster, &["t"])?;
+    wait_converged(&cluster, &["t"])?;
     for node in [one, two] {
         wait::until(
             &format!("{} has pruned its tombstones", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let left = node.number(DB, "SELECT count(*) FROM ha.dead_rows")?;
                 Ok(Probe::when(left == 0, format!("{left} are left")))
@@ -220,7 +220,7 @@ fn uninstall(stage: &Stage) -> Result<()> {
     let primary = cluster.node(1)?;
     for name in ["n3", "n2"] {
         primary.exec(DB, &format!("SELECT ha.node_set('{name}', 'nosync', 'on')"))?;
-        wait::until(&format!("{name} is dropped"), PATIENCE, || {
+        wait::until(&format!("{name} is dropped"), TIMEOUT, || {
             primary.exec(DB, &format!("SELECT ha.node_drop('{name}')"))?;
             Ok(Probe::Ready(()))
         })?;
@@ -235,7 +235,7 @@ fn uninstall(stage: &Stage) -> Result<()> {
         "(no rows)",
     )?;
     for node in &cluster.nodes {
-        wait::until(&format!("{} has no slots", node.name), PATIENCE, || {
+        wait::until(&format!("{} has no slots", node.name), TIMEOUT, || {
             let left = node.rows(DB, slots)?;
             Ok(Probe::when(left.is_empty(), sql::show(&left)))
         })?;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
@@ -21,7 +21,7 @@ fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     filters(&cluster)?;
-    if stage.install.knows("transaction_timeout") {
+    if stage.install.has_setting("transaction_timeout") {
         time_limit(&cluster)?;
     }
     Ok(())
@@ -88,14 +88,14 @@ fn time_limit(cluster: &Cluster) -> Result<()> {
         "INSERT INTO slow SELECT g, repeat('x', 100000) FROM generate_series(1, 600) g",
     )?;
     let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalSenderWriteData'";
-    let sender = wait::until("the provider waits for the subscriber", PATIENCE, || {
+    let sender = wait::until("the provider waits for the subscriber", TIMEOUT, || {
         let seen = sql::show(&one.rows(database, waiting)?);
         Ok(match seen.parse::<u32>() {
             Ok(_) => Probe::Ready(seen),
             Err(_) => Probe::NotYet(seen),
         })
     })?;
-    let mut goes_on = || -> Result<()> {
+    let mut expect_progress = || -> Result<()> {
         let now = sql::show(&one.rows(database, "SELECT active_pid FROM pg_replication_slots")?);
         ensure!(now == sender, "process {sender} was sending, now it is {now}");
         Ok(())
@@ -103,11 +103,11 @@ fn time_limit(cluster: &Cluster) -> Result<()> {
     wait::holds(
         "the waiting provider is not terminated",
         Duration::from_secs(3),
-        &mut goes_on,
+        &mut expect_progress,
     )?;
     holder.exec("COMMIT")?;
     cluster.sync(1, 2)?;
-    goes_on()?;
+    expect_progress()?;
     let rows = two.number(database, "SELECT count(*) FROM slow")?;
     ensure!(rows == 600, "n2 has {rows} rows");
     Ok(())

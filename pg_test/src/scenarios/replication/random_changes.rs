@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::workload::random_schema::{self, Numbers, SETS, Table, Writer};
 
@@ -170,7 +170,7 @@ fn one_way(stage: &Stage) -> Result<()> {
 }
 
 fn three_nodes(stage: &Stage) -> Result<()> {
-    let tables = random_schema::alike();
+    let tables = random_schema::symmetric_tables();
     let cluster = stage.cluster(Plan::nodes(3).with("logical_decoding_work_mem", LITTLE_MEMORY))?;
     cluster.create_nodes()?;
     let database = cluster.database.as_str();
@@ -236,7 +236,7 @@ pub(crate) fn subscribe_with_copy(cluster: &Cluster) -> Result<()> {
     two.exec(&cluster.database, &create)?;
     let open =
         "SELECT relname, status, last_error FROM ha.copied_tables WHERE status <> 'replicating' LIMIT 3";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         let rows = two.rows(&cluster.database, open)?;
         Ok(Probe::when(rows.is_empty(), crate::harness::sql::show(&rows)))
     })
@@ -248,7 +248,7 @@ pub(crate) fn committed(writers: &[Writer], more: u64) -> Result<()> {
         let wanted = writer.progress() + more;
         wait::until(
             &format!("the writer on {} has committed {more} times", writer.label),
-            PATIENCE + Duration::from_millis(20 * more),
+            TIMEOUT + Duration::from_millis(20 * more),
             || {
                 let done = writer.progress();
                 // A writer that stopped by itself reports the reason with its outcome.

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::await_value;
 
@@ -301,7 +301,7 @@ fn deferred_error(stage: &Stage) -> Result<()> {
                 database,
                 &format!("SELECT ha.sub_alter_options('{name}', '{{\"two_phase\": true}}')"),
             )?;
-            wait::until("the slot sends prepared transactions", PATIENCE, || {
+            wait::until("the slot sends prepared transactions", TIMEOUT, || {
                 let seen = one.rows(database, "SELECT two_phase AND active FROM pg_replication_slots")?;
                 Ok(Probe::when(sql::show(&seen) == "t", sql::show(&seen)))
             })?;
@@ -318,7 +318,7 @@ fn deferred_error(stage: &Stage) -> Result<()> {
         if prepared {
             // Triggers must not run before the commit.
             let kept = "SELECT state, reason LIKE '%triggers%' FROM ha.prepared_transactions";
-            wait::until("the prepared transaction is kept", PATIENCE, || {
+            wait::until("the prepared transaction is kept", TIMEOUT, || {
                 let seen = sql::show(&two.rows(database, kept)?);
                 Ok(Probe::when(seen == "kept | t", seen))
             })?;

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::refused;
 
@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "sequences_mended",
         "a sequence that a subscriber lacks is silently skipped, or stops the stream permanently",
-        mended,
+        repaired,
     ),
     Scenario::new(
         "sequences_late",
@@ -42,7 +42,7 @@ fn last_value(node: &Node, database: &str, sequence: &str) -> Result<i64> {
 fn wait_ahead(first: &Node, second: &Node, database: &str, sequence: &str) -> Result<()> {
     wait::until(
         &format!("{sequence} is ahead on {}", second.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let (there, here) = (
                 last_value(first, database, sequence)?,
@@ -140,12 +140,18 @@ fn take_over(stage: &Stage) -> Result<()> {
     first.exec(db, "SELECT nextval('tickets'), ha.sync_seq('tickets')")?;
     second.exec(db, "SELECT nextval('tickets'), ha.sync_seq('tickets')")?;
     cluster.sync_all()?;
-    let told = "SELECT max(greatest(told_value, received_value)) FROM ha.status_sequences WHERE relation = 'tickets'::regclass";
-    let before = (first.number(db, told)?, second.number(db, told)?);
+    let announced_query = "SELECT max(greatest(told_value, received_value)) FROM ha.status_sequences WHERE relation = 'tickets'::regclass";
+    let before = (
+        first.number(db, announced_query)?,
+        second.number(db, announced_query)?,
+    );
     // Both look at their sequences every five seconds: past the next look of each.
     wait::let_run(std::time::Duration::from_secs(11))?;
     cluster.sync_all()?;
-    let after = (first.number(db, told)?, second.number(db, told)?);
+    let after = (
+        first.number(db, announced_query)?,
+        second.number(db, announced_query)?,
+    );
     ensure!(
         before == after,
         "two idle nodes sent each other {before:?}, then {after:?}"
@@ -153,7 +159,7 @@ fn take_over(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn mended(stage: &Stage) -> Result<()> {
+fn repaired(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(
         Plan::nodes(2)
             .with("ha.retry_max", "1s")
@@ -186,7 +192,7 @@ fn mended(stage: &Stage) -> Result<()> {
     )?;
     first.exec(db, "SELECT ha.repset_add_seq('default', 'turned', true)")?;
     let wait_failed = |words: &str| -> Result<()> {
-        wait::until(&format!("the subscription says {words}"), PATIENCE, || {
+        wait::until(&format!("the subscription says {words}"), TIMEOUT, || {
             let error = cluster
                 .status_of(second, &name, "last_error")?
                 .unwrap_or_default();
@@ -205,11 +211,11 @@ fn mended(stage: &Stage) -> Result<()> {
     first.exec(db, "SELECT ha.repset_add_seq('default', 'large', true)")?;
     cluster.sync(1, 2)?;
     ensure!(last_value(second, db, "large")? == 32_767);
-    let refusal = second.rows(db, "SELECT nextval('large')").err();
-    let state = refusal
+    let rejection = second.rows(db, "SELECT nextval('large')").err();
+    let state = rejection
         .as_ref()
-        .and_then(sql::refusal)
-        .map(|refusal| refusal.sqlstate);
+        .and_then(sql::server_error)
+        .map(|rejection| rejection.sqlstate);
     ensure!(
         state.as_deref() == Some("2200H"),
         "nextval at the bound answered {state:?}"

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{change, refused};
 
@@ -231,10 +231,10 @@ fn partitions(stage: &Stage) -> Result<()> {
         "ALTER TABLE p_us2 RENAME TO p_us_2; INSERT INTO p VALUES (6000, 'eu', 'far')",
     )?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    let told = two.text(database, "SELECT last_error FROM ha.status_subscriptions")?;
+    let last_error = two.text(database, "SELECT last_error FROM ha.status_subscriptions")?;
     ensure!(
-        told.contains("no partition of relation"),
-        "the error should name the reason: {told}"
+        last_error.contains("no partition of relation"),
+        "the error should name the reason: {last_error}"
     );
     two.exec(
         database,
@@ -291,10 +291,10 @@ fn partitions_change(stage: &Stage) -> Result<()> {
     // One partition alone is truncated under its own name.
     one.exec(database, "TRUNCATE p_us1")?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
-    let told = two.text(database, "SELECT last_error FROM ha.status_subscriptions")?;
+    let last_error = two.text(database, "SELECT last_error FROM ha.status_subscriptions")?;
     ensure!(
-        told.contains("p_us1"),
-        "the error should name the partition: {told}"
+        last_error.contains("p_us1"),
+        "the error should name the partition: {last_error}"
     );
     two.exec(
         database,
@@ -565,7 +565,7 @@ fn columns(stage: &Stage) -> Result<()> {
     one.exec(database, "UPDATE c SET code = 'long' WHERE id = 1")?;
     cluster.wait_status(two, "sub_n2_n1", "failed")?;
     two.exec(database, "ALTER TABLE c ALTER code TYPE text")?;
-    wait::until("n2 has the long value", PATIENCE, || {
+    wait::until("n2 has the long value", TIMEOUT, || {
         let found = two.rows(database, "SELECT code FROM c WHERE id = 1")?;
         Ok(Probe::when(sql::show(&found) == "long", sql::show(&found)))
     })

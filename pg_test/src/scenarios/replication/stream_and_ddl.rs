@@ -9,7 +9,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Stop;
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, wait_no_lag};
 
@@ -79,7 +79,7 @@ fn locks(stage: &Stage) -> Result<()> {
     let sent = "SELECT sent_lsn FROM pg_stat_replication";
     let mut last = String::new();
     let mut steady = 0;
-    wait::until("the walsender waits for the subscriber", PATIENCE, || {
+    wait::until("the walsender waits for the subscriber", TIMEOUT, || {
         let now = format!(
             "{} {}",
             sql::show(&one.rows(database, waits)?),
@@ -130,7 +130,7 @@ fn schemas(stage: &Stage) -> Result<()> {
         "BEGIN; INSERT INTO a.t VALUES (2, 'still in a'); ALTER SCHEMA a RENAME TO b; INSERT INTO b.t VALUES (3, 'in b'); COMMIT;
          CREATE SCHEMA a; CREATE TABLE a.t (id int PRIMARY KEY, v text); INSERT INTO a.t VALUES (1, 'another table')",
     )?;
-    wait::until("the subscriber misses the new name", PATIENCE, || {
+    wait::until("the subscriber misses the new name", TIMEOUT, || {
         let seen = sql::show(&two.rows(database, "SELECT status, last_error FROM ha.status_subscriptions")?);
         Ok(Probe::when(
             seen.starts_with("failed") && seen.contains("b.t"),
@@ -147,7 +147,7 @@ fn schemas(stage: &Stage) -> Result<()> {
     )?;
     let rows = "SELECT id FROM b.t ORDER BY 1";
     // The first part of the transaction was for the table's name of that time.
-    wait::until("the rows arrive under the new name", PATIENCE, || {
+    wait::until("the rows arrive under the new name", TIMEOUT, || {
         let seen = sql::show(&two.rows(
             database,
             "SELECT id FROM b.t UNION ALL SELECT id FROM a.t ORDER BY 1",
@@ -304,7 +304,7 @@ fn statistics(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     let counted = "SELECT n_tup_ins || ' ' || n_tup_upd || ' ' || n_tup_del || ' ' || n_live_tup || ' ' || (n_mod_since_analyze > 0)
                      FROM pg_stat_user_tables WHERE relname = 't'";
-    wait::until("the applied rows are counted", PATIENCE, || {
+    wait::until("the applied rows are counted", TIMEOUT, || {
         let seen = sql::show(&two.rows(database, counted)?);
         Ok(Probe::when(seen.starts_with("500 200 50 450"), seen))
     })
@@ -334,7 +334,7 @@ fn restored(stage: &Stage) -> Result<()> {
     one.start()?;
     wait::until(
         "the subscriber says that the provider was restored",
-        PATIENCE,
+        TIMEOUT,
         || {
             let seen =
                 sql::show(&two.rows(database, "SELECT status, last_error FROM ha.status_subscriptions")?);

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, change_options, wait_no_lag};
 
@@ -82,7 +82,7 @@ fn insert(from: u32, count: u32) -> String {
 fn wait_spooled(cluster: &Cluster, node: &Node, subscription: &str, wanted: i64) -> Result<()> {
     wait::until(
         &format!("{subscription} keeps {wanted} transactions in progress"),
-        PATIENCE,
+        TIMEOUT,
         || {
             let kept = cluster
                 .status_of(node, subscription, "spool_transactions")?
@@ -132,7 +132,7 @@ fn memory(stage: &Stage) -> Result<()> {
         let before = private_memory(&pid)?;
         watched.push((kind, pid, before, before));
     }
-    let mut look = || -> Result<()> {
+    let mut sample = || -> Result<()> {
         for (_, pid, _, peak) in &mut watched {
             *peak = private_memory(pid)?.max(*peak);
         }
@@ -143,21 +143,21 @@ fn memory(stage: &Stage) -> Result<()> {
     let mut disk = 0;
     for part in 0..10 {
         session.exec(&insert(1 + part * (rows / 10), rows / 10))?;
-        look()?;
+        sample()?;
         disk = disk_of(&cluster, two, &name)?.max(disk);
     }
     wait::until(
         "most of the transaction lies on the subscriber's disk",
-        PATIENCE,
+        TIMEOUT,
         || {
-            look()?;
+            sample()?;
             let disk = disk_of(&cluster, two, &name)?;
             Ok(Probe::when(disk > u64::from(rows) * 100, disk.to_string()))
         },
     )?;
     session.exec("COMMIT")?;
-    wait::until("the transaction is visible", PATIENCE * 2, || {
-        look()?;
+    wait::until("the transaction is visible", TIMEOUT * 2, || {
+        sample()?;
         let count = crate::harness::sql::show(&two.rows(&cluster.database, "SELECT count(*) FROM big")?);
         Ok(Probe::when(count == rows.to_string(), count))
     })?;
@@ -187,7 +187,7 @@ fn ends(stage: &Stage) -> Result<()> {
     session.exec("BEGIN")?;
     session.exec(&insert(1, 5000))?;
     wait_spooled(&cluster, two, &name, 1)?;
-    wait::until("it goes to disk", PATIENCE, || {
+    wait::until("it goes to disk", TIMEOUT, || {
         let disk = disk_of(&cluster, two, &name)?;
         Ok(Probe::when(disk > 0, disk.to_string()))
     })?;
@@ -317,7 +317,7 @@ fn savepoints(stage: &Stage) -> Result<()> {
         "every third was rolled back"
     );
     let streamed = "SELECT sum(stream_txns) FROM pg_stat_replication_slots";
-    wait::until("the provider has sent transactions in progress", PATIENCE, || {
+    wait::until("the provider has sent transactions in progress", TIMEOUT, || {
         let count = one.number(&cluster.database, streamed)?;
         Ok(Probe::when(count > 3, count.to_string()))
     })?;
@@ -420,7 +420,7 @@ fn crash(stage: &Stage) -> Result<()> {
                 let before = two.text("postgres", pid)?;
                 two.kill_backend("pg_ha applier")?;
                 // The server restarts with it, and accepts no connections meanwhile.
-                wait::until("another applier runs", PATIENCE, || {
+                wait::until("another applier runs", TIMEOUT, || {
                     let now = two.text("postgres", pid).unwrap_or_default();
                     Ok(Probe::when(!now.is_empty() && now != before, now))
                 })?;
@@ -487,7 +487,7 @@ fn crash(stage: &Stage) -> Result<()> {
         ))?;
         wait::until(
             "the applier waits in the middle of a large transaction",
-            PATIENCE,
+            TIMEOUT,
             || {
                 let waits = two.number(
                 "postgres",
@@ -538,7 +538,7 @@ fn limits(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let fails = || {
-        wait::until("the subscription names the limit", PATIENCE, || {
+        wait::until("the subscription names the limit", TIMEOUT, || {
             let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
             Ok(Probe::when(error.contains("ha.spool_max_size"), error))
         })
@@ -612,7 +612,7 @@ fn forwarded(stage: &Stage) -> Result<()> {
     );
     ensure!(here == there, "its commit time is {there} on n3 and {here} on n1");
     let streamed = "SELECT sum(stream_txns) FROM pg_stat_replication_slots";
-    wait::until("n2 has sent both in chunks", PATIENCE, || {
+    wait::until("n2 has sent both in chunks", TIMEOUT, || {
         let count = two.number(&cluster.database, streamed)?;
         Ok(Probe::when(count >= 2, count.to_string()))
     })?;

@@ -223,10 +223,10 @@ fn entering(stage: &Stage) -> Result<()> {
         "SELECT sqlstate FROM ha.exceptions WHERE state = 'pending'",
         "42703",
     )?;
-    let told = two.text(database, "SELECT message FROM ha.exceptions")?;
+    let message = two.text(database, "SELECT message FROM ha.exceptions")?;
     ensure!(
-        told.contains("public.f") && told.contains("\"big\"") && told.contains("does not exist"),
-        "the error should name table, column and reason: {told}"
+        message.contains("public.f") && message.contains("\"big\"") && message.contains("does not exist"),
+        "the error should name table, column and reason: {message}"
     );
     one.exec(database, "ALTER TABLE f RENAME large TO big")?;
     shows(&cluster, 2, "SELECT ok FROM ha.exception_retry()", "t")?;

@@ -7,7 +7,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::subscribe;
 use crate::scenarios::support::{add_everywhere, counter, disable, enable, refused, wait_no_lag};
@@ -66,7 +66,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two_phase_ways",
         "after a PREPARE that may come by another subscription too, that one waits until more is \
          prepared or committed",
-        ways,
+        paths,
     )
     .weight(2)
     .full_only(),
@@ -97,7 +97,7 @@ fn two_phase(cluster: &Cluster, node: &Node, subscription: &str) -> Result<()> {
     let slots = "SELECT count(*) FROM pg_replication_slots WHERE two_phase AND active";
     let provider = cluster.nodes.iter().find(|known| known.number != node.number);
     if let Some(provider) = provider {
-        wait::until("the slot sends prepared transactions", PATIENCE, || {
+        wait::until("the slot sends prepared transactions", TIMEOUT, || {
             let seen = crate::harness::sql::show(&provider.rows(&cluster.database, slots)?);
             Ok(Probe::when(seen == "1", seen))
         })?;
@@ -122,7 +122,7 @@ fn wait_prepared(cluster: &Cluster, node: &Node, wanted: &str) -> Result<()> {
     let sql = "SELECT coalesce(string_agg(gid || ' ' || state, ', ' ORDER BY gid), '') FROM ha.prepared_transactions";
     wait::until(
         &format!("ha.prepared_transactions of {} is {wanted:?}", node.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let seen = crate::harness::sql::show(&node.rows(&cluster.database, sql)?);
             Ok(Probe::when(seen == wanted, seen))
@@ -454,7 +454,7 @@ fn values(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["f"])
 }
 
-fn ways(stage: &Stage) -> Result<()> {
+fn paths(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3).with("max_prepared_transactions", "20"))?;
     cluster.create_nodes()?;
     cluster.everywhere(TABLES)?;
@@ -598,7 +598,7 @@ fn copy(stage: &Stage) -> Result<()> {
     // The copy's snapshot has to wait for what is prepared, and its lock for what is prepared here.
     let phase = "SELECT coalesce(max(phase), 'none') FROM ha.copy_states()";
     let reaches = |wanted: &str| {
-        wait::until(&format!("the copy is {wanted}"), PATIENCE, || {
+        wait::until(&format!("the copy is {wanted}"), TIMEOUT, || {
             let seen = crate::harness::sql::show(&two.rows(db, phase)?);
             Ok(Probe::when(seen == wanted, seen))
         })

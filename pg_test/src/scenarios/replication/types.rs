@@ -9,7 +9,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::all_types;
 
@@ -63,7 +63,7 @@ fn subscribe_with_copy(cluster: &Cluster) -> Result<()> {
 fn wait_for_copies(cluster: &Cluster, node: &Node) -> Result<()> {
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
     let failed = "SELECT relname, last_error FROM ha.copied_tables WHERE last_error IS NOT NULL";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         let done = sql::show(&node.rows(&cluster.database, &waiting)?) == "t";
         let errors = sql::show(&node.rows(&cluster.database, failed)?);
         Ok(Probe::when(done, errors))
@@ -114,7 +114,7 @@ fn every_on(stage: &Stage, plan: Plan) -> Result<()> {
     let (some, rest): (Vec<_>, Vec<_>) = others
         .into_iter()
         .enumerate()
-        .partition(|(place, _)| place % 8 == 0);
+        .partition(|(index, _)| index % 8 == 0);
     let names = |tables: Vec<(usize, String)>| tables.into_iter().map(|(_, table)| table).collect::<Vec<_>>();
     let (some, rest) = (names(some), names(rest));
     publish(&some, true)?;
@@ -338,23 +338,29 @@ fn convert(stage: &Stage) -> Result<()> {
         "ALTER TABLE c_longer ALTER v TYPE varchar(4); ALTER TABLE c_scale ALTER v TYPE numeric(6,2);
          ALTER TABLE c_digits ALTER v TYPE numeric(320,2)",
     )?;
-    for (table, value, column, shown, mend) in cases {
+    for (table, value, column, shown, fix) in cases {
         one.exec(database, &format!("INSERT INTO {table} VALUES (50, {value})"))?;
         let words = [table, column, shown];
-        wait::until(&format!("the subscription names {words:?}"), PATIENCE, || {
-            let told = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
-            Ok(Probe::when(words.iter().all(|word| told.contains(word)), told))
+        wait::until(&format!("the subscription names {words:?}"), TIMEOUT, || {
+            let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
+            Ok(Probe::when(
+                words.iter().all(|word| last_error.contains(word)),
+                last_error,
+            ))
         })?;
-        two.exec(database, mend)?;
+        two.exec(database, fix)?;
         cluster.sync(1, 2)?;
     }
     // Of another kind altogether: before any value.
     one.exec(database, "CREATE TABLE odd (id int PRIMARY KEY, v bool); SELECT ha.repset_add_table('default', 'odd'); INSERT INTO odd VALUES (1, true)")?;
     two.exec(database, "CREATE TABLE odd (id int PRIMARY KEY, v inet)")?;
-    wait::until("the subscription names both types", PATIENCE, || {
-        let told = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
+    wait::until("the subscription names both types", TIMEOUT, || {
+        let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
         let all = ["public.odd", "\"v\"", "inet", "bool"];
-        Ok(Probe::when(all.iter().all(|word| told.contains(word)), told))
+        Ok(Probe::when(
+            all.iter().all(|word| last_error.contains(word)),
+            last_error,
+        ))
     })?;
     two.exec(database, "ALTER TABLE odd ALTER v TYPE text")?;
     cluster.sync(1, 2)?;
@@ -370,12 +376,15 @@ fn convert(stage: &Stage) -> Result<()> {
         "SELECT ha.repset_add_table('default', 'late', synchronize_data => true)",
     )?;
     let words = ["late", "column v", "twelve"];
-    wait::until("the copy names the value", PATIENCE, || {
-        let told = sql::show(&two.rows(
+    wait::until("the copy names the value", TIMEOUT, || {
+        let last_error = sql::show(&two.rows(
             database,
             "SELECT last_error FROM ha.copied_tables WHERE relname = 'late'",
         )?);
-        Ok(Probe::when(words.iter().all(|word| told.contains(word)), told))
+        Ok(Probe::when(
+            words.iter().all(|word| last_error.contains(word)),
+            last_error,
+        ))
     })?;
     two.exec(database, "ALTER TABLE late ALTER v TYPE text")?;
     wait_for_copies(&cluster, two)?;
@@ -461,9 +470,12 @@ fn labels(stage: &Stage) -> Result<()> {
         "INSERT INTO m VALUES (3, 'ok', '{elated}'); INSERT INTO m VALUES (4, 'elated')",
     )?;
     let words = ["public.m", "\"vs\"", "elated", "mood"];
-    wait::until("the subscription names the label", PATIENCE, || {
-        let told = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
-        Ok(Probe::when(words.iter().all(|word| told.contains(word)), told))
+    wait::until("the subscription names the label", TIMEOUT, || {
+        let last_error = cluster.status_of(two, NAME, "last_error")?.unwrap_or_default();
+        Ok(Probe::when(
+            words.iter().all(|word| last_error.contains(word)),
+            last_error,
+        ))
     })?;
     two.exec(database, "ALTER TYPE mood ADD VALUE 'elated'")?;
     cluster.sync(1, 2)?;

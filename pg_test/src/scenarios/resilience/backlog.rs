@@ -9,7 +9,7 @@ use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::node::Stop;
 use crate::harness::process;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, wait_no_lag};
 
@@ -79,7 +79,7 @@ fn run(stage: &Stage) -> Result<()> {
     let arrived =
         format!("SELECT applied_lsn >= '{end}' AND status = 'replicating' FROM ha.status_subscriptions");
     // As much as the machine needs; what is checked is that it comes to an end, and what it holds meanwhile.
-    wait::until("the backlog is applied", PATIENCE * 4, || {
+    wait::until("the backlog is applied", TIMEOUT * 4, || {
         for node in [one, two] {
             for pid in process::replicating(node.pid()?) {
                 let held = process::own_memory(pid).unwrap_or(0);

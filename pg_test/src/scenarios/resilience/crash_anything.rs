@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::{Node, Stop};
 use crate::harness::process;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::replication::random_changes::{committed, pausing, subscribe_with_copy};
 use crate::scenarios::support::wait_no_lag;
@@ -45,7 +45,7 @@ enum Fault {
 }
 
 /// On which node, and what.
-type Fall = (usize, Fault);
+type NodeFault = (usize, Fault);
 
 const EVERYWHERE: &[Fault] = &[
     Fault::Kill("pg_ha supervisor"),
@@ -68,8 +68,8 @@ const ON_THE_SUBSCRIBER: &[Fault] = &[
 const ON_A_COPYING_SUBSCRIBER: &[Fault] = &[Fault::Kill("pg_ha copier"), Fault::Terminate("pg_ha copier")];
 
 /// So many of them, in random order, none twice before all have been.
-fn falls(stage: &Stage, copying: bool) -> Vec<Fall> {
-    let mut all: Vec<Fall> = Vec::new();
+fn random_faults(stage: &Stage, copying: bool) -> Vec<NodeFault> {
+    let mut all: Vec<NodeFault> = Vec::new();
     for (node, faults) in [
         (1, EVERYWHERE),
         (1, ON_THE_PROVIDER),
@@ -92,7 +92,7 @@ fn falls(stage: &Stage, copying: bool) -> Vec<Fall> {
     chosen
 }
 
-fn cause(stage: &Stage, cluster: &Cluster, (number, fault): Fall) -> Result<()> {
+fn cause(stage: &Stage, cluster: &Cluster, (number, fault): NodeFault) -> Result<()> {
     let node = cluster.node(number)?;
     match fault {
         Fault::Kill(kind) => {
@@ -127,7 +127,7 @@ fn process_of(node: &Node, kind: &str) -> Result<Option<u32>> {
         literal(kind)
     );
     let mut found = None;
-    wait::until(&format!("{} says what runs on it", node.name), PATIENCE, || {
+    wait::until(&format!("{} says what runs on it", node.name), TIMEOUT, || {
         let rows = node.rows("postgres", &sql)?;
         found = rows.first().and_then(|row| row.first().cloned().flatten());
         Ok(Probe::Ready(()))
@@ -169,13 +169,13 @@ fn compared(cluster: &Cluster, tables: &[Table], writers: &[Writer]) -> Result<(
 
 fn streaming(stage: &Stage) -> Result<()> {
     let (cluster, tables, writers) = prepare(stage)?;
-    for (round, fall) in (1..).zip(falls(stage, false)) {
-        let told = || format!("round {round}, after {fall:?}, seed {}", stage.seed);
+    for (round, node_fault) in (1..).zip(random_faults(stage, false)) {
+        let describe = || format!("round {round}, after {node_fault:?}, seed {}", stage.seed);
         wait::let_run(Duration::from_millis(stage.random(50..800)))?;
-        cause(stage, &cluster, fall).with_context(told)?;
+        cause(stage, &cluster, node_fault).with_context(describe)?;
         // Not after each one: a second fault may find the recovery from the first at any point.
         if round % 3 == 0 {
-            compared(&cluster, &tables, &writers).with_context(told)?;
+            compared(&cluster, &tables, &writers).with_context(describe)?;
         }
     }
     finish(&cluster, &tables, writers)
@@ -184,23 +184,23 @@ fn streaming(stage: &Stage) -> Result<()> {
 fn copying(stage: &Stage) -> Result<()> {
     let (cluster, tables, writers) = prepare(stage)?;
     let two = cluster.node(2)?;
-    for (round, fall) in (1..).zip(falls(stage, true)) {
-        let told = || format!("round {round}, after {fall:?}, seed {}", stage.seed);
+    for (round, node_fault) in (1..).zip(random_faults(stage, true)) {
+        let describe = || format!("round {round}, after {node_fault:?}, seed {}", stage.seed);
         let ask = format!(
             "SELECT ha.sub_resync_table('sub_n2_n1', relation) FROM ha.copied_tables
               WHERE relation IS NOT NULL AND status = 'replicating' AND table_id % 9 = {}",
             stage.random(0..9)
         );
-        wait::until("n2 accepts the copy request", PATIENCE, || {
+        wait::until("n2 accepts the copy request", TIMEOUT, || {
             two.exec(&cluster.database, &ask)?;
             Ok(Probe::Ready(()))
         })
-        .with_context(told)?;
+        .with_context(describe)?;
         wait::let_run(Duration::from_millis(stage.random(0..700)))?;
-        cause(stage, &cluster, fall).with_context(told)?;
+        cause(stage, &cluster, node_fault).with_context(describe)?;
         if round % 3 == 0 {
-            wait_copied(&cluster).with_context(told)?;
-            compared(&cluster, &tables, &writers).with_context(told)?;
+            wait_copied(&cluster).with_context(describe)?;
+            compared(&cluster, &tables, &writers).with_context(describe)?;
         }
     }
     wait_copied(&cluster)?;
@@ -209,7 +209,7 @@ fn copying(stage: &Stage) -> Result<()> {
 
 fn wait_copied(cluster: &Cluster) -> Result<()> {
     let open = "SELECT relname, status, attempts, last_error FROM ha.copied_tables WHERE status <> 'replicating' LIMIT 3";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         let rows = cluster.node(2)?.rows(&cluster.database, open)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
@@ -226,7 +226,7 @@ fn finish(cluster: &Cluster, tables: &[Table], writers: Vec<Writer>) -> Result<(
         );
     }
     let one = cluster.node(1)?;
-    wait::until("one slot is left, the subscription's", PATIENCE, || {
+    wait::until("one slot is left, the subscription's", TIMEOUT, || {
         let slots = one.rows(
             &cluster.database,
             "SELECT slot_name, temporary, active FROM pg_replication_slots",

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
@@ -60,7 +60,7 @@ fn terminate_workers(stage: &Stage) -> Result<()> {
         let running = format!("SELECT count(*) FROM pg_stat_activity WHERE backend_type = '{kind}'");
         wait::until(
             &format!("every terminated {kind} of {} is back", node.name),
-            PATIENCE,
+            TIMEOUT,
             || {
                 let count = crate::harness::sql::show(&node.rows("postgres", &running)?);
                 Ok(Probe::when(
@@ -137,7 +137,7 @@ fn recover(cluster: &Cluster, writers: &[Writer]) -> Result<()> {
         let before = writer.progress();
         wait::until(
             &format!("the writer on {} commits again", writer.label),
-            PATIENCE,
+            TIMEOUT,
             || {
                 Ok(Probe::when(
                     writer.progress() > before + 5,

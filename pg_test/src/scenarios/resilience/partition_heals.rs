@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use crate::faults::Direction;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 use crate::workload::tpcb::{self, Branches, Schema, TABLES, Writer};
@@ -99,7 +99,7 @@ fn down_and_back(cluster: &Cluster, writers: &[Writer], cut: &[(usize, usize)]) 
     cluster.network()?.heal()?;
     wait::until(
         "all subscriptions replicate after the cut is healed",
-        PATIENCE,
+        TIMEOUT,
         || cluster.wait_replicating().map(Probe::Ready),
     )
 }

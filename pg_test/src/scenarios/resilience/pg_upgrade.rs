@@ -45,7 +45,7 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     };
     let members = group.nodes()?;
     let (primary, standbys) = members.split_first().context("no members")?;
-    let other = peer.founder()?;
+    let other = peer.first_member()?;
     for node in [primary, &other] {
         node.exec(DB, RESOLVER)?;
     }
@@ -88,7 +88,7 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
         standby.copy_from(primary)?;
         standby.start()?;
     }
-    group.wait_whole()?;
+    group.wait_complete()?;
     connect()?;
 
     let resolver = primary.text(DB, "SELECT function::regproc FROM ha.conflict_resolvers")?;
@@ -96,9 +96,9 @@ fn group_with_peer(stage: &Stage) -> Result<()> {
     acknowledged.extend(write([3, 4])?);
     group.wait_copied()?;
     primary.kill_server()?;
-    group.primary_but(Some(primary))?;
+    group.primary_except(Some(primary))?;
     primary.start()?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     acknowledged.extend(write([5, 6])?);
     for region in &regions {
         region.check(&acknowledged.iter().copied().collect())?;

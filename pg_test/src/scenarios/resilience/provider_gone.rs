@@ -11,7 +11,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{
     add_everywhere, disable, enable, local_users_are_fine, slot_name, wait_no_lag, worker_lines,
@@ -69,7 +69,13 @@ fn prepare(stage: &Stage) -> Result<Arc<Cluster>> {
 }
 
 /// While the provider is away: local users are fine, the log stays quiet.
-fn bear_absence(cluster: &Cluster, node: &Node, since: u64, time: Duration, most_lines: usize) -> Result<()> {
+fn expect_quiet_outage(
+    cluster: &Cluster,
+    node: &Node,
+    since: u64,
+    time: Duration,
+    most_lines: usize,
+) -> Result<()> {
     let mut count = 0;
     let noise = |lines: &[String]| {
         format!(
@@ -111,7 +117,7 @@ fn down(stage: &Stage) -> Result<()> {
     ensure!(!error.is_empty(), "{name} is down and last_error is empty");
     // The receiver of n2, and the walsender and receiver that served the other direction: a line or two each.
     let time = Duration::from_secs(if stage.long { 180 } else { 8 });
-    bear_absence(&cluster, two, since, time, 4)?;
+    expect_quiet_outage(&cluster, two, since, time, 4)?;
 
     let back = two.log_position();
     one.start()?;
@@ -146,7 +152,7 @@ fn frozen(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     one.freeze()?;
     cluster.wait_status(two, &name, "down")?;
-    bear_absence(&cluster, two, since, Duration::from_secs(4), 6)?;
+    expect_quiet_outage(&cluster, two, since, Duration::from_secs(4), 6)?;
     one.thaw()?;
     cluster.wait_status(two, &name, "replicating")?;
     one.exec(&cluster.database, "INSERT INTO t VALUES (2, 'after')")?;
@@ -177,7 +183,7 @@ fn slot(stage: &Stage) -> Result<()> {
         error.contains(&slot),
         "last_error does not name the slot {slot}: {error:?}"
     );
-    bear_absence(&cluster, two, since, Duration::from_secs(5), 3)?;
+    expect_quiet_outage(&cluster, two, since, Duration::from_secs(5), 3)?;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let count = one.number(&cluster.database, &slots)?;
     ensure!(
@@ -198,7 +204,7 @@ fn slot(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     one.exec(&cluster.database, "INSERT INTO t VALUES (4, 'new slot')")?;
     cluster.sync(1, 2)?;
-    wait::until("the row sent through the new slot is there", PATIENCE, || {
+    wait::until("the row sent through the new slot is there", TIMEOUT, || {
         let count = two.number(&cluster.database, "SELECT count(*) FROM t WHERE id = 4")?;
         Ok(Probe::when(count == 1, format!("{count} rows")))
     })
@@ -213,7 +219,7 @@ fn at_start(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     two.start()?;
     cluster.wait_status(two, &name, "down")?;
-    bear_absence(&cluster, two, since, Duration::from_secs(3), 6)?;
+    expect_quiet_outage(&cluster, two, since, Duration::from_secs(3), 6)?;
     one.start()?;
     cluster.wait_replicating()?;
     cluster.sync_all()?;
@@ -317,7 +323,7 @@ fn replaced(stage: &Stage) -> Result<()> {
     );
     one.start()?;
     let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
-    wait::until("the old provider has lost the slot", PATIENCE, || {
+    wait::until("the old provider has lost the slot", TIMEOUT, || {
         let count = one.number(&cluster.database, &slots)?;
         Ok(Probe::when(count == 0, format!("{count} slots")))
     })?;

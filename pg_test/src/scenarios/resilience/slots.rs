@@ -12,7 +12,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{
     add_everywhere, counter, disable, enable, slot_name, wait_no_lag, worker_lines,
@@ -90,7 +90,7 @@ fn slot_moves(cluster: &Cluster, node: &Node, slot: &str) -> Result<()> {
     );
     wait::until(
         &format!("slot {slot} lets go of the WAL before {target}"),
-        PATIENCE,
+        TIMEOUT,
         || {
             // A restart point for decoding is recorded at checkpoints, and takes effect with the next confirmation.
             node.exec(&cluster.database, "CHECKPOINT")?;
@@ -238,7 +238,7 @@ fn restored(stage: &Stage) -> Result<()> {
             Ok(())
         },
     )?;
-    way_out_of_gap(&cluster)
+    recover_from_gap(&cluster)
 }
 
 fn origin_dropped(stage: &Stage) -> Result<()> {
@@ -251,7 +251,7 @@ fn origin_dropped(stage: &Stage) -> Result<()> {
         "INSERT INTO t VALUES (2, 'meanwhile'), (3, 'meanwhile')",
     )?;
     let beyond = one.text(database, "SELECT pg_current_wal_flush_lsn()")?;
-    wait::until("the applier has let go of its origin", PATIENCE, || {
+    wait::until("the applier has let go of its origin", TIMEOUT, || {
         Ok(
             match two.exec(database, "SELECT pg_replication_origin_drop('pg_ha_1')") {
                 Ok(()) => Probe::Ready(()),
@@ -272,11 +272,11 @@ fn origin_dropped(stage: &Stage) -> Result<()> {
     ensure!(error.contains("gap in the stream"), "last_error is {error}");
     let log = two.log_since(since)?;
     ensure!(log.contains("was dropped"), "the log does not say why:\n{log}");
-    way_out_of_gap(&cluster)
+    recover_from_gap(&cluster)
 }
 
 /// Follows the advice in the error about a gap. n2 lacks rows 2 and 3.
-fn way_out_of_gap(cluster: &Cluster) -> Result<()> {
+fn recover_from_gap(cluster: &Cluster) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(one, two);
     two.exec(
@@ -340,7 +340,7 @@ fn retained(stage: &Stage) -> Result<()> {
     let since = one.log_position();
     one.configure(&[("ha.max_slot_retained", "8MB")])?;
     one.exec("postgres", "SELECT pg_reload_conf()")?;
-    wait::until("the slot is ended", PATIENCE, || {
+    wait::until("the slot is ended", TIMEOUT, || {
         let status = column("wal_status")?;
         Ok(Probe::when(status == "lost", status))
     })?;
@@ -354,7 +354,7 @@ fn retained(stage: &Stage) -> Result<()> {
         "slots of others are none of its business; left: {left}"
     );
     let event = "SELECT message, details ->> 'slot' FROM ha.events WHERE kind = 'slot_ended'";
-    wait::until("ha.events reports it", PATIENCE, || {
+    wait::until("ha.events reports it", TIMEOUT, || {
         let event = one.rows(&cluster.database, event)?;
         Ok(Probe::when(
             event.len() == 1 && sql::show(&event).contains(&slot),
@@ -412,7 +412,7 @@ fn retained(stage: &Stage) -> Result<()> {
     let mut holder = two.session(&cluster.database)?;
     holder.exec("BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE")?;
     one.exec(&cluster.database, "INSERT INTO t VALUES (5, 'stuck')")?;
-    wait::until("the stuck slot is ended", PATIENCE, || {
+    wait::until("the stuck slot is ended", TIMEOUT, || {
         write_elsewhere(one, &cluster.database)?;
         let status = column("wal_status")?;
         Ok(Probe::when(status == "lost", status))
@@ -480,7 +480,7 @@ fn no_worse_than_native(cluster: &Cluster) -> Result<()> {
 }
 
 fn is_synchronous(node: &Node, database: &str, name: &str) -> Result<()> {
-    wait::until(&format!("{name} is synchronous"), PATIENCE, || {
+    wait::until(&format!("{name} is synchronous"), TIMEOUT, || {
         let rows = node.rows(
             database,
             "SELECT application_name, sync_state FROM pg_stat_replication ORDER BY 1",
@@ -547,7 +547,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
             wait::let_run(Duration::from_millis(fastrand::u64(200..900)))?;
             two.kill_server()?;
             // Its last commit is never acknowledged; cancelling it would be taken for an acknowledgement.
-            wait::until("the writer has ended", PATIENCE, || {
+            wait::until("the writer has ended", TIMEOUT, || {
                 one.exec(
                     "postgres",
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'",

@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -28,13 +28,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-const EMPTIED: [&str; 3] = ["emptied_1", "emptied_2", "emptied_3"];
+const TRUNCATED: [&str; 3] = ["emptied_1", "emptied_2", "emptied_3"];
 
 fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     cluster.everywhere("CREATE TABLE kept (id int PRIMARY KEY)")?;
-    for table in EMPTIED {
+    for table in TRUNCATED {
         cluster.everywhere(&format!("CREATE TABLE {table} (id int PRIMARY KEY)"))?;
     }
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
@@ -53,8 +53,8 @@ fn empty(node: &Node, database: &str, number: usize, ended: &AtomicBool) -> Resu
     let mut session = node.session(database)?;
     let mut count = 0;
     while !ended.load(Ordering::Relaxed) {
-        let table = EMPTIED
-            .get((number + count) % EMPTIED.len())
+        let table = TRUNCATED
+            .get((number + count) % TRUNCATED.len())
             .ok_or_else(|| anyhow!("there are tables"))?;
         for statement in ["BEGIN", "TRUNCATE", "INSERT INTO", "INSERT INTO", "COMMIT"] {
             let statement = match statement {
@@ -119,7 +119,7 @@ fn begin(cluster: &Cluster, one: &Node, two: &Node, id: usize) -> Result<()> {
 fn snapshots_taken(two: &Node, database: &str) -> Result<()> {
     let without = "SELECT relname, status, last_error FROM ha.copied_tables \
                     WHERE status NOT IN ('copying', 'catchup', 'replicating')";
-    wait::soon("the copies have begun", PATIENCE, || {
+    wait::until_fast("the copies have begun", TIMEOUT, || {
         let rows = two.rows(database, without)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })
@@ -138,7 +138,7 @@ fn page_header(stage: &Stage) -> Result<()> {
     for _ in 0..4 {
         let end = sql::show(&session.rows(WRITE)?);
         let flushed = format!("SELECT pg_current_wal_flush_lsn() >= '{end}'::pg_lsn - 40");
-        wait::until("the message is being flushed", PATIENCE, || {
+        wait::until("the message is being flushed", TIMEOUT, || {
             Ok(Probe::when(
                 one.text(&cluster.database, &flushed)? == "t",
                 "it is not",

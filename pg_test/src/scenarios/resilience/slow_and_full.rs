@@ -10,7 +10,7 @@ use crate::faults::proxy::{Link, Proxy};
 use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::node::Stop;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, wait_no_lag, worker_lines};
 
@@ -129,7 +129,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
         "INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 2000) AS g",
     )?;
     one.exec(&cluster.database, "INSERT INTO free VALUES (1)")?;
-    wait::until(&format!("{name} says that the disk is full"), PATIENCE, || {
+    wait::until(&format!("{name} says that the disk is full"), TIMEOUT, || {
         let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
         Ok(Probe::when(error.contains("No space left on device"), error))
     })?;
@@ -186,7 +186,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
         one.exec(&cluster.database, &insert)?;
     }
     // 36 MB do not fit: an ERROR in the applier or, where WAL is concerned, a PANIC of the whole instance.
-    wait::until("n2 has noticed that its disk is full", PATIENCE, || {
+    wait::until("n2 has noticed that its disk is full", TIMEOUT, || {
         let log = two.log_since(since)?;
         Ok(Probe::when(
             log.contains("No space left on device"),
@@ -195,7 +195,7 @@ fn whole_disk(stage: &Stage) -> Result<()> {
     })?;
     drop(ballast);
     // PostgreSQL may have exited while it had no space to recover. Restarting it is the job of an outside supervisor.
-    wait::until("n2 works again now that it has space", PATIENCE, || {
+    wait::until("n2 works again now that it has space", TIMEOUT, || {
         if two.exit_status()?.is_some() {
             two.launch()?;
         }
@@ -235,7 +235,7 @@ fn spool(stage: &Stage) -> Result<()> {
     let since = two.log_position();
     let mut session = one.session(&cluster.database)?;
     session.exec("BEGIN; INSERT INTO t SELECT g, repeat('x', 200) FROM generate_series(1, 5000) AS g")?;
-    wait::until(&format!("{name} says that the disk is full"), PATIENCE, || {
+    wait::until(&format!("{name} says that the disk is full"), TIMEOUT, || {
         let error = cluster.status_of(two, &name, "last_error")?.unwrap_or_default();
         Ok(Probe::when(error.contains("No space left on device"), error))
     })?;

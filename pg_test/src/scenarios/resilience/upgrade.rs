@@ -11,7 +11,7 @@ use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{Node, Stop};
 use crate::harness::region::{self, Region, Writer};
 use crate::harness::sql;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -120,7 +120,7 @@ fn rolling(stage: &Stage) -> Result<()> {
     let &[n1, n2, n3] = group.nodes()?.as_slice() else {
         bail!("three members were asked for")
     };
-    let (n4, n5) = (early.founder()?, late.founder()?);
+    let (n4, n5) = (early.first_member()?, late.first_member()?);
     let version = n1.text(DB, "SELECT extension_version FROM ha.node_info()")?;
     ensure!(version == "0.1.0", "the cluster starts with {version}");
     let settings = lines(n1, DB, SETTINGS)?;
@@ -153,31 +153,31 @@ fn rolling(stage: &Stage) -> Result<()> {
     };
     upgrade(n4)?;
     upgrade(n2)?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     all_write("the upgrade of a peer and a standby")?;
 
     group::switch_over(DB, group.primary()?, n2)?;
-    group.primary_but(Some(n1))?;
-    group.wait_whole()?;
+    group.primary_except(Some(n1))?;
+    group.wait_complete()?;
     all_write("a switchover from 0.1.0 to the new version")?;
 
     // Only members with 0.1.0 are left to elect a primary.
     group.wait_copied()?;
     n2.kill_server()?;
-    group.primary_but(Some(n2))?;
+    group.primary_except(Some(n2))?;
     n2.start()?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     all_write("a failover from the new version to 0.1.0")?;
 
     let last = group.primary()?;
     upgrade(if last.number == n1.number { n3 } else { n1 })?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     group.wait_copied()?;
     last.stop(Stop::Immediate)?;
-    group.primary_but(Some(last))?;
+    group.primary_except(Some(last))?;
     last.install.replace_extension(&files)?;
     last.start()?;
-    group.wait_whole()?;
+    group.wait_complete()?;
     all_write("a failover from 0.1.0 to the new version")?;
 
     for region in [group, early] {
@@ -296,7 +296,7 @@ fn use_stored_state(regions: &[Region], conflicts: &BTreeSet<String>) -> Result<
 pub(super) fn wait_healthy(node: &Node) -> Result<()> {
     wait::until(
         &format!("ha.doctor() finds nothing on {}", node.name),
-        PATIENCE,
+        TIMEOUT,
         || {
             let findings = node.rows(DB, "SELECT check_name, found FROM ha.doctor() WHERE NOT ok")?;
             Ok(Probe::when(findings.is_empty(), sql::show(&findings)))

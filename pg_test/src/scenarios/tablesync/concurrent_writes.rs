@@ -5,7 +5,7 @@ use anyhow::Result;
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::forwarding::basic::write;
 use crate::scenarios::support::{add_everywhere, disable, enable};
@@ -63,15 +63,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_meanwhile_reborn",
         "a counter is reinserted during a copy, and the increments of its new generation are lost",
         |stage| {
-            let anew = (1, "DELETE FROM t; INSERT INTO t VALUES (1, 10)");
+            let reinsert = (1, "DELETE FROM t; INSERT INTO t VALUES (1, 10)");
             run(
                 stage,
                 COUNTED,
                 &[],
                 &[
                     (3, "UPDATE t SET n = n + 1"),
-                    anew,
-                    anew,
+                    reinsert,
+                    reinsert,
                     (3, "UPDATE t SET n = n + 1"),
                 ],
             )
@@ -103,7 +103,7 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
     )?;
     add_everywhere(&cluster, "default", &["a", "t"])?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let in_turn = |steps: &[(usize, &str)]| {
+    let run_steps = |steps: &[(usize, &str)]| {
         steps.iter().try_for_each(|&(node, statement)| {
             write(&cluster, node, statement)?;
             cluster.sync(node, 4 - node)
@@ -113,7 +113,7 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
     cluster.sync_all()?;
     disable(&cluster, three, two)?;
     disable(&cluster, one, two)?;
-    in_turn(before)?;
+    run_steps(before)?;
     let mut gate = two.session(&cluster.database)?;
     gate.exec(GATE)?;
     let name = Cluster::subscription_name(one, two);
@@ -121,15 +121,15 @@ fn run(stage: &Stage, shape: &str, before: &[(usize, &str)], meanwhile: &[(usize
         "SELECT ha.sub_resync_table('{name}', 'a'), ha.sub_resync_table('{name}', 't')"
     ))?;
     gate.exec(&format!("SELECT ha.sub_enable('{name}')"))?;
-    wait::until("the copy has begun", PATIENCE, || {
+    wait::until("the copy has begun", TIMEOUT, || {
         let waiting = gate.number("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted")?;
         Ok(Probe::when(waiting == 1, "it has not"))
     })?;
-    in_turn(meanwhile)?;
+    run_steps(meanwhile)?;
     let end = one.text(&cluster.database, "SELECT ha.sync_event()")?;
     let passed =
         format!("SELECT applied_lsn >= '{end}' FROM ha.status_subscriptions WHERE provider_node = 'n1'");
-    wait::until("the applier has left that to the copy", PATIENCE, || {
+    wait::until("the applier has left that to the copy", TIMEOUT, || {
         Ok(Probe::when(gate.text(&passed)? == "t", "it is behind"))
     })?;
     gate.exec("SELECT pg_advisory_unlock(7)")?;
@@ -152,7 +152,7 @@ fn restart(stage: &Stage) -> Result<()> {
             2,
             &format!("SELECT ha.sub_resync_table('{name}', 't'), ha.sub_enable('{name}')"),
         )?;
-        wait::soon("the table is copied", PATIENCE, || {
+        wait::until_fast("the table is copied", TIMEOUT, || {
             let left = two.number(
                 &cluster.database,
                 "SELECT count(*) FROM ha.copied_tables WHERE status <> 'replicating'",

@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{
     CONFLICTS, ROWS_APPLIED, SECRET, counter, inventory, left_nothing, no_secret_in_logs, refused,
@@ -79,7 +79,7 @@ pub(crate) fn subscribe_with_copy(cluster: &Cluster) -> Result<()> {
 fn wait_for_sync(cluster: &Cluster) -> Result<()> {
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
     let tables = "SELECT relname, status, copy_rows, attempts, last_error FROM ha.copied_tables";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         if sql::show(&cluster.node(2)?.rows(&cluster.database, &waiting)?) == "t" {
             return Ok(Probe::Ready(()));
         }
@@ -143,7 +143,7 @@ fn under_load(stage: &Stage) -> Result<()> {
     // Subscribe in the reverse direction, to check that copied rows are not sent back.
     let back = cluster.subscribe(2, 1)?;
     let writing = writer(stage, &cluster, schema)?;
-    wait::until("the writer commits", PATIENCE, || {
+    wait::until("the writer commits", TIMEOUT, || {
         Ok(Probe::when(writing.progress() > 20, "not yet"))
     })?;
     subscribe_with_copy(&cluster)?;
@@ -203,7 +203,7 @@ fn wait_copying(cluster: &Cluster) -> Result<()> {
     let running = "SELECT c.copy_rows FROM ha.copy_states() c JOIN ha.subscription_tables t USING (table_id)
           WHERE t.relname = 'pgbench_accounts' AND c.phase = 'copying' AND c.copy_rows > 1000";
     let node = cluster.node(2)?;
-    wait::until("the accounts are being copied", PATIENCE, || {
+    wait::until("the accounts are being copied", TIMEOUT, || {
         let rows = node.rows(&cluster.database, running)?;
         Ok(Probe::when(!rows.is_empty(), "no such copy"))
     })
@@ -300,7 +300,7 @@ fn cannot(stage: &Stage) -> Result<()> {
         ("nothing", "replicating", ""),
         ("other_type", "failed", "column v: \"long enough\""),
     ];
-    wait::until("every table has succeeded or failed", PATIENCE, || {
+    wait::until("every table has succeeded or failed", TIMEOUT, || {
         let rows = second.rows(
             &cluster.database,
             "SELECT relname, status, last_error FROM ha.copied_tables ORDER BY relname",

@@ -79,8 +79,8 @@ fn behind(stage: &Stage) -> Result<()> {
         3,
         &format!("SELECT ha.sub_create('sub_n3_n1', {dsn}, synchronize_data => true)"),
     )?;
-    let told = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" delivers%' FROM ha.copied_tables";
-    await_value(new, &cluster, told, "t")?;
+    let error_query = "SELECT last_error LIKE '%not applied the changes of node \"n2\"%\"sub_n3_n2\" delivers%' FROM ha.copied_tables";
+    await_value(new, &cluster, error_query, "t")?;
     expect(new, &cluster, "SELECT count(*) FROM t", "0")?;
 
     enable(&cluster, two, one)?;
@@ -189,8 +189,8 @@ fn due_there(stage: &Stage) -> Result<()> {
     await_value(one, &cluster, "SELECT status FROM ha.copied_tables", "failed")?;
     write(&cluster, 2, "INSERT INTO later VALUES (2)")?;
     write(&cluster, 2, "SELECT ha.sub_resync_table('sub_n2_n1', 'later')")?;
-    let told = "SELECT last_error LIKE '%has not yet copied table \"public.later\" from node \"n2\"%' FROM ha.copied_tables";
-    await_value(two, &cluster, told, "t")?;
+    let error_query = "SELECT last_error LIKE '%has not yet copied table \"public.later\" from node \"n2\"%' FROM ha.copied_tables";
+    await_value(two, &cluster, error_query, "t")?;
     expect(two, &cluster, "SELECT id FROM later", "2")?;
     // Cancelling explicitly gives up the row.
     write(&cluster, 1, "SELECT ha.sub_cancel_copy('sub_n1_n2', 'later')")?;

@@ -10,7 +10,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::change_options;
 
@@ -18,12 +18,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "copies_meet_a_writer",
         "a copy truncates a table that looked empty, and removes the rows of an open transaction",
-        meet_a_writer,
+        concurrent_writer,
     ),
     Scenario::new(
         "copies_meet_own_changes",
         "a table is resynchronized from a lagging node, and local writes end up only on that node",
-        meet_own_changes,
+        concurrent_local_changes,
     ),
     Scenario::new(
         "copies_rewritten",
@@ -34,12 +34,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_beside_rows",
         "local rows stay next to copied ones, and two of them violate a deferrable constraint, or they \
          cannot be read",
-        beside_rows,
+        without_truncate,
     ),
     Scenario::new(
         "copies_both_ways",
         "two nodes copy from each other, and each waits for ever until the other's copy is through",
-        both_ways,
+        both_directions,
     )
     .full_only(),
 ];
@@ -49,14 +49,14 @@ fn wait_for_table(cluster: &Cluster, node: &Node, table: &str, status: &str) -> 
         "SELECT status, last_error FROM ha.copied_tables WHERE relname = {}",
         literal(table)
     );
-    wait::until(&format!("{table} is {status}"), PATIENCE, || {
+    wait::until(&format!("{table} is {status}"), TIMEOUT, || {
         let rows = node.rows(&cluster.database, &query)?;
         let reached = rows.first().is_some_and(|row| row[0].as_deref() == Some(status));
         Ok(Probe::when(reached, sql::show(&rows)))
     })
 }
 
-fn meet_a_writer(stage: &Stage) -> Result<()> {
+fn concurrent_writer(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
@@ -76,7 +76,7 @@ fn meet_a_writer(stage: &Stage) -> Result<()> {
     let mut writer = second.session(&cluster.database)?;
     writer.exec("BEGIN; INSERT INTO t VALUES (0, 'mine')")?;
     subscribe_with_copy(&cluster)?;
-    wait::until("the tablesync worker waits for the writer", PATIENCE, || {
+    wait::until("the tablesync worker waits for the writer", TIMEOUT, || {
         let rows = second.rows(
             &cluster.database,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
@@ -127,7 +127,7 @@ fn rewritten(stage: &Stage) -> Result<()> {
         &cluster.database,
         &format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)),
     )?;
-    copier_waits(&cluster)?;
+    wait_tablesync_blocked(&cluster)?;
     first.exec(&cluster.database, "ALTER TABLE t ALTER id TYPE bigint")?;
     reader.exec("COMMIT")?;
     wait_for_table(&cluster, second, "t", "replicating")?;
@@ -135,12 +135,12 @@ fn rewritten(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     let rows = second.number(&cluster.database, "SELECT count(*) FROM t")?;
     ensure!(rows == 101, "{rows} of 101 rows are there");
-    emptied_meanwhile(&cluster)
+    truncated_meanwhile(&cluster)
 }
 
 /// The snapshot is there by then.
-fn copier_waits(cluster: &Cluster) -> Result<()> {
-    wait::until("the tablesync worker waits for the reader", PATIENCE, || {
+fn wait_tablesync_blocked(cluster: &Cluster) -> Result<()> {
+    wait::until("the tablesync worker waits for the reader", TIMEOUT, || {
         let rows = cluster.node(2)?.rows(
             &cluster.database,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier' AND wait_event_type = 'Lock'",
@@ -153,7 +153,7 @@ fn copier_waits(cluster: &Cluster) -> Result<()> {
 }
 
 /// A table is truncated after the snapshot, with other tables before it. The stream delivers all its rows.
-fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
+fn truncated_meanwhile(cluster: &Cluster) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     cluster.everywhere("CREATE TABLE u (id int PRIMARY KEY)")?;
     first.exec(
@@ -166,7 +166,7 @@ fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
     let mut reader = second.session(&cluster.database)?;
     reader.exec("BEGIN; SELECT FROM t")?;
     second.exec(&cluster.database, &format!("{}{}", again("t"), again("u")))?;
-    copier_waits(cluster)?;
+    wait_tablesync_blocked(cluster)?;
     first.exec(&cluster.database, "TRUNCATE u; INSERT INTO u VALUES (2), (3)")?;
     reader.exec("COMMIT")?;
     for table in ["t", "u"] {
@@ -186,11 +186,11 @@ fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
     let mut reader = second.session(&cluster.database)?;
     reader.exec("BEGIN; SELECT FROM t")?;
     second.exec(&cluster.database, &format!("{}{}", again("t"), again("u")))?;
-    copier_waits(cluster)?;
+    wait_tablesync_blocked(cluster)?;
     first.exec(&cluster.database, "TRUNCATE u; INSERT INTO u VALUES (4)")?;
     reader.exec("COMMIT")?;
     let tables = "SELECT relname, state <> 'init', attempts FROM ha.subscription_tables ORDER BY 1";
-    wait::until("both are copied at once", PATIENCE, || {
+    wait::until("both are copied at once", TIMEOUT, || {
         let seen = sql::show(&second.rows(&cluster.database, tables)?);
         Ok(Probe::when(seen == "t | t | 0\nu | t | 0", seen))
     })?;
@@ -202,7 +202,7 @@ fn emptied_meanwhile(cluster: &Cluster) -> Result<()> {
 }
 
 /// With `truncate => false`.
-fn beside_rows(stage: &Stage) -> Result<()> {
+fn without_truncate(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.retry_max", "1s"))?;
     cluster.create_nodes()?;
     let (first, second, db) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
@@ -242,15 +242,15 @@ fn beside_rows(stage: &Stage) -> Result<()> {
     let after = second.text(db, index)?;
     ensure!(before == after, "the index was rebuilt, which blocks readers");
     let twice = second.rows(db, "INSERT INTO t VALUES (-4, 8, 'row')").err();
-    let refusal = twice.as_ref().and_then(sql::refusal);
+    let server_error = twice.as_ref().and_then(sql::server_error);
     ensure!(
-        refusal.is_some_and(|refusal| refusal.sqlstate == "23505"),
+        server_error.is_some_and(|server_error| server_error.sqlstate == "23505"),
         "the constraint does not know a row that was copied: {twice:?}"
     );
     Ok(())
 }
 
-fn meet_own_changes(stage: &Stage) -> Result<()> {
+fn concurrent_local_changes(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2).with("ha.connect_timeout", "60s"))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
@@ -309,7 +309,7 @@ fn meet_own_changes(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn both_ways(stage: &Stage) -> Result<()> {
+fn both_directions(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
@@ -342,7 +342,7 @@ fn both_ways(stage: &Stage) -> Result<()> {
     for node in [first, second] {
         wait::until(
             "the other node's tablesync worker creates its slot",
-            PATIENCE,
+            TIMEOUT,
             || {
                 let rows = node.rows(
                     &cluster.database,

@@ -7,7 +7,7 @@ use crate::faults::Direction;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::wait_no_lag;
 
@@ -55,7 +55,7 @@ fn run(stage: &Stage) -> Result<()> {
             two.exec(database, &again)?;
         }
         let copying = "SELECT max(copy_rows) FROM ha.copy_states() WHERE phase = 'copying' AND copy_rows > 0";
-        wait::until("rows are being copied", PATIENCE, || {
+        wait::until("rows are being copied", TIMEOUT, || {
             let rows = sql::show(&two.rows(database, copying)?);
             Ok(Probe::when(rows != "NULL", rows))
         })
@@ -69,7 +69,7 @@ fn run(stage: &Stage) -> Result<()> {
             ),
         )?;
         // The timeout ends both the tablesync worker and the receiver.
-        wait::until("the subscriber has noticed the cut", PATIENCE, || {
+        wait::until("the subscriber has noticed the cut", TIMEOUT, || {
             let row = two.rows(
                 database,
                 &format!(
@@ -87,7 +87,7 @@ fn run(stage: &Stage) -> Result<()> {
         cluster.sync(1, 2)?;
         compare::identical(&cluster, &["wide", "keyed"]).with_context(|| what.clone())?;
     }
-    wait::until("no slot of a copy is left on the provider", PATIENCE, || {
+    wait::until("no slot of a copy is left on the provider", TIMEOUT, || {
         let slots = one.rows(
             database,
             "SELECT slot_name FROM pg_replication_slots WHERE temporary",
@@ -104,7 +104,7 @@ fn run(stage: &Stage) -> Result<()> {
 fn copied(cluster: &Cluster) -> Result<()> {
     let open =
         "SELECT relname, status, attempts, last_error FROM ha.copied_tables WHERE status <> 'replicating'";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         let rows = cluster.node(2)?.rows(&cluster.database, open)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })

@@ -8,7 +8,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::quarantine::basic::await_value;
 use crate::scenarios::support::refused;
@@ -51,7 +51,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn wait_for_sync(cluster: &Cluster) -> Result<()> {
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(NAME));
     let tables = "SELECT relname, status, copy_rows, attempts, last_error FROM ha.copied_tables WHERE status <> 'replicating'";
-    wait::until("everything is copied", PATIENCE * 2, || {
+    wait::until("everything is copied", TIMEOUT * 2, || {
         if sql::show(&cluster.node(2)?.rows(&cluster.database, &waiting)?) == "t" {
             return Ok(Probe::Ready(()));
         }
@@ -106,7 +106,7 @@ fn indexes(stage: &Stage) -> Result<()> {
     subscribe_with_copy(&cluster)?;
     wait::until(
         "the copy of twice has failed, all others have not",
-        PATIENCE,
+        TIMEOUT,
         || {
             let rows = second.rows(
                 db,
@@ -159,8 +159,8 @@ fn indexes(stage: &Stage) -> Result<()> {
         let error = second.rows(db, statement).err();
         let found = error
             .as_ref()
-            .and_then(sql::refusal)
-            .map(|refusal| refusal.sqlstate);
+            .and_then(sql::server_error)
+            .map(|server_error| server_error.sqlstate);
         ensure!(found.as_deref() == Some(state), "{statement} answered {found:?}");
     }
     // Once more, over rows that are there and are referred to.
@@ -216,7 +216,7 @@ fn many_tables(stage: &Stage) -> Result<()> {
             literal(NAME)
         ),
     )?;
-    wait::until("all are copied but two", PATIENCE * 2, || {
+    wait::until("all are copied but two", TIMEOUT * 2, || {
         let rows = second.rows(db, "SELECT status, count(*), string_agg(relname, ',' ORDER BY relname) FILTER (WHERE status <> 'replicating')
                FROM ha.copied_tables GROUP BY 1 ORDER BY 1",
         )?;
@@ -295,7 +295,7 @@ fn killed(stage: &Stage) -> Result<()> {
     subscribe_with_copy(&cluster)?;
     wait::until(
         "one tablesync worker builds an index, another one copies tables",
-        PATIENCE,
+        TIMEOUT,
         || {
             let rows = second.rows(db, "SELECT count(*) FILTER (WHERE phase = 'indexing'), count(*) FILTER (WHERE phase = 'catchup' AND copy_rows = 50)
                FROM ha.copy_states()",
@@ -358,7 +358,7 @@ fn given_up(stage: &Stage) -> Result<()> {
     first.exec(db, "INSERT INTO gone VALUES (2); DROP TABLE gone")?;
     let advice = "ha.sub_cancel_copy('sub_n2_n1', 'public.gone')";
     let errors = "SELECT string_agg(last_error, ' ') FROM ha.copied_tables";
-    wait::until("the error gives advice", PATIENCE, || {
+    wait::until("the error gives advice", TIMEOUT, || {
         let seen = sql::show(&second.rows(db, errors)?);
         Ok(Probe::when(seen.contains(advice), seen))
     })?;

@@ -7,7 +7,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
@@ -102,7 +102,7 @@ fn versions(stage: &Stage) -> Result<()> {
             ),
         )?;
     }
-    wait::until("the tables are copied", PATIENCE, || {
+    wait::until("the tables are copied", TIMEOUT, || {
         let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(&name));
         let rows = second.rows(db, &waiting)?;
         Ok(Probe::when(crate::harness::sql::show(&rows) == "t", "not yet"))
@@ -177,7 +177,7 @@ fn third_node(stage: &Stage) -> Result<()> {
         db,
         &format!("SELECT ha.sub_resync_table({}, 'rows')", literal(&name)),
     )?;
-    wait::until("the tablesync worker is running", PATIENCE, || {
+    wait::until("the tablesync worker is running", TIMEOUT, || {
         let rows = second.rows(
             db,
             "SELECT FROM pg_stat_activity WHERE backend_type = 'pg_ha copier'",
@@ -188,7 +188,7 @@ fn third_node(stage: &Stage) -> Result<()> {
     wait::let_run(std::time::Duration::from_secs(1))?;
     enable(&cluster, third, first)?;
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(&name));
-    wait::until("the table is copied", PATIENCE, || {
+    wait::until("the table is copied", TIMEOUT, || {
         Ok(Probe::when(
             crate::harness::sql::show(&second.rows(db, &waiting)?) == "t",
             "not yet",
@@ -247,7 +247,7 @@ fn wait_copied(cluster: &Cluster) -> Result<()> {
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     let name = Cluster::subscription_name(first, second);
     let waiting = format!("SELECT ha.sub_wait_for_sync({}, '1 s')", literal(&name));
-    wait::until("the tables are copied", PATIENCE, || {
+    wait::until("the tables are copied", TIMEOUT, || {
         let rows = second.rows(&cluster.database, &waiting)?;
         Ok(Probe::when(crate::harness::sql::show(&rows) == "t", "not yet"))
     })

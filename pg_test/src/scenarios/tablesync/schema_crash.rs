@@ -10,7 +10,7 @@ use crate::harness::cluster::Plan;
 use crate::harness::compare;
 use crate::harness::process;
 use crate::harness::sql::literal;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{SECRET, inventory, left_nothing_within};
 
@@ -49,7 +49,7 @@ fn run(stage: &Stage) -> Result<()> {
     let mut maker = second.session(&cluster.database)?;
     std::thread::scope(|scope| -> Result<()> {
         let making = scope.spawn(|| maker.exec(&create));
-        let reached = wait::until("pg_dump is at work", PATIENCE, || {
+        let reached = wait::until("pg_dump is at work", TIMEOUT, || {
             let rows = first.rows(
                 "postgres",
                 "SELECT FROM pg_stat_activity WHERE application_name = 'pg_dump'",
@@ -63,7 +63,7 @@ fn run(stage: &Stage) -> Result<()> {
             process::signal(*pid, Signal::SIGSTOP);
             process::signal(*session, Signal::SIGKILL);
         }
-        let ended = wait::until("pg_dump has gone with its session", PATIENCE / 6, || {
+        let ended = wait::until("pg_dump has gone with its session", TIMEOUT / 6, || {
             let left = dumping.iter().filter(|(_, pid)| process::is_alive(*pid)).count();
             Ok(Probe::when(left == 0, "it is still there"))
         });
@@ -87,7 +87,7 @@ fn run(stage: &Stage) -> Result<()> {
         Ok(())
     })?;
     second.start()?;
-    left_nothing_within(first, &cluster.database, &before, PATIENCE)?;
+    left_nothing_within(first, &cluster.database, &before, TIMEOUT)?;
     ensure!(
         second.number(&cluster.database, "SELECT count(*) FROM ha.subscriptions")? == 0,
         "half a subscription is left"

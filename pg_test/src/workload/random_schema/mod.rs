@@ -18,11 +18,11 @@ use values::Kind;
 pub(crate) use writer::{Numbers, Writer};
 
 /// Numbers of one node begin at this multiple of its own number; they fit in a smallint.
-pub(crate) const NUMBERS_OF_A_NODE: u64 = 8_000;
+pub(crate) const NUMBERS_PER_NODE: u64 = 8_000;
 
 /// The operations that a table allows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Does {
+pub(crate) struct Operations {
     pub(crate) update: bool,
     pub(crate) delete: bool,
     /// Changes of the key.
@@ -32,7 +32,7 @@ pub(crate) struct Does {
     pub(crate) on_conflict: bool,
 }
 
-const EVERYTHING: Does = Does {
+const EVERYTHING: Operations = Operations {
     update: true,
     delete: true,
     rekey: true,
@@ -60,7 +60,7 @@ pub(crate) struct Table {
     held: Option<&'static str>,
     /// Statements of its own; {a} and {b} are numbers of the writer, {from} and {to} its range of them.
     special: &'static [&'static str],
-    does: Does,
+    operations: Operations,
 }
 
 impl Table {
@@ -76,7 +76,7 @@ impl Table {
             sent: "true",
             held: None,
             special: &[],
-            does: EVERYTHING,
+            operations: EVERYTHING,
         }
     }
 
@@ -117,17 +117,17 @@ impl Table {
     }
 
     const fn insert_only(mut self) -> Self {
-        self.does = Does {
+        self.operations = Operations {
             update: false,
             delete: false,
             rekey: false,
-            ..self.does
+            ..self.operations
         };
         self
     }
 
-    const fn does(mut self, does: Does) -> Self {
-        self.does = does;
+    const fn operations(mut self, operations: Operations) -> Self {
+        self.operations = operations;
         self
     }
 
@@ -159,11 +159,11 @@ impl Table {
 
 /// All of them.
 pub(crate) fn tables() -> Vec<Table> {
-    [shapes::TABLES, shapes::UNLIKE, types::TABLES].concat()
+    [shapes::TABLES, shapes::ASYMMETRIC, types::TABLES].concat()
 }
 
 /// Those that look the same wherever rows are written, for clusters in which every node writes.
-pub(crate) fn alike() -> Vec<Table> {
+pub(crate) fn symmetric_tables() -> Vec<Table> {
     [shapes::TABLES, types::TABLES].concat()
 }
 
@@ -222,7 +222,7 @@ pub(crate) fn compare(cluster: &Cluster, from: usize, to: usize, tables: &[Table
     let mut found = Vec::new();
     for table in tables {
         let (columns, number) = (table.columns_compared(), table.number);
-        let own = format!("({number}) / {NUMBERS_OF_A_NODE} = {}", from.number);
+        let own = format!("({number}) / {NUMBERS_PER_NODE} = {}", from.number);
         let sent = format!(
             "SELECT {columns} FROM {} WHERE {own} AND ({})",
             table.name, table.sent
@@ -302,12 +302,12 @@ fn differing_rows(
     };
     let mut lines = missing_from(&sent, &held, "<");
     let others = missing_from(&held, &sent, ">");
-    let told = format!(
+    let description = format!(
         "    {table}: {} rows are missing, {} should not be there",
         lines.len(),
         others.len()
     );
     lines.truncate(SHOWN);
     lines.extend(others.into_iter().take(SHOWN));
-    Ok(format!("{told}\n{}", lines.join("\n")))
+    Ok(format!("{description}\n{}", lines.join("\n")))
 }

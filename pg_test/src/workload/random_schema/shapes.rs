@@ -1,7 +1,7 @@
 //! Tables that differ in shape.
 
 use super::values::Kind::{Day, Given, Int, Long, Number, OneOf, Other, Span, Text, Uid, Word};
-use super::{Does, EVERYTHING, Table};
+use super::{EVERYTHING, Operations, Table};
 
 const REGIONS: &[&str] = &["'eu'", "'us'", "'asia'", "'nowhere'", "'somewhere'"];
 const SMALL: &[&str] = &["0", "1", "2", "3", "4", "5", "6", "7"];
@@ -226,7 +226,7 @@ pub(super) const TABLES: &[Table] = &[
          CREATE TABLE children (id int PRIMARY KEY, parent int REFERENCES parents ON DELETE CASCADE ON UPDATE CASCADE, v text)",
         &[("id", Number), ("v", Text)],
     )
-    .does(Does {
+    .operations(Operations {
         // Only CASCADE could, and that is the next one's.
         truncate: false,
         ..EVERYTHING
@@ -248,7 +248,7 @@ pub(super) const TABLES: &[Table] = &[
         "CREATE TABLE places (id int PRIMARY KEY, place int UNIQUE DEFERRABLE INITIALLY DEFERRED, v text)",
         &[("id", Number), ("place", Other), ("v", Text)],
     )
-    .does(Does {
+    .operations(Operations {
         on_conflict: false,
         ..EVERYTHING
     })
@@ -368,7 +368,7 @@ pub(super) const TABLES: &[Table] = &[
          INSERT INTO churned SELECT * FROM d ON CONFLICT (id) DO UPDATE SET v = EXCLUDED.v",
         "TRUNCATE churn, churned",
     ])
-    .does(Does {
+    .operations(Operations {
         truncate: false,
         ..EVERYTHING
     }),
@@ -388,7 +388,7 @@ pub(super) const TABLES: &[Table] = &[
 ];
 
 /// Other on the subscriber than on the provider.
-pub(super) const UNLIKE: &[Table] = &[
+pub(super) const ASYMMETRIC: &[Table] = &[
     Table::new(
         "widened",
         "CREATE TABLE widened (id smallint PRIMARY KEY, n int, v varchar(40))",

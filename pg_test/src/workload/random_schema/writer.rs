@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 
-use super::{NUMBERS_OF_A_NODE, Table};
+use super::{NUMBERS_PER_NODE, Table};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, Session};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 
 /// The row numbers of one writer. There are few, so that it changes the same rows repeatedly.
 #[derive(Debug, Clone)]
 pub(crate) struct Numbers(Range<u64>);
 
 impl Numbers {
-    const OF_A_WRITER: u64 = 1_000;
+    const NUMBERS_PER_WRITER: u64 = 1_000;
     const USED: u64 = 60;
 
     /// Of the writer of that number, from 0, of a node.
     pub(crate) fn of(node: &Node, writer: u64) -> Self {
         let node = u64::try_from(node.number).unwrap_or(0);
-        let from = node * NUMBERS_OF_A_NODE + writer * Self::OF_A_WRITER;
+        let from = node * NUMBERS_PER_NODE + writer * Self::NUMBERS_PER_WRITER;
         Self(from..from + Self::USED)
     }
 }
@@ -121,7 +121,7 @@ impl Writer {
     /// Returns when no transaction is running; none begins until `resume`.
     pub(crate) fn pause(&self) -> Result<()> {
         self.pause.store(true, Ordering::Relaxed);
-        wait::until(&format!("the writer on {} rests", self.label), PATIENCE, || {
+        wait::until(&format!("the writer on {} rests", self.label), TIMEOUT, || {
             let rests = self.resting.load(Ordering::Relaxed) || self.is_done();
             Ok(Probe::when(rests, "it is in a transaction"))
         })
@@ -210,7 +210,7 @@ impl Job {
             _ => self.random.usize(1..5),
         };
         if let Err(error) = session.exec("BEGIN") {
-            return judge(&error).unwrap_or(End::RolledBack);
+            return classify(&error).unwrap_or(End::RolledBack);
         }
         let mut savepoints = 0_u32;
         for _ in 0..statements {
@@ -224,7 +224,7 @@ impl Job {
             let mut next = session.exec(&statement);
             if savepoints > 0 {
                 if let Err(error) = &next
-                    && judge(error).is_none()
+                    && classify(error).is_none()
                 {
                     next = session.exec(&format!("ROLLBACK TO s{savepoints}"));
                 } else if next.is_ok() {
@@ -249,12 +249,12 @@ impl Job {
         match session.exec(ending) {
             Ok(()) if ending == "COMMIT" => End::Committed,
             Ok(()) => End::RolledBack,
-            Err(error) => judge(&error).unwrap_or(End::RolledBack),
+            Err(error) => classify(&error).unwrap_or(End::RolledBack),
         }
     }
 
     fn give_up(&self, session: &mut Session, error: &anyhow::Error) -> End {
-        let end = judge(error);
+        let end = classify(error);
         match session.exec("ROLLBACK") {
             Ok(()) => end.unwrap_or(End::RolledBack),
             Err(_) => match end {
@@ -269,9 +269,9 @@ impl Job {
     }
 
     fn statement(&mut self) -> String {
-        let place = self.random.usize(0..self.tables.len());
-        let table = self.tables[place];
-        let does = table.does;
+        let index = self.random.usize(0..self.tables.len());
+        let table = self.tables[index];
+        let does = table.operations;
         let special: Vec<&str> = table
             .special
             .iter()
@@ -322,7 +322,7 @@ impl Job {
             table.name,
             names.join(", "),
             rows.join(", "),
-            if table.does.on_conflict {
+            if table.operations.on_conflict {
                 " ON CONFLICT DO NOTHING"
             } else {
                 ""
@@ -331,7 +331,7 @@ impl Job {
     }
 
     /// One row, now and then all of the writer's.
-    fn which(&mut self, table: &Table) -> String {
+    fn row_filter(&mut self, table: &Table) -> String {
         let number = table.number;
         if self.random.u8(0..20) == 0 {
             let (from, to) = (self.numbers.start, self.numbers.end - 1);
@@ -366,12 +366,12 @@ impl Job {
             "UPDATE {} SET {} WHERE {}",
             table.name,
             set.join(", "),
-            self.which(table)
+            self.row_filter(table)
         )
     }
 
     fn delete(&mut self, table: &Table) -> String {
-        format!("DELETE FROM {} WHERE {}", table.name, self.which(table))
+        format!("DELETE FROM {} WHERE {}", table.name, self.row_filter(table))
     }
 
     fn rekey(&mut self, table: &Table) -> String {
@@ -394,18 +394,20 @@ impl Job {
 }
 
 /// Returns None for a constraint violation or a deadlock between writers, which only ends the transaction.
-fn judge(error: &anyhow::Error) -> Option<End> {
-    let Some(refusal) = sql::refusal(error) else {
+fn classify(error: &anyhow::Error) -> Option<End> {
+    let Some(server_error) = sql::server_error(error) else {
         return Some(End::Lost);
     };
-    if refusal.sqlstate == "55006" && refusal.message.contains("pending trigger events") {
+    if server_error.sqlstate == "55006" && server_error.message.contains("pending trigger events") {
         return None;
     }
-    match refusal.sqlstate.get(..2) {
+    match server_error.sqlstate.get(..2) {
         Some("23" | "40") => None,
-        _ if refusal.sqlstate.starts_with("57P") || refusal.sqlstate.starts_with("08") => Some(End::Lost),
+        _ if server_error.sqlstate.starts_with("57P") || server_error.sqlstate.starts_with("08") => {
+            Some(End::Lost)
+        }
         _ => Some(End::Wrong(
-            format!("{refusal}\n{error:#}").chars().take(2000).collect(),
+            format!("{server_error}\n{error:#}").chars().take(2000).collect(),
         )),
     }
 }

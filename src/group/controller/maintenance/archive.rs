@@ -14,7 +14,7 @@ use pg_ha_model::{Lsn, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::{Value, json};
 
-use crate::group::controller::{Controller, Part, now};
+use crate::group::controller::{Controller, LocalMember, now};
 use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
 use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
 use crate::node::events::{self, Severity};
@@ -112,11 +112,20 @@ impl ArchiveTask {
         Ok(())
     }
 
-    fn perform(&mut self, task: Task, seen: &Observation<'_>) -> io::Result<()> {
-        let name = |number| seen.history.segment(number).name(seen.history.segment_size);
+    fn perform(&mut self, task: Task, observation: &Observation<'_>) -> io::Result<()> {
+        let name = |number| {
+            observation
+                .history
+                .segment(number)
+                .name(observation.history.segment_size)
+        };
         match task {
             Task::Mark(file, status) => {
-                let before = seen.files.get(&file).copied().unwrap_or(FileStatus::Unmarked);
+                let before = observation
+                    .files
+                    .get(&file)
+                    .copied()
+                    .unwrap_or(FileStatus::Unmarked);
                 archiver::set_status(file, before, status)?;
             }
             Task::Probe(_) if self.probe.is_some() => {
@@ -124,9 +133,9 @@ impl ArchiveTask {
                 self.probe_started = Instant::now().checked_sub(PROBE_TIMEOUT).or(Some(Instant::now()));
             }
             Task::Probe(files) => {
-                let own = WalFile::History(seen.history.current);
-                let known = (seen.files.get(&own) == Some(&FileStatus::Done)).then_some(own);
-                self.probe = Some(probe::start(files, known, seen.history)?);
+                let own = WalFile::History(observation.history.current);
+                let known = (observation.files.get(&own) == Some(&FileStatus::Done)).then_some(own);
+                self.probe = Some(probe::start(files, known, observation.history)?);
                 self.probe_started = Some(Instant::now());
             }
             Task::GiveUp(file) => self.copies.push((file, rejected::start_copy(file)?)),
@@ -165,21 +174,21 @@ impl ArchiveTask {
     }
 
     /// Moves the slot. Returns how many segments that wait for the archive it does not retain.
-    fn retain(&mut self, tracker: &Tracker, seen: &Observation<'_>) -> Result<u64, String> {
-        let size = seen.history.segment_size;
+    fn retain(&mut self, tracker: &Tracker, observation: &Observation<'_>) -> Result<u64, String> {
+        let size = observation.history.segment_size;
         let (limit, setting) = retention_limit();
         let Some((needed, from)) = tracker
-            .needed_from(seen)
-            .zip(tracker.retain_from(seen, limit / size))
+            .needed_from(observation)
+            .zip(tracker.retain_from(observation, limit / size))
         else {
             return wal::drop_slot(ARCHIVE_SLOT).map(|()| 0);
         };
         physical::set_position(ARCHIVE_SLOT, Lsn(from.max(1) * size))?;
         // An archiver that runs here keeps its own queue.
-        if seen.primary || seen.always {
+        if observation.primary || observation.always {
             return Ok(0);
         }
-        let at_limit = seen.end - needed > limit / size;
+        let at_limit = observation.end - needed > limit / size;
         if at_limit && !self.at_limit {
             let text = format!(
                 "more WAL waits for the primary's archiver than \"{setting}\" lets this standby retain; its promotion \
@@ -201,57 +210,57 @@ impl Controller {
     /// Runs a step if one is due. The first one after a promotion comes before the fence opens.
     pub(super) fn maintain_archive(&mut self) {
         let (role, timeline) = (self.status.role, self.status.end.timeline);
-        let rests = |(was, on, due): (ServerRole, Timeline, Instant)| {
+        let not_due = |(was, on, due): (ServerRole, Timeline, Instant)| {
             (was, on) == (role, timeline) && Instant::now() < due
         };
-        let member = self.part.as_ref().and_then(Part::state).is_some();
+        let member = self.local.as_ref().and_then(LocalMember::state).is_some();
         if !member
             || !matches!(role, ServerRole::Primary | ServerRole::Standby)
-            || self.upkeep.archive.stepped.is_some_and(rests)
+            || self.maintenance.archive.stepped.is_some_and(not_due)
         {
             return;
         }
         let started = Instant::now();
         let pause = match self.step_archive() {
-            Ok(()) if self.upkeep.archive.is_busy() => {
+            Ok(()) if self.maintenance.archive.is_busy() => {
                 (started.elapsed() * BUSY_TIME_SHARE).clamp(BUSY_INTERVAL, MAX_INTERVAL)
             }
             Ok(()) => (started.elapsed() * TIME_SHARE).clamp(INTERVAL, MAX_INTERVAL),
             Err(error) => {
-                self.complain(format!("could not track the WAL archive: {error}"));
+                self.log_once(format!("could not track the WAL archive: {error}"));
                 MAX_INTERVAL
             }
         };
-        self.upkeep.archive.stepped = Some((role, timeline, Instant::now() + pause));
+        self.maintenance.archive.stepped = Some((role, timeline, Instant::now() + pause));
     }
 
     fn step_archive(&mut self) -> Result<(), String> {
         if !archiver::is_enabled() {
             // archive_mode changes only with a restart.
             let first = self
-                .upkeep
+                .maintenance
                 .archive
                 .report
                 .replace(ArchiveReport::default())
                 .is_none();
             return if first {
-                self.upkeep.archive.clear()
+                self.maintenance.archive.clear()
             } else {
                 Ok(())
             };
         }
         let primary = self.status.role == ServerRole::Primary;
-        let has_others = self.part.as_ref().is_some_and(Part::has_others);
-        let mut tracker = match self.upkeep.archive.tracker.take() {
+        let has_others = self.local.as_ref().is_some_and(LocalMember::has_others);
+        let mut tracker = match self.maintenance.archive.tracker.take() {
             Some(tracker) => tracker,
             None => {
-                self.upkeep.archive.saved = ArchiveState::load();
+                self.maintenance.archive.saved = ArchiveState::load();
                 // A server that was never in a group of several inherits nothing.
-                if self.upkeep.archive.saved.is_none() && !has_others {
+                if self.maintenance.archive.saved.is_none() && !has_others {
                     return Ok(());
                 }
                 Tracker::new(
-                    self.upkeep
+                    self.maintenance
                         .archive
                         .saved
                         .as_ref()
@@ -269,11 +278,11 @@ impl Controller {
             tracker.follow(report.watermark(), &report.gaps(), &history);
         }
         // After an error the next step starts from here.
-        self.upkeep.archive.tracker = Some(Tracker::new(tracker.progress().clone()));
-        self.upkeep.archive.collect_threads(&mut tracker)?;
+        self.maintenance.archive.tracker = Some(Tracker::new(tracker.progress().clone()));
+        self.maintenance.archive.collect_threads(&mut tracker)?;
         let stats = archiver::stats();
         let files = archiver::files().map_err(|error| error.to_string())?;
-        let seen = Observation {
+        let observation = Observation {
             now: now(),
             primary,
             always: archiver::runs_always(),
@@ -286,11 +295,11 @@ impl Controller {
                 .flatten(),
         };
         let role = tracker.progress().role;
-        for task in tracker.step(&seen) {
-            self.hurry();
-            self.upkeep
+        for task in tracker.step(&observation) {
+            self.poll_fast();
+            self.maintenance
                 .archive
-                .perform(task, &seen)
+                .perform(task, &observation)
                 .map_err(|error| error.to_string())?;
         }
         if role != tracker.progress().role {
@@ -298,10 +307,10 @@ impl Controller {
         }
         if tracker.is_busy() && !has_others {
             // A group of one, as after a forced promotion, would sleep for a second before the next step.
-            self.hurry();
+            self.poll_fast();
         }
-        let stored = self.store_archive(&tracker, &seen, has_others);
-        self.upkeep.archive.tracker = Some(tracker);
+        let stored = self.store_archive(&tracker, &observation, has_others);
+        self.maintenance.archive.tracker = Some(tracker);
         stored
     }
 
@@ -309,36 +318,36 @@ impl Controller {
     fn store_archive(
         &mut self,
         tracker: &Tracker,
-        seen: &Observation<'_>,
+        observation: &Observation<'_>,
         has_others: bool,
     ) -> Result<(), String> {
         let unretained = self
-            .upkeep
+            .maintenance
             .archive
             .report
             .as_ref()
             .map_or(0, |report| report.unretained);
         let report = ArchiveReport::new(tracker.progress(), archiver::is_configured(), unretained);
         let mut state = ArchiveState::new(report.clone(), tracker.progress().role);
-        self.upkeep.archive.report = Some(report);
-        let name = |file: WalFile| file.name(seen.history.segment_size);
+        self.maintenance.archive.report = Some(report);
+        let name = |file: WalFile| file.name(observation.history.segment_size);
         state.damaged = tracker.damaged().into_iter().map(name).collect();
-        if seen.primary {
+        if observation.primary {
             state.unconfigured = self.standbys_where(|report| !report.configured);
             state.incomplete = self.standbys_where(|report| report.unretained > 0);
         }
         let mut saved = Ok(());
-        if self.upkeep.archive.saved.as_ref() != Some(&state) {
+        if self.maintenance.archive.saved.as_ref() != Some(&state) {
             saved = state.save().map_err(|error| error.to_string());
-            self.upkeep.archive.saved = saved.is_ok().then_some(state);
+            self.maintenance.archive.saved = saved.is_ok().then_some(state);
         }
         // Also after a failed write: on a full disk the slot must not stay behind.
-        let unretained = if has_others || !seen.primary {
-            self.upkeep.archive.retain(tracker, seen)?
+        let unretained = if has_others || !observation.primary {
+            self.maintenance.archive.retain(tracker, observation)?
         } else {
             wal::drop_slot(ARCHIVE_SLOT).map(|()| 0)?
         };
-        if let Some(report) = &mut self.upkeep.archive.report {
+        if let Some(report) = &mut self.maintenance.archive.report {
             report.unretained = unretained;
         }
         saved
@@ -346,12 +355,12 @@ impl Controller {
 
     /// The last report of the confirmed primary, if that is another member.
     fn primary_archive_report(&self) -> Option<ArchiveReport> {
-        let primary = self.part.as_ref()?.state()?.confirmed()?;
-        self.heard
+        let primary = self.local.as_ref()?.state()?.confirmed()?;
+        self.peer_status
             .get(&primary)
-            .filter(|heard| !heard.vitals.in_recovery)?;
+            .filter(|peer| !peer.vitals.in_recovery)?;
         Some(
-            self.upkeep
+            self.maintenance
                 .archive
                 .reports
                 .get(&primary)?
@@ -362,11 +371,17 @@ impl Controller {
 
     fn standbys_where(&self, matches: impl Fn(&ArchiveReport) -> bool) -> Vec<String> {
         let members = self
-            .part
+            .local
             .as_ref()
-            .and_then(Part::state)
+            .and_then(LocalMember::state)
             .map(|state| state.members.values());
-        let report = |node: NodeId| self.upkeep.archive.reports.get(&node).and_then(Option::as_ref);
+        let report = |node: NodeId| {
+            self.maintenance
+                .archive
+                .reports
+                .get(&node)
+                .and_then(Option::as_ref)
+        };
         members
             .into_iter()
             .flatten()

@@ -10,7 +10,7 @@ use pg_ha_failover::slots::physical::{
 use pg_ha_model::NodeId;
 use pgrx::prelude::*;
 
-use crate::group::controller::{Controller, Part};
+use crate::group::controller::{Controller, LocalMember};
 use crate::group::slot_sync::physical::{self as stored, MAX_PHYSICAL_SLOTS, SlotReport, is_internal};
 use crate::node::events::{self, Severity};
 use crate::pg::slot::physical;
@@ -52,19 +52,19 @@ impl Controller {
     pub(super) fn maintain_physical_slots(&mut self) {
         let has_wal = matches!(self.status.role, ServerRole::Primary | ServerRole::Standby);
         let waits = self
-            .upkeep
+            .maintenance
             .physical_slots
             .due
             .is_some_and(|due| Instant::now() < due);
-        if waits || !has_wal || !self.part.as_ref().is_some_and(Part::has_others) {
+        if waits || !has_wal || !self.local.as_ref().is_some_and(LocalMember::has_others) {
             return;
         }
-        self.upkeep.physical_slots.due = Some(Instant::now() + INTERVAL);
+        self.maintenance.physical_slots.due = Some(Instant::now() + INTERVAL);
         let primary = self.status.role == ServerRole::Primary;
         let mut local = physical::physical_slots();
         local.retain(|slot| !is_internal(&slot.name));
         let before = self
-            .upkeep
+            .maintenance
             .physical_slots
             .shared
             .get_or_insert_with(stored::load)
@@ -72,16 +72,16 @@ impl Controller {
         let mut shared = before.clone();
         let changes = self.plan_physical_slots(&local, &mut shared);
         let listed = local.iter().filter(|slot| shared.contains_key(&slot.name));
-        self.upkeep.physical_slots.report = Some(SlotReport::new(primary, listed));
+        self.maintenance.physical_slots.report = Some(SlotReport::new(primary, listed));
         if primary && local.len() > MAX_PHYSICAL_SLOTS {
-            self.complain(format!(
+            self.log_once(format!(
                 "only {MAX_PHYSICAL_SLOTS} physical slots are copied to standbys"
             ));
         }
         if shared != before {
             match stored::save(&shared) {
-                Ok(()) => self.upkeep.physical_slots.shared = Some(shared),
-                Err(error) => self.complain(error.to_string()),
+                Ok(()) => self.maintenance.physical_slots.shared = Some(shared),
+                Err(error) => self.log_once(error.to_string()),
             }
         }
         for change in changes {
@@ -90,9 +90,9 @@ impl Controller {
                 SlotChange::Drop(name) => (name, wal::drop_slot(name)),
             };
             let Err(error) = changed else { continue };
-            self.upkeep.physical_slots.due = Some(Instant::now() + RETRY_INTERVAL);
+            self.maintenance.physical_slots.due = Some(Instant::now() + RETRY_INTERVAL);
             let text = format!("could not synchronize physical slot \"{name}\": {error}");
-            if self.complaints.is_news(&text) {
+            if self.log_throttle.should_log(&text) {
                 log!("pg_ha controller: {text}");
                 events::record(
                     "slot_not_copied",
@@ -105,16 +105,16 @@ impl Controller {
     }
 
     fn plan_physical_slots(&mut self, local: &[PhysicalSlot], shared: &mut SharedSlots) -> Vec<SlotChange> {
-        let received = core::mem::take(&mut self.upkeep.physical_slots.received);
+        let received = core::mem::take(&mut self.maintenance.physical_slots.received);
         if self.status.role == ServerRole::Primary {
             let of_standbys = received.values().filter(|report| !report.primary);
             let slots: Vec<PhysicalSlot> = of_standbys.flat_map(SlotReport::slots).collect();
             return follow_standbys(local, &slots, self.status.end.lsn, shared);
         }
         let primary = self
-            .part
+            .local
             .as_ref()
-            .and_then(Part::state)
+            .and_then(LocalMember::state)
             .and_then(|state| state.confirmed());
         let Some(report) = primary
             .and_then(|node| received.get(&node))

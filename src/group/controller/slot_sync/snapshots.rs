@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_snapshot_that_decoding_meets_is_needed() {
+    fn the_first_snapshot_after_restart_is_needed() {
         let known = [Lsn(10), Lsn(20), Lsn(30)];
         assert_eq!(needed(&known, Lsn(10), Lsn(30)), Some(Lsn(10)));
         assert_eq!(needed(&known, Lsn(11), Lsn(30)), Some(Lsn(20)));

@@ -1,7 +1,7 @@
 //! The control packet. Requests and responses have the same format, so messages flow both ways over a connection,
 //! whichever side opened it.
 
-use pg_ha_failover::slots::Place;
+use pg_ha_failover::slots::SlotPosition;
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ pub(crate) const VERSION: u32 = 1;
 
 /// The status that a member sends with every packet.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Vitals {
+pub(crate) struct MemberStatus {
     pub(crate) in_recovery: bool,
     pub(crate) timeline: u32,
     pub(crate) lsn: u64,
@@ -52,7 +52,7 @@ pub(crate) struct Invitation {
 
 /// A logical slot of a primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Slot {
+pub(crate) struct OfferedSlot {
     pub(crate) name: String,
     pub(crate) plugin: String,
     pub(crate) database: u32,
@@ -66,15 +66,15 @@ pub(crate) struct Slot {
     pub(crate) snapshot: Option<u64>,
 }
 
-impl Slot {
-    pub(crate) fn of(slot: &LogicalSlot, snapshot: Option<Lsn>) -> Slot {
-        Slot {
+impl OfferedSlot {
+    pub(crate) fn of(slot: &LogicalSlot, snapshot: Option<Lsn>) -> OfferedSlot {
+        OfferedSlot {
             name: slot.name.clone(),
             plugin: slot.plugin.clone(),
             database: slot.database,
-            restart: slot.place.restart.0,
-            confirmed: slot.place.confirmed.0,
-            catalog_xmin: slot.place.catalog_xmin,
+            restart: slot.position.restart.0,
+            confirmed: slot.position.confirmed.0,
+            catalog_xmin: slot.position.catalog_xmin,
             two_phase: slot.two_phase,
             two_phase_at: slot.two_phase_at,
             failover: slot.failover,
@@ -87,7 +87,7 @@ impl Slot {
             name: self.name.clone(),
             plugin: self.plugin.clone(),
             database: self.database,
-            place: Place {
+            position: SlotPosition {
                 restart: Lsn(self.restart),
                 confirmed: Lsn(self.confirmed),
                 catalog_xmin: self.catalog_xmin,
@@ -95,7 +95,7 @@ impl Slot {
             two_phase: self.two_phase,
             two_phase_at: self.two_phase_at,
             failover: self.failover,
-            marked: false,
+            synced: false,
             valid: true,
         }
     }
@@ -103,15 +103,15 @@ impl Slot {
 
 /// A primary's slots, of which standbys keep copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Offer {
+pub(crate) struct SlotOffer {
     /// The catalog xmin retained for the receiver, according to its report; 0: none.
     pub(crate) guarded: u32,
-    pub(crate) slots: Vec<Slot>,
+    pub(crate) slots: Vec<OfferedSlot>,
 }
 
 /// A member's report on its own logical slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Copies {
+pub(crate) struct SlotCopies {
     /// Their oldest catalog xmin; 0: there are no slots.
     pub(crate) needs: u32,
     pub(crate) names: Vec<String>,
@@ -123,7 +123,7 @@ pub(crate) struct Copies {
 
 /// A piece of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Piece {
+pub(crate) struct SnapshotChunk {
     pub(crate) lsn: u64,
     pub(crate) offset: u64,
     /// The length of the whole snapshot; 0: it was removed.
@@ -133,7 +133,7 @@ pub(crate) struct Piece {
 
 /// The machine-readable reason for a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Verdict {
+pub(crate) enum RejectReason {
     /// The receiver could be the addressed member, but has no state.
     Stateless,
     /// The group has dropped the sender.
@@ -162,7 +162,7 @@ pub(crate) struct Packet {
     pub(crate) consensus: Vec<String>,
     /// Messages of the failover rules, in hexadecimal.
     pub(crate) failover: Vec<String>,
-    pub(crate) vitals: Vitals,
+    pub(crate) vitals: MemberStatus,
     /// The boot id of the sender's controller; 0: not sent.
     #[serde(default)]
     pub(crate) life: u64,
@@ -170,11 +170,11 @@ pub(crate) struct Packet {
     #[serde(default)]
     pub(crate) sent_at: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) offer: Option<Offer>,
+    pub(crate) offer: Option<SlotOffer>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) copies: Option<Copies>,
+    pub(crate) copies: Option<SlotCopies>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) piece: Option<Piece>,
+    pub(crate) piece: Option<SnapshotChunk>,
     /// Release 0.1.0 neither sends nor reads this field and the next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveReport>,
@@ -182,7 +182,7 @@ pub(crate) struct Packet {
     pub(crate) physical_slots: Option<SlotReport>,
     /// In a response: why the request was rejected.
     pub(crate) refused: Option<String>,
-    pub(crate) verdict: Option<Verdict>,
+    pub(crate) verdict: Option<RejectReason>,
     /// The sender is of a stale generation, and its operator has requested its readmission.
     pub(crate) wants_back: bool,
 }
@@ -213,7 +213,7 @@ impl Packet {
     }
 }
 
-impl Vitals {
+impl MemberStatus {
     pub(crate) fn timeline(&self) -> Timeline {
         Timeline(self.timeline)
     }

@@ -5,39 +5,42 @@
 use std::cell::RefCell;
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_replication::conflict::commit_ts_cache::Writers;
+use pg_ha_replication::conflict::commit_ts_cache::CommitTsCache;
 use pgrx::pg_sys;
 
 use super::{frozen, row_versions};
 use crate::guc;
-use crate::logical::apply::exec::{Judge, Stamp, lookup};
+use crate::logical::apply::exec::{CommitInfo, ConflictResolver, lookup};
 
 /// The server's own buffers hold the commit timestamps of this many recent transactions.
-const YOUNG: i32 = 4096;
+const RECENT_XIDS: i32 = 4096;
 
 thread_local! {
-    static WRITERS: RefCell<Writers> = RefCell::new(Writers::new(guc::commit_time_cache()));
+    static CACHE: RefCell<CommitTsCache> = RefCell::new(CommitTsCache::new(guc::commit_time_cache()));
 }
 
 /// Like [`lookup::version_of`], but may return a later time of the same origin if the change follows that too.
 ///
 /// # Safety
 /// `row` holds a row read from the table.
-pub(crate) unsafe fn version_for(row: *mut pg_sys::TupleTableSlot, judge: &mut dyn Judge) -> Stamp {
+pub(crate) unsafe fn version_for(
+    row: *mut pg_sys::TupleTableSlot,
+    resolver: &mut dyn ConflictResolver,
+) -> CommitInfo {
     // SAFETY: the caller's promise.
     unsafe {
         let xmin = lookup::writer_of(row);
-        let stamp = bound(xmin.into())
-            .filter(|bound| judge.follows(*bound))
-            .unwrap_or_else(|| frozen::checked(lookup::stamp_of(xmin), xmin, row));
-        row_versions::true_version(stamp, xmin, row).unwrap_or(stamp)
+        let commit = bound(xmin.into())
+            .filter(|bound| resolver.follows(*bound))
+            .unwrap_or_else(|| frozen::checked(lookup::commit_info_of(xmin), xmin, row));
+        row_versions::true_version(commit, xmin, row).unwrap_or(commit)
     }
 }
 
-fn bound(xid: u32) -> Option<Stamp> {
+fn bound(xid: u32) -> Option<CommitInfo> {
     // SAFETY: a variable of this process, set with its snapshot: all transactions before it have ended.
     let ended = u32::from(unsafe { pg_sys::RecentXmin });
-    if ended.wrapping_sub(xid).cast_signed() < YOUNG {
+    if ended.wrapping_sub(xid).cast_signed() < RECENT_XIDS {
         return None;
     }
     // SAFETY: reads shared memory.
@@ -45,13 +48,13 @@ fn bound(xid: u32) -> Option<Stamp> {
     let with_epoch = next.checked_sub((next as u32).wrapping_sub(xid).into())?;
     let look_up = |xid: u64| {
         // The server rejects InvalidTransactionId.
-        match (xid as u32 != 0).then(|| lookup::stamp_of((xid as u32).into()))? {
-            Stamp::Transaction { timestamp, origin } => Some((origin, PgTimestamp(timestamp?))),
+        match (xid as u32 != 0).then(|| lookup::commit_info_of((xid as u32).into()))? {
+            CommitInfo::Transaction { timestamp, origin } => Some((origin, PgTimestamp(timestamp?))),
             _ => None,
         }
     };
-    let (origin, time) = WRITERS.with_borrow_mut(|writers| writers.bound(with_epoch, look_up))?;
-    Some(Stamp::Transaction {
+    let (origin, time) = CACHE.with_borrow_mut(|cache| cache.bound(with_epoch, look_up))?;
+    Some(CommitInfo::Transaction {
         timestamp: Some(time.0),
         origin,
     })

@@ -4,11 +4,11 @@
 use pg_ha_replication::conflict::frozen::FreezeEvidence;
 use pgrx::pg_sys;
 
-use crate::logical::apply::exec::Stamp;
+use crate::logical::apply::exec::CommitInfo;
 use crate::shmem::watermarks;
 
 /// The version of a row from before the last wraparound: older than any change in transit.
-const ANCIENT: Stamp = Stamp::NotAfter { timestamp: 0 };
+const ANCIENT: CommitInfo = CommitInfo::NotAfter { timestamp: 0 };
 
 /// The version of a row, given the `stamp` of the transaction that now has its `xmin`.
 ///
@@ -16,10 +16,10 @@ const ANCIENT: Stamp = Stamp::NotAfter { timestamp: 0 };
 /// In a transaction; `row` holds a row that was read from a locked table.
 #[inline]
 pub(crate) unsafe fn checked(
-    stamp: Stamp,
+    stamp: CommitInfo,
     xmin: pg_sys::TransactionId,
     row: *mut pg_sys::TupleTableSlot,
-) -> Stamp {
+) -> CommitInfo {
     // SAFETY: the caller's promise; both kinds of slot start with the fields of a heap tuple slot.
     unsafe {
         let kind = (*row).tts_ops;
@@ -31,12 +31,12 @@ pub(crate) unsafe fn checked(
             return stamp;
         }
         let (time, local) = match stamp {
-            Stamp::Own => (crate::pg::now(), true),
+            CommitInfo::Own => (crate::pg::now(), true),
             // Below the applied watermark every change that still arrives wins anyway.
-            Stamp::Transaction {
+            CommitInfo::Transaction {
                 timestamp: Some(time),
                 origin,
-            } if time > watermarks::settled().0 => (time, origin == 0),
+            } if time > watermarks::applied_watermark().0 => (time, origin == 0),
             _ => return stamp,
         };
         match evidence((*row).tts_tableOid, xmin, time, local).xmin_is_current() {

@@ -4,7 +4,7 @@
 
 use pgrx::{IntoDatum, pg_sys};
 
-use super::json::Rows;
+use super::json::ConflictRows;
 
 // Exported by the server and not bound by pgrx.
 unsafe extern "C-unwind" {
@@ -12,24 +12,24 @@ unsafe extern "C-unwind" {
 }
 
 /// One row of the conflict history.
-pub(crate) struct Entry<'e> {
+pub(crate) struct HistoryEntry<'e> {
     /// Names are in the server's encoding, as all text here.
     pub(crate) subscription: &'e [u8],
     pub(crate) relation: pg_sys::Oid,
     pub(crate) relation_name: &'e [u8],
     pub(crate) conflict_type: &'static str,
     pub(crate) resolution: &'static str,
-    pub(crate) rows: &'e Rows,
+    pub(crate) rows: &'e ConflictRows,
     /// The writer of the local row; None if unknown.
-    pub(crate) local: Option<Writer<'e>>,
-    pub(crate) remote: Writer<'e>,
+    pub(crate) local: Option<RowWriter<'e>>,
+    pub(crate) remote: RowWriter<'e>,
     /// The position of the remote commit at its origin.
     pub(crate) remote_lsn: u64,
 }
 
 /// The node that wrote a row, and the commit time.
 #[derive(Clone, Copy)]
-pub(crate) struct Writer<'w> {
+pub(crate) struct RowWriter<'w> {
     pub(crate) node: &'w [u8],
     /// TimestampTz, microseconds since 2000.
     pub(crate) time: i64,
@@ -39,7 +39,7 @@ pub(crate) struct Writer<'w> {
 const COLUMNS: usize = 16;
 
 /// Inserts an entry in the current transaction. Returns false if the table is missing or has an unexpected layout.
-pub(crate) fn write(entry: &Entry<'_>) -> bool {
+pub(crate) fn write(entry: &HistoryEntry<'_>) -> bool {
     // SAFETY: in a transaction; relations are closed before return, with their locks kept until its end, and the values
     // are of the types that the extension's script gives the columns, in memory that lives until the row is written.
     unsafe {
@@ -107,9 +107,9 @@ unsafe fn name(bytes: &[u8]) -> pg_sys::Datum {
     const LENGTH: usize = pg_sys::NAMEDATALEN as usize;
     // SAFETY: a name has that many bytes, of which the last is zero.
     unsafe {
-        let place: *mut u8 = pg_sys::palloc0(LENGTH).cast();
-        core::ptr::copy_nonoverlapping(bytes.as_ptr(), place, bytes.len().min(LENGTH - 1));
-        pg_sys::Datum::from(place)
+        let buffer: *mut u8 = pg_sys::palloc0(LENGTH).cast();
+        core::ptr::copy_nonoverlapping(bytes.as_ptr(), buffer, bytes.len().min(LENGTH - 1));
+        pg_sys::Datum::from(buffer)
     }
 }
 

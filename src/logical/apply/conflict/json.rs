@@ -17,12 +17,12 @@ use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
 
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::table::{KeyChange, OpenTable};
-use crate::logical::apply::exec::target::{Key, LocalColumn, Target};
-use crate::logical::apply::exec::{ApplyError, Found, Judge, error_context};
+use crate::logical::apply::exec::target::{LocalColumn, LookupKey, Target};
+use crate::logical::apply::exec::{ApplyError, ConflictResolver, LookupResult, error_context};
 use crate::pg::compat;
 
 /// The rows of a conflict: JSON objects in the server's encoding, by the names of the local columns.
-pub(crate) struct Rows {
+pub(crate) struct ConflictRows {
     /// The search key.
     pub(crate) key: Vec<u8>,
     /// The local row; None if it did not exist.
@@ -37,21 +37,21 @@ pub(crate) struct Rows {
 ///
 /// # Safety
 /// As [`object`]; the slot holds a row of the target.
-pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot) -> Option<Rows> {
+pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot) -> Option<ConflictRows> {
     let limit = LIMIT.get()?;
     let mut omitted = Vec::new();
     // SAFETY: the caller's promise.
     unsafe {
         let mut key = local_members(row);
-        if let Key::Index { columns, .. } = &target.key {
-            let index = |member: &Member<'_, '_>| member.attribute.attnum as usize - 1;
+        if let LookupKey::Index { columns, .. } = &target.key {
+            let index = |member: &JsonColumn<'_, '_>| member.attribute.attnum as usize - 1;
             key.retain(|member| {
                 columns
                     .iter()
-                    .any(|place| target.columns[*place].index == index(member))
+                    .any(|col_idx| target.columns[*col_idx].index == index(member))
             });
         }
-        Some(Rows {
+        Some(ConflictRows {
             key: object(target, "key", key, limit, &mut omitted),
             local: Some(object(
                 target,
@@ -61,7 +61,7 @@ pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot)
                 &mut omitted,
             )),
             remote: None,
-            omitted: names(&omitted),
+            omitted: omitted_json(&omitted),
         })
     }
 }
@@ -80,7 +80,7 @@ pub(crate) const UNCHANGED: &str = "unchanged";
 pub(crate) const UNREADABLE: &str = "unreadable";
 
 /// Sets the size limit of rendered rows in this process; None disables rendering.
-pub(crate) fn want(limit: Option<usize>) {
+pub(crate) fn set_size_limit(limit: Option<usize>) {
     LIMIT.set(limit);
 }
 
@@ -88,15 +88,15 @@ pub(crate) fn want(limit: Option<usize>) {
 const WHOLE: usize = 0x3FFF_FFFF;
 
 /// One column of a row.
-struct Member<'m, 'a> {
+struct JsonColumn<'m, 'a> {
     attribute: &'m pg_sys::FormData_pg_attribute,
-    value: Source<'m, 'a>,
+    value: ValueSource<'m, 'a>,
 }
 
-enum Source<'m, 'a> {
+enum ValueSource<'m, 'a> {
     Null,
-    Here(pg_sys::Datum),
-    Came(&'m LocalColumn, Value<'a>),
+    Local(pg_sys::Datum),
+    Remote(&'m LocalColumn, Value<'a>),
 }
 
 impl OpenTable {
@@ -104,58 +104,58 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within `apply`; where a row was found, `local_row` holds it.
-    pub(crate) unsafe fn tell(
+    pub(crate) unsafe fn report_conflict(
         &self,
         target: &Target,
         plan: &Plan,
-        found: Found,
+        found: LookupResult,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) {
         let Some(conflict) = plan.conflict else { return };
         // SAFETY: the caller's promise.
         let rows = LIMIT
             .get()
-            .map(|limit| unsafe { self.rows(target, limit, found.stands(), change.search, change.new) });
-        judge.met(change.kind, conflict, rows);
+            .map(|limit| unsafe { self.rows(target, limit, found.exists(), change.search, change.new) });
+        resolver.report_conflict(change.kind, conflict, rows);
     }
 
     /// Reports a unique conflict with a row of another key, which is in the slot `conflicting`.
     ///
     /// # Safety
     /// As [`Self::report_conflict`].
-    pub(crate) unsafe fn tell_rival(
+    pub(crate) unsafe fn report_unique_conflict(
         &mut self,
         target: &Target,
         conflict: Conflict,
-        rival: *mut pg_sys::TupleTableSlot,
+        conflicting: *mut pg_sys::TupleTableSlot,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) {
-        let local = core::mem::replace(&mut self.local_row, rival);
+        let local = core::mem::replace(&mut self.local_row, conflicting);
         // SAFETY: the caller's promise.
         let rows = LIMIT
             .get()
             .map(|limit| unsafe { self.rows(target, limit, true, change.search, change.new) });
         self.local_row = local;
-        judge.met(change.kind, conflict, rows);
+        resolver.report_conflict(change.kind, conflict, rows);
     }
 
     /// Calls the table's resolver function for this conflict type. `resolver` keeps the result.
     ///
     /// # Safety
     /// As [`Self::report_conflict`].
-    pub(crate) unsafe fn ask(
+    pub(crate) unsafe fn call_resolver(
         &self,
         target: &Target,
         kind: ConflictType,
-        found: Found,
+        found: LookupResult,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: the caller's promise.
-        let rows = unsafe { self.rows(target, WHOLE, found.stands(), change.search, change.new) };
-        judge.ask(target, kind, rows)
+        let rows = unsafe { self.rows(target, WHOLE, found.exists(), change.search, change.new) };
+        resolver.call_resolver(target, kind, rows)
     }
 
     /// # Safety
@@ -167,21 +167,21 @@ impl OpenTable {
         found: bool,
         search: (OldKind, &Tuple<'_>),
         new: Option<&Tuple<'_>>,
-    ) -> Rows {
+    ) -> ConflictRows {
         // SAFETY: the descriptor is the open relation's; slots have as many values as it has columns.
         unsafe {
             let desc = (*self.relation).rd_att;
             let mut omitted = Vec::new();
             let mut write =
-                |row, members: Vec<Member<'_, '_>>| object(target, row, members, limit, &mut omitted);
+                |row, members: Vec<JsonColumn<'_, '_>>| object(target, row, members, limit, &mut omitted);
             let key = write("key", key_members(target, desc, search));
             let local = found.then(|| write("local_row", local_members(self.local_row)));
             let remote = new.map(|new| write("remote_row", remote_members(target, desc, search, new)));
-            Rows {
+            ConflictRows {
                 key,
                 local,
                 remote,
-                omitted: names(&omitted),
+                omitted: omitted_json(&omitted),
             }
         }
     }
@@ -189,7 +189,7 @@ impl OpenTable {
 
 /// # Safety
 /// The slot holds a row for as long as they are used.
-unsafe fn local_members<'m>(row: *mut pg_sys::TupleTableSlot) -> Vec<Member<'m, 'm>> {
+unsafe fn local_members<'m>(row: *mut pg_sys::TupleTableSlot) -> Vec<JsonColumn<'m, 'm>> {
     // SAFETY: the slot has as many values as its descriptor has columns.
     unsafe {
         let desc = (*row).tts_tupleDescriptor;
@@ -197,11 +197,11 @@ unsafe fn local_members<'m>(row: *mut pg_sys::TupleTableSlot) -> Vec<Member<'m, 
         (0..(*desc).natts as usize)
             .map(|index| (index, compat::attribute(desc, index)))
             .filter(|(_, attribute)| !attribute.attisdropped)
-            .map(|(index, attribute)| Member {
+            .map(|(index, attribute)| JsonColumn {
                 attribute,
                 value: match *(*row).tts_isnull.add(index) {
-                    true => Source::Null,
-                    false => Source::Here(*(*row).tts_values.add(index)),
+                    true => ValueSource::Null,
+                    false => ValueSource::Local(*(*row).tts_values.add(index)),
                 },
             })
             .collect()
@@ -214,25 +214,25 @@ unsafe fn key_members<'m, 'a>(
     target: &'m Target,
     desc: pg_sys::TupleDesc,
     (kind, search): (OldKind, &Tuple<'a>),
-) -> Vec<Member<'m, 'a>> {
-    let is_key = |place: usize| match &target.key {
-        Key::Index { columns, .. } => columns.contains(&place),
-        Key::Full | Key::None => true,
+) -> Vec<JsonColumn<'m, 'a>> {
+    let is_key = |col_idx: usize| match &target.key {
+        LookupKey::Index { columns, .. } => columns.contains(&col_idx),
+        LookupKey::Full | LookupKey::None => true,
     };
     search
         .columns()
         .enumerate()
         .filter_map(|(position, value)| {
             // A key row has the key columns alone.
-            let place = match kind {
+            let col_idx = match kind {
                 OldKind::Full => position,
                 OldKind::Key => *target.key_columns.get(position)?,
             };
-            let column = target.columns.get(place).filter(|_| is_key(place))?;
-            Some(Member {
+            let column = target.columns.get(col_idx).filter(|_| is_key(col_idx))?;
+            Some(JsonColumn {
                 // SAFETY: the caller's promise.
                 attribute: unsafe { compat::attribute(desc, column.index) },
-                value: Source::Came(column, value),
+                value: ValueSource::Remote(column, value),
             })
         })
         .collect()
@@ -245,21 +245,21 @@ unsafe fn remote_members<'m, 'a>(
     desc: pg_sys::TupleDesc,
     (kind, search): (OldKind, &Tuple<'a>),
     new: &Tuple<'a>,
-) -> Vec<Member<'m, 'a>> {
+) -> Vec<JsonColumn<'m, 'a>> {
     target
         .columns
         .iter()
         .zip(new.columns())
         .enumerate()
-        .map(|(place, (column, value))| Member {
+        .map(|(col_idx, (column, value))| JsonColumn {
             // SAFETY: the caller's promise.
             attribute: unsafe { compat::attribute(desc, column.index) },
-            value: Source::Came(
+            value: ValueSource::Remote(
                 column,
                 match value {
                     // A full old row has the unchanged value.
                     Value::Unchanged if kind == OldKind::Full => {
-                        search.columns().nth(place).unwrap_or(Value::Unchanged)
+                        search.columns().nth(col_idx).unwrap_or(Value::Unchanged)
                     }
                     value => value,
                 },
@@ -275,7 +275,7 @@ type Omitted = (&'static str, Vec<u8>, &'static str);
 unsafe fn object(
     target: &Target,
     row: &'static str,
-    members: Vec<Member<'_, '_>>,
+    members: Vec<JsonColumn<'_, '_>>,
     limit: usize,
     omitted: &mut Vec<Omitted>,
 ) -> Vec<u8> {
@@ -304,7 +304,7 @@ unsafe fn object(
 }
 
 /// Renders the omitted columns as JSON: for each row, the columns and their reasons.
-fn names(omitted: &[Omitted]) -> Option<Vec<u8>> {
+fn omitted_json(omitted: &[Omitted]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     let mut open = "";
     for (row, column, reason) in omitted {
@@ -328,11 +328,11 @@ fn names(omitted: &[Omitted]) -> Option<Vec<u8>> {
     Some(text)
 }
 
-impl Member<'_, '_> {
+impl JsonColumn<'_, '_> {
     /// # Safety
     /// As [`object`].
     unsafe fn write(&self, target: &Target, limit: usize, text: &mut Vec<u8>) -> Result<(), &'static str> {
-        if matches!(self.value, Source::Came(_, Value::Unchanged)) {
+        if matches!(self.value, ValueSource::Remote(_, Value::Unchanged)) {
             return Err(UNCHANGED);
         }
         let start = text.len();
@@ -341,9 +341,9 @@ impl Member<'_, '_> {
             if self.is_safe() {
                 return self.write_as(target, limit, false, text);
             }
-            for plainly in [false, true] {
+            for as_text in [false, true] {
                 let mut value = Vec::new();
-                let written = guarded(|| self.write_as(target, limit, plainly, &mut value));
+                let written = in_subtransaction(|| self.write_as(target, limit, as_text, &mut value));
                 if let Some(written) = written {
                     text.truncate(start);
                     text.extend_from_slice(&value);
@@ -357,15 +357,15 @@ impl Member<'_, '_> {
     /// Whether the value can be rendered without running code that could raise an error.
     fn is_safe(&self) -> bool {
         let type_oid = self.attribute.atttypid;
-        let shows = type_oid.to_u32() < pg_sys::FirstNormalObjectId
+        let safe_output = type_oid.to_u32() < pg_sys::FirstNormalObjectId
             // jsonb rejects some json values: numbers out of range, and characters that text cannot hold.
             && type_oid != pg_sys::JSONOID
             && type_oid != pg_sys::JSONARRAYOID;
-        let reads = match &self.value {
-            Source::Null | Source::Here(_) | Source::Came(_, Value::Null) => true,
-            Source::Came(column, value) => matches!(value, Value::Plain(_)) && column.plain.is_some(),
+        let safe_input = match &self.value {
+            ValueSource::Null | ValueSource::Local(_) | ValueSource::Remote(_, Value::Null) => true,
+            ValueSource::Remote(column, value) => matches!(value, Value::Plain(_)) && column.plain.is_some(),
         };
-        shows && reads
+        safe_output && safe_input
     }
 
     /// # Safety
@@ -374,15 +374,17 @@ impl Member<'_, '_> {
         &self,
         target: &Target,
         limit: usize,
-        plainly: bool,
+        as_text: bool,
         text: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
         // SAFETY: values are of the column's type.
         unsafe {
             let datum = match &self.value {
-                Source::Null => None,
-                Source::Here(datum) => Some(*datum),
-                Source::Came(column, value) => datum_of(target, column, value).map_err(|_| UNREADABLE)?,
+                ValueSource::Null => None,
+                ValueSource::Local(datum) => Some(*datum),
+                ValueSource::Remote(column, value) => {
+                    datum_of(target, column, value).map_err(|_| UNREADABLE)?
+                }
             };
             let Some(datum) = datum else {
                 text.extend_from_slice(b"null");
@@ -391,7 +393,7 @@ impl Member<'_, '_> {
             if self.attribute.attlen == -1 && pg_sys::toast_raw_datum_size(datum) as usize > limit {
                 return Err(TOO_LARGE);
             }
-            if plainly {
+            if as_text {
                 append_string(printed(self.attribute.atttypid, datum), text);
             } else {
                 append_value(self.attribute.atttypid, datum, text);
@@ -482,7 +484,7 @@ pub(crate) fn append_string(bytes: &[u8], text: &mut Vec<u8>) {
 ///
 /// # Safety
 /// In a transaction; what the work opens it closes.
-unsafe fn guarded<R>(work: impl FnOnce() -> R) -> Option<R> {
+unsafe fn in_subtransaction<R>(work: impl FnOnce() -> R) -> Option<R> {
     // SAFETY: as PL/pgSQL's blocks with EXCEPTION do it: memory context and resource owner are the caller's again.
     unsafe {
         let (memory, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
@@ -501,7 +503,7 @@ unsafe fn guarded<R>(work: impl FnOnce() -> R) -> Option<R> {
         } else {
             pg_sys::RollbackAndReleaseCurrentSubTransaction();
             // The error is not reported, so discard its context.
-            error_context::take_place();
+            error_context::take_context();
         }
         pg_sys::MemoryContextSwitchTo(memory);
         pg_sys::CurrentResourceOwner = owner;

@@ -18,7 +18,7 @@ use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 use super::row_versions::KeyDigest;
 use super::tombstones::{add, column, each, find};
 use crate::guc;
-use crate::logical::apply::exec::{Stamp, claim_tag};
+use crate::logical::apply::exec::{CommitInfo, origin_lock_tag};
 use crate::pg::compat;
 use crate::pg::error::Report;
 use crate::shmem::tombstone_hints;
@@ -28,23 +28,23 @@ const INDEX: &CStr = c"waiting_row_entries_key";
 
 thread_local! {
     /// The current transaction has found or created parked rows.
-    static MET: Cell<bool> = const { Cell::new(false) };
+    static TOUCHED: Cell<bool> = const { Cell::new(false) };
     /// The current transaction may allow rows to be unparked.
-    static FREES: Cell<bool> = const { Cell::new(false) };
+    static MAY_UNPARK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The metadata of a parked row that was loaded into a slot of its table.
-pub(crate) struct Waits {
+pub(crate) struct ParkedRow {
     pub(crate) key: KeyDigest,
-    pub(crate) stamp: Stamp,
+    pub(crate) commit: CommitInfo,
     /// Delta columns that are NULL in the row's version, although other nodes have added to them.
     pub(crate) null_columns: Vec<i16>,
-    pub(crate) rivals: Vec<Vec<u8>>,
+    pub(crate) blocking_keys: Vec<Vec<u8>>,
 }
 
 /// A row's identity: the partition root and the digest of the key.
 #[derive(Clone, Copy)]
-pub(crate) struct Named<'n> {
+pub(crate) struct RowIdentity<'n> {
     pub(crate) root: pg_sys::Oid,
     pub(crate) key: &'n KeyDigest,
 }
@@ -60,63 +60,63 @@ pub(crate) fn lock(root: pg_sys::Oid, moves: bool) {
     let tag = pg_sys::LOCKTAG {
         locktag_field2: 0x6863,
         locktag_field3: root.to_u32(),
-        ..claim_tag(0)
+        ..origin_lock_tag(0)
     };
     // SAFETY: in a transaction, whose end releases the lock.
     unsafe { pg_sys::LockAcquire(&tag, mode as i32, false, false) };
 }
 
 /// Records that the current transaction has found or created parked rows.
-pub(crate) fn met() {
-    MET.set(true);
-    FREES.set(true);
+pub(crate) fn mark_touched() {
+    TOUCHED.set(true);
+    MAY_UNPARK.set(true);
 }
 
 /// Whether [`mark_touched`] was called since the last call of this function.
-pub(crate) fn take_met() -> bool {
-    MET.take()
+pub(crate) fn take_touched() -> bool {
+    TOUCHED.take()
 }
 
 /// Records that the current transaction changed a table that has parked rows.
-pub(crate) fn may_free() {
-    FREES.set(true);
+pub(crate) fn mark_may_unpark() {
+    MAY_UNPARK.set(true);
 }
 
 /// Whether [`committed`] has anything to do. Never panics.
 pub(crate) fn awaits_commit() -> bool {
-    FREES.get() || MET.get()
+    MAY_UNPARK.get() || TOUCHED.get()
 }
 
 /// After a commit.
 pub(crate) fn committed() {
-    if FREES.take() {
-        tombstone_hints::wake_returner();
+    if MAY_UNPARK.take() {
+        tombstone_hints::wake_unpark_worker();
     }
-    MET.set(false);
+    TOUCHED.set(false);
 }
 
 /// After an abort.
-pub(crate) fn forget_met() {
-    FREES.set(false);
-    MET.set(false);
+pub(crate) fn reset() {
+    MAY_UNPARK.set(false);
+    TOUCHED.set(false);
 }
 
 /// Parks the row in a slot. In a transaction that holds [`lock`] exclusively.
 ///
 /// # Safety
 /// `row` holds a row of the relation, which is open.
-pub(crate) unsafe fn set_aside(
-    name: Named<'_>,
+pub(crate) unsafe fn park(
+    name: RowIdentity<'_>,
     relation: pg_sys::Relation,
     row: *mut pg_sys::TupleTableSlot,
     version: RowVersion,
     null_columns: Vec<i16>,
-    rivals: Vec<Vec<u8>>,
+    blocking_keys: Vec<Vec<u8>>,
 ) {
     // SAFETY: the caller's promise; both arrays have a member for each column.
     unsafe {
-        forget(name);
-        check_room();
+        delete(name);
+        check_capacity();
         pg_sys::slot_getallattrs(row);
         let desc = (*relation).rd_att;
         let (mut names, mut texts, mut numbers) = (Vec::new(), Vec::new(), Vec::new());
@@ -152,17 +152,17 @@ pub(crate) unsafe fn set_aside(
             (!null_columns.is_empty())
                 .then(|| null_columns.into_datum())
                 .flatten(),
-            rivals.into_datum(),
+            blocking_keys.into_datum(),
             crate::pg::now().into_datum(),
             numbers.into_datum(),
         ];
         if let Some((table, _)) = find(TABLE, INDEX) {
             add(table, fields, || {
-                tombstone_hints::count_waiting(name.root.to_u32())
+                tombstone_hints::count_parked(name.root.to_u32())
             });
         }
     }
-    met();
+    mark_touched();
 }
 
 /// Shows the entries of a parked row.
@@ -171,7 +171,7 @@ pub(crate) unsafe fn set_aside(
 /// As [`each`].
 unsafe fn each_entry(
     entries: (pg_sys::Oid, pg_sys::Oid),
-    name: Named<'_>,
+    name: RowIdentity<'_>,
     mut show: impl FnMut(*mut pg_sys::TupleTableSlot),
 ) {
     for key in name.key.all() {
@@ -185,28 +185,28 @@ unsafe fn each_entry(
 /// # Safety
 /// In a transaction; `row` is a slot of the relation, which is open.
 pub(crate) unsafe fn load(
-    name: Named<'_>,
+    name: RowIdentity<'_>,
     relation: pg_sys::Relation,
     row: *mut pg_sys::TupleTableSlot,
-) -> Option<Waits> {
+) -> Option<ParkedRow> {
     let mut found = None;
     // SAFETY: columns are those of the extension's table; input functions are those of the columns' types.
     unsafe {
         each_entry(find(TABLE, INDEX)?, name, |entry| {
             let timestamp = column::<i64>(entry, 6).unwrap_or(i64::MIN);
-            let stamp = match column::<i32>(entry, 7) {
-                Some(node) => Stamp::True {
+            let commit = match column::<i32>(entry, 7) {
+                Some(node) => CommitInfo::Recorded {
                     timestamp,
                     node: node as u16,
                 },
-                None => Stamp::NotAfter { timestamp },
+                None => CommitInfo::NotAfter { timestamp },
             };
             fill(relation, row, &members(entry, 4), &members(entry, 5));
-            found = Some(Waits {
+            found = Some(ParkedRow {
                 key: name.key.clone(),
-                stamp,
+                commit,
                 null_columns: column::<Vec<i16>>(entry, 8).unwrap_or_default(),
-                rivals: column::<pgrx::Array<'_, &[u8]>>(entry, 9)
+                blocking_keys: column::<pgrx::Array<'_, &[u8]>>(entry, 9)
                     .map(|keys| keys.iter().flatten().map(<[u8]>::to_vec).collect())
                     .unwrap_or_default(),
             });
@@ -219,15 +219,15 @@ pub(crate) unsafe fn load(
 ///
 /// # Safety
 /// In a transaction.
-pub(crate) unsafe fn forget(name: Named<'_>) {
+pub(crate) unsafe fn delete(name: RowIdentity<'_>) {
     // SAFETY: the TIDs are of entries that were just read.
     unsafe {
         let Some(entries) = find(TABLE, INDEX) else { return };
         let mut left = true;
         while left {
-            let mut places = Vec::new();
-            each_entry(entries, name, |entry| places.push((*entry).tts_tid));
-            left = !remove(entries.0, places);
+            let mut tids = Vec::new();
+            each_entry(entries, name, |entry| tids.push((*entry).tts_tid));
+            left = !remove(entries.0, tids);
         }
     }
 }
@@ -237,19 +237,19 @@ pub(crate) unsafe fn forget(name: Named<'_>) {
 ///
 /// # Safety
 /// In a transaction; the TIDs are of entries of the table that were visible to a snapshot.
-unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) -> bool {
-    if places.is_empty() {
+unsafe fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) -> bool {
+    if tids.is_empty() {
         return true;
     }
     let mut all = true;
     // SAFETY: the caller's promise; the relation's lock is kept until the transaction ends.
     unsafe {
         let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
-        for mut place in places {
+        for mut tid in tids {
             let mut failure = pg_sys::TM_FailureData::default();
             let command = pg_sys::GetCurrentCommandId(true);
             let none = core::ptr::null_mut();
-            let outcome = pg_sys::heap_delete(heap, &mut place, command, none, true, &mut failure, false);
+            let outcome = pg_sys::heap_delete(heap, &mut tid, command, none, true, &mut failure, false);
             all &= outcome != pg_sys::TM_Result::TM_Updated;
         }
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
@@ -261,18 +261,18 @@ unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) -> bo
 ///
 /// # Safety
 /// In a transaction; the slot holds a row of the table, which is locked.
-pub(crate) unsafe fn is_waiting(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot) -> bool {
-    if !tombstone_hints::any_waiting() {
+pub(crate) unsafe fn is_parked(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot) -> bool {
+    if !tombstone_hints::any_parked() {
         return false;
     }
     let mut found = false;
     // SAFETY: the caller's promise.
     unsafe {
         if let Some((root, key)) = super::row_versions::name_of_slot(table, row)
-            && tombstone_hints::has_waiting(root.to_u32())
+            && tombstone_hints::has_parked(root.to_u32())
             && let Some(entries) = find(TABLE, INDEX)
         {
-            each_entry(entries, Named { root, key: &key }, |_| found = true);
+            each_entry(entries, RowIdentity { root, key: &key }, |_| found = true);
         }
     }
     found
@@ -282,29 +282,29 @@ pub(crate) unsafe fn is_waiting(table: pg_sys::Oid, row: *mut pg_sys::TupleTable
 ///
 /// # Safety
 /// In a transaction; the slot holds a row of the table, which is locked.
-pub(crate) unsafe fn session_changed(table: pg_sys::Oid, left: Option<*mut pg_sys::TupleTableSlot>) {
+pub(crate) unsafe fn on_local_change(table: pg_sys::Oid, left: Option<*mut pg_sys::TupleTableSlot>) {
     // SAFETY: the caller's promise.
     unsafe {
         let Some(root) = super::row_versions::root_of(table) else {
             return;
         };
-        if !tombstone_hints::has_waiting(root.to_u32()) {
+        if !tombstone_hints::has_parked(root.to_u32()) {
             return;
         }
         // This row superseded any row that was parked under its key when it was inserted.
         if let Some((root, key)) = left.and_then(|row| super::row_versions::name_of_slot(table, row)) {
-            forget(Named { root, key: &key });
+            delete(RowIdentity { root, key: &key });
         }
     }
-    may_free();
+    mark_may_unpark();
 }
 
 /// Deletes all parked rows of a table or partition that a backend has truncated.
 ///
 /// # Safety
 /// In a transaction.
-pub(crate) unsafe fn forget_all(relation: pg_sys::Oid) {
-    let mut places = Vec::new();
+pub(crate) unsafe fn delete_all(relation: pg_sys::Oid) {
+    let mut tids = Vec::new();
     // SAFETY: an ordinary scan of the extension's table, which is small.
     unsafe {
         let Some((table, _)) = find(TABLE, INDEX) else {
@@ -319,14 +319,14 @@ pub(crate) unsafe fn forget_all(relation: pg_sys::Oid) {
                 .into_iter()
                 .any(|number| column(slot, number) == Some(relation))
             {
-                places.push((*slot).tts_tid);
+                tids.push((*slot).tts_tid);
             }
         }
         pg_sys::table_endscan(scan);
         pg_sys::UnregisterSnapshot(snapshot);
         pg_sys::ExecDropSingleTupleTableSlot(slot);
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
-        remove(table, places);
+        remove(table, tids);
     }
 }
 
@@ -335,10 +335,10 @@ pub(crate) unsafe fn forget_all(relation: pg_sys::Oid) {
 ///
 /// # Safety
 /// In a transaction.
-unsafe fn check_room() {
+unsafe fn check_capacity() {
     /// No entry is smaller.
     const SMALLEST: i64 = 150;
-    let most = guc::max_waiting_rows();
+    let limit = guc::max_parked_rows();
     // SAFETY: the relation is closed again.
     let count = unsafe {
         let Some((table, _)) = find(TABLE, INDEX) else {
@@ -346,10 +346,10 @@ unsafe fn check_room() {
         };
         let heap = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
         let blocks = pg_sys::RelationGetNumberOfBlocksInFork(heap, pg_sys::ForkNumber::MAIN_FORKNUM);
-        let room = i64::from(blocks) * i64::from(pg_sys::BLCKSZ) / SMALLEST;
+        let capacity = i64::from(blocks) * i64::from(pg_sys::BLCKSZ) / SMALLEST;
         // Count only if the table is large enough to reach the limit.
         let mut count = 0;
-        if room >= most {
+        if capacity >= limit {
             let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
             let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
             let scan = pg_sys::table_beginscan(heap, snapshot, 0, core::ptr::null_mut());
@@ -361,14 +361,14 @@ unsafe fn check_room() {
             pg_sys::ExecDropSingleTupleTableSlot(slot);
         }
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
-        (room >= most).then_some(count)
+        (capacity >= limit).then_some(count)
     };
-    if count.is_some_and(|count| count >= most) {
+    if count.is_some_and(|count| count >= limit) {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
             "too many rows are parked by unique conflicts",
         )
-        .detail(format!("The limit \"ha.max_waiting_rows\" ({most}) has been reached."))
+        .detail(format!("The limit \"ha.max_waiting_rows\" ({limit}) has been reached."))
         .hint("Resolve the conflicts listed in ha.waiting_rows or raise the limit, then run ha.exception_retry().")
         .raise();
     }
@@ -433,9 +433,9 @@ unsafe fn members(slot: *mut pg_sys::TupleTableSlot, number: i32) -> Vec<Option<
             &mut count,
         );
         (0..count as usize)
-            .map(|place| {
-                let text = (*values.add(place)).cast_mut_ptr();
-                (!*nulls.add(place)).then(|| pg_sys::text_to_cstring(text))
+            .map(|position| {
+                let text = (*values.add(position)).cast_mut_ptr();
+                (!*nulls.add(position)).then(|| pg_sys::text_to_cstring(text))
             })
             .collect()
     }
@@ -462,10 +462,10 @@ unsafe fn fill(
                 continue;
             }
             let name = CStr::from_ptr(attribute.attname.data.as_ptr());
-            let place = names
+            let position = names
                 .iter()
                 .position(|other| other.is_some_and(|other| CStr::from_ptr(other) == name));
-            match place.and_then(|place| texts.get(place)) {
+            match position.and_then(|position| texts.get(position)) {
                 Some(Some(text)) => {
                     let (mut input, mut io_param) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
                     pg_sys::getTypeInputInfo(attribute.atttypid, &mut input, &mut io_param);

@@ -21,14 +21,14 @@ use super::normal_key::{KeyType, append_part};
 use super::{sync_versions, tombstones};
 use crate::logical::apply::exec::build_tuple::datum_of;
 use crate::logical::apply::exec::target::Target;
-use crate::logical::apply::exec::{ApplyError, Dead, Stamp, lookup};
+use crate::logical::apply::exec::{ApplyError, CommitInfo, KeyTombstones, lookup};
 use crate::pg::origin::Origin;
 use crate::pg::systable::get_partition_ancestors;
 use crate::pg::{compat, datum, inval, server};
 use crate::shmem::tombstone_hints;
 
 /// Bytes of a digest that are kept.
-const DIGEST: usize = 16;
+const DIGEST_BYTES: usize = 16;
 
 /// The digests of a row's key.
 #[derive(Clone)]
@@ -61,7 +61,7 @@ struct KeyText {
 
 impl KeyText {
     fn digest(self) -> KeyDigest {
-        let digest = |text: Vec<u8>| Sha256::digest(text)[..DIGEST].to_vec();
+        let digest = |text: Vec<u8>| Sha256::digest(text)[..DIGEST_BYTES].to_vec();
         KeyDigest {
             exact: digest(self.exact),
             normal: self.normal.map(digest),
@@ -89,7 +89,7 @@ struct KeyColumn {
 thread_local! {
     // A backend has one thread, and nothing is called while one of these is borrowed.
     /// Whether each origin is a table sync origin. A mapped origin number is never reused.
-    static COPIES: RefCell<HashMap<u16, bool>> = RefCell::new(HashMap::new());
+    static SYNC_ORIGINS: RefCell<HashMap<u16, bool>> = RefCell::new(HashMap::new());
     /// The most recent origin that is not a table sync origin.
     static ORDINARY: Cell<u16> = const { Cell::new(0) };
     static KEYS: RefCell<HashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> = RefCell::new(HashMap::new());
@@ -97,15 +97,15 @@ thread_local! {
     static GENERATION: Cell<u64> = const { Cell::new(0) };
 }
 
-fn is_of_copies(origin: u16) -> bool {
+fn is_sync_origin(origin: u16) -> bool {
     if origin == ORDINARY.get() {
         return false;
     }
-    let known = COPIES.with_borrow(|known| known.get(&origin).copied());
+    let known = SYNC_ORIGINS.with_borrow(|known| known.get(&origin).copied());
     let is = known.unwrap_or_else(|| {
-        let is = Origin(origin).is_of_copies();
+        let is = Origin(origin).is_tablesync_origin();
         if let Some(is) = is {
-            COPIES.with_borrow_mut(|known| known.insert(origin, is));
+            SYNC_ORIGINS.with_borrow_mut(|known| known.insert(origin, is));
         }
         is.unwrap_or(false)
     });
@@ -121,13 +121,15 @@ fn is_of_copies(origin: u16) -> bool {
 /// # Safety
 /// In a transaction; `row` holds a row read from a table.
 pub(crate) unsafe fn true_version(
-    stamp: Stamp,
+    commit: CommitInfo,
     xmin: pg_sys::TransactionId,
     row: *mut pg_sys::TupleTableSlot,
-) -> Option<Stamp> {
-    let unnoted = matches!(stamp, Stamp::Own).then(sync_versions::unnoted).flatten();
-    let copied = unnoted.is_some()
-        || matches!(stamp, Stamp::Transaction { origin, .. } if origin != 0 && is_of_copies(origin));
+) -> Option<CommitInfo> {
+    let unrecorded = matches!(commit, CommitInfo::Own)
+        .then(sync_versions::unrecorded)
+        .flatten();
+    let copied = unrecorded.is_some()
+        || matches!(commit, CommitInfo::Transaction { origin, .. } if origin != 0 && is_sync_origin(origin));
     // SAFETY: the slot's table is open; its columns are read as its own definition says.
     unsafe {
         let table = (*row).tts_tableOid;
@@ -136,9 +138,9 @@ pub(crate) unsafe fn true_version(
         }
         let Some(key) = key_columns(table) else {
             // Only a rewrite records anything about rows without a key.
-            return tombstones::noted_version((table, table), tombstones::WHOLE_TABLE, xmin);
+            return tombstones::recorded_version((table, table), tombstones::WHOLE_TABLE, xmin);
         };
-        tombstones::noted_version((key.root, table), &key.digest_of_row(row)?.exact, xmin).or(unnoted)
+        tombstones::recorded_version((key.root, table), &key.digest_of_row(row)?.exact, xmin).or(unrecorded)
     }
 }
 
@@ -146,7 +148,7 @@ pub(crate) unsafe fn true_version(
 ///
 /// # Safety
 /// In a transaction; `row` holds a row read from a table.
-pub(crate) unsafe fn noted_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
+pub(crate) unsafe fn recorded_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
     // SAFETY: the slot's table is open; the system attribute is the row's raw xmin.
     unsafe {
         let table = (*row).tts_tableOid;
@@ -156,9 +158,9 @@ pub(crate) unsafe fn noted_nulls(row: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
         let mut null = false;
         let xmin = pg_sys::slot_getsysattr(row, pg_sys::MinTransactionIdAttributeNumber, &mut null);
         let xmin = pg_sys::TransactionId::from(xmin.value() as u32);
-        let noted = key_columns(table).and_then(|key| Some((key.root, key.digest_of_row(row)?)));
-        noted.map_or_else(Vec::new, |(root, name)| {
-            tombstones::noted_nulls(root, &name.exact, xmin)
+        let identity = key_columns(table).and_then(|key| Some((key.root, key.digest_of_row(row)?)));
+        identity.map_or_else(Vec::new, |(root, name)| {
+            tombstones::recorded_nulls(root, &name.exact, xmin)
         })
     }
 }
@@ -170,7 +172,7 @@ pub(crate) fn name_of(
     row: &Tuple<'_>,
 ) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
     // Functions of the key's types are run.
-    let acting = target.act();
+    let acting = target.switch_user();
     let name = name_as_owner(target, (OldKind::Full, row));
     acting.end();
     name
@@ -189,18 +191,18 @@ pub(crate) fn name_as_owner(
         let values: Vec<_> = row.columns().collect();
         let mut text = KeyText::default();
         for column in &key.columns {
-            let place = target
+            let col_idx = target
                 .columns
                 .iter()
                 .position(|sent| sent.index as i16 + 1 == column.number);
-            let position = place.and_then(|place| match kind {
-                OldKind::Full => Some(place),
+            let position = col_idx.and_then(|col_idx| match kind {
+                OldKind::Full => Some(col_idx),
                 // A key row has the key columns alone.
-                OldKind::Key => target.key_columns.iter().position(|key| *key == place),
+                OldKind::Key => target.key_columns.iter().position(|key| *key == col_idx),
             });
-            let Some((sent, value)) = place.and_then(|place| {
+            let Some((sent, value)) = col_idx.and_then(|col_idx| {
                 let value = values.get(position?)?;
-                Some((&target.columns[place], value))
+                Some((&target.columns[col_idx], value))
             }) else {
                 return Ok(None);
             };
@@ -238,7 +240,11 @@ pub(crate) fn root_of(table: pg_sys::Oid) -> Option<pg_sys::Oid> {
 ///
 /// # Safety
 /// In a transaction; `row` holds a row of the table that its slot names.
-pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::TupleTableSlot, has_lives: bool) {
+pub(crate) unsafe fn record_local_delete(
+    table: pg_sys::Oid,
+    row: *mut pg_sys::TupleTableSlot,
+    has_generations: bool,
+) {
     // SAFETY: the caller's promise; the table is locked by the statement that deletes.
     unsafe {
         if let Some(key) = key_columns(table)
@@ -248,11 +254,13 @@ pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::Tupl
                 .all()
                 .map(|digest| (key.root, digest))
                 .chain([(table, tombstones::WHOLE_TABLE)])
-                .filter(|(relation, _)| has_lives && tombstone_hints::deaths(relation.to_u32()) != 0)
-                .filter_map(|(relation, key)| tombstones::own_death(relation, key))
+                .filter(|(relation, _)| {
+                    has_generations && tombstone_hints::tombstone_count(relation.to_u32()) != 0
+                })
+                .filter_map(|(relation, key)| tombstones::own_tombstone_step(relation, key))
                 .max()
                 .map_or(0, |step| step.saturating_add(1));
-            tombstones::remember_death(key.root, name.identity(), step, None);
+            tombstones::record_tombstone(key.root, name.identity(), step, None);
         }
     }
 }
@@ -265,25 +273,29 @@ pub(crate) unsafe fn remember_deleted(table: pg_sys::Oid, row: *mut pg_sys::Tupl
 ///
 /// # Safety
 /// In a transaction; the slots hold rows of the table, which is locked.
-pub(crate) unsafe fn newest_death(
+pub(crate) unsafe fn newest_tombstone(
     table: pg_sys::Oid,
     row: *mut pg_sys::TupleTableSlot,
     before: Option<*mut pg_sys::TupleTableSlot>,
-    newer: &mut dyn FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32),
-) -> Option<Dead> {
+    newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
+) -> Option<KeyTombstones> {
     // SAFETY: the caller's promise.
     unsafe {
         let key = key_columns(table)?;
-        if tombstone_hints::deaths(key.root.to_u32()) == 0 && tombstone_hints::deaths(table.to_u32()) == 0 {
+        if tombstone_hints::tombstone_count(key.root.to_u32()) == 0
+            && tombstone_hints::tombstone_count(table.to_u32()) == 0
+        {
             return None;
         }
         let name = key.digest_of_row(row)?;
-        let found = tombstones::newest_death(key.root, table, &name, newer);
+        let found = tombstones::newest_tombstone(key.root, table, &name, newer);
         // If this transaction deleted the key, others wait for it, so it must not wait for them.
-        let is_own = found.as_ref().is_some_and(|dead| dead.own.is_some());
-        let arrives = before.is_none_or(|before| !key.is_same(before, row));
-        if arrives && !is_own && tombstones::await_deaths(key.root, &name) {
-            return tombstones::newest_death(key.root, table, &name, newer);
+        let is_own = found
+            .as_ref()
+            .is_some_and(|found_tombstones| found_tombstones.own.is_some());
+        let takes_key = before.is_none_or(|before| !key.is_same(before, row));
+        if takes_key && !is_own && tombstones::wait_for_tombstones(key.root, &name) {
+            return tombstones::newest_tombstone(key.root, table, &name, newer);
         }
         found
     }
@@ -363,7 +375,7 @@ pub(crate) fn key_expression(target: &Target) -> Option<KeyExpression> {
         relation: key.root,
         columns: columns.join(", "),
         digest: format!(
-            "pg_catalog.substr(pg_catalog.sha256(pg_catalog.convert_to({text}, pg_catalog.getdatabaseencoding())), 1, {DIGEST})"
+            "pg_catalog.substr(pg_catalog.sha256(pg_catalog.convert_to({text}, pg_catalog.getdatabaseencoding())), 1, {DIGEST_BYTES})"
         ),
     })
 }

@@ -12,16 +12,16 @@ use pgrx::pg_sys;
 
 use super::tombstones;
 use crate::logical::apply::exec::target::Target;
-use crate::logical::apply::exec::{Stamp, truncate};
+use crate::logical::apply::exec::{CommitInfo, truncate};
 use crate::pg::bgworker;
 use crate::shmem::tombstone_hints;
 
 /// The number of versions that are buffered before a flush.
-const MOST: usize = 10_000;
+const BUFFER_LIMIT: usize = 10_000;
 
 /// A row's version, in the form that [`tombstones::record_version`] takes.
 #[derive(Clone)]
-pub(super) struct Gathered {
+pub(super) struct BufferedVersion {
     pub(crate) table: pg_sys::Oid,
     pub(crate) version: (i64, Option<u16>),
     pub(crate) null_columns: Vec<i16>,
@@ -29,49 +29,49 @@ pub(super) struct Gathered {
 
 thread_local! {
     // A tablesync worker exits after its transaction.
-    static CATCHES_UP: Cell<bool> = const { Cell::new(false) };
+    static CATCHING_UP: Cell<bool> = const { Cell::new(false) };
     static HORIZON: Cell<Option<i64>> = const { Cell::new(None) };
-    static GATHERED: RefCell<HashMap<(pg_sys::Oid, Vec<u8>), Gathered>> = RefCell::new(HashMap::new());
+    static BUFFER: RefCell<HashMap<(pg_sys::Oid, Vec<u8>), BufferedVersion>> = RefCell::new(HashMap::new());
 }
 
 /// Starts the catch-up phase. `horizon`: an upper bound for rows that were copied without a version; None if row
 /// versions are not needed.
 pub(crate) fn begin(horizon: Option<i64>) {
-    CATCHES_UP.set(true);
+    CATCHING_UP.set(true);
     HORIZON.set(horizon);
 }
 
 /// Whether this process is in the catch-up phase.
-pub(crate) fn catches_up() -> bool {
-    CATCHES_UP.get()
+pub(crate) fn is_catching_up() -> bool {
+    CATCHING_UP.get()
 }
 
 /// The version of this transaction's rows that have no recorded version; None if versions are not recorded.
-pub(crate) fn unnoted() -> Option<Stamp> {
-    HORIZON.get().map(|timestamp| Stamp::NotAfter { timestamp })
+pub(crate) fn unrecorded() -> Option<CommitInfo> {
+    HORIZON.get().map(|timestamp| CommitInfo::NotAfter { timestamp })
 }
 
 /// The buffered version of a row.
-pub(super) fn gathered(root: pg_sys::Oid, key: &[u8]) -> Option<Gathered> {
-    unnoted()?;
-    GATHERED.with_borrow(|gathered| gathered.get(&(root, key.to_owned())).cloned())
+pub(super) fn buffered(root: pg_sys::Oid, key: &[u8]) -> Option<BufferedVersion> {
+    unrecorded()?;
+    BUFFER.with_borrow(|entries| entries.get(&(root, key.to_owned())).cloned())
 }
 
 /// Buffers the version of a row that is being written.
-pub(super) fn gather(root: pg_sys::Oid, key: &[u8], version: Gathered) {
-    if GATHERED.with_borrow(HashMap::len) >= MOST {
-        write_gathered();
+pub(super) fn buffer(root: pg_sys::Oid, key: &[u8], version: BufferedVersion) {
+    if BUFFER.with_borrow(HashMap::len) >= BUFFER_LIMIT {
+        flush();
     }
-    GATHERED.with_borrow_mut(|gathered| gathered.insert((root, key.to_owned()), version));
+    BUFFER.with_borrow_mut(|entries| entries.insert((root, key.to_owned()), version));
 }
 
 /// Writes the buffer to `ha.row_versions`, replacing this transaction's earlier entries for the same rows.
-pub(crate) fn write_gathered() {
+pub(crate) fn flush() {
     // SAFETY: in the tablesync worker's transaction, which has written.
     let writer = unsafe { pg_sys::GetCurrentTransactionId() };
-    for ((root, key), row) in GATHERED.take() {
-        tombstones::forget_noted(root, &key);
-        tombstones::note_version_of((root, row.table), &key, row.version, row.null_columns, writer);
+    for ((root, key), row) in BUFFER.take() {
+        tombstones::remove_own_versions(root, &key);
+        tombstones::record_version_of((root, row.table), &key, row.version, row.null_columns, writer);
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn count_versions(table: &Target) {
 }
 
 /// Records a TRUNCATE with this version for a table and its partitions. `step` returns the step for each.
-pub(crate) fn remember_truncate(
+pub(crate) fn record_truncate(
     table: pg_sys::Oid,
     version: (i64, u16),
     mut step: impl FnMut(pg_sys::Oid) -> u32,
@@ -98,7 +98,7 @@ pub(crate) fn remember_truncate(
     for table in tables {
         let step = step(table);
         bgworker::with_latest_snapshot(|| {
-            tombstones::remember_death(table, tombstones::WHOLE_TABLE, step, Some(version))
+            tombstones::record_tombstone(table, tombstones::WHOLE_TABLE, step, Some(version))
         });
     }
 }

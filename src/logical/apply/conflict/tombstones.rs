@@ -13,20 +13,20 @@ use pgrx::{FromDatum, IntoDatum, pg_sys};
 
 use super::row_versions::KeyDigest;
 use super::sync_versions;
-use crate::logical::apply::exec::lookup::{stamp_of, writer_of};
-use crate::logical::apply::exec::{Dead, Stamp};
+use crate::logical::apply::exec::lookup::{commit_info_of, writer_of};
+use crate::logical::apply::exec::{CommitInfo, KeyTombstones};
 use crate::pg::compat;
 use crate::shmem::tombstone_hints;
 
 thread_local! {
     /// The last transaction that recorded a version for one of its own rows.
-    static NOTED: Cell<pg_sys::TransactionId> = const { Cell::new(pg_sys::InvalidTransactionId) };
+    static LAST_RECORDER: Cell<pg_sys::TransactionId> = const { Cell::new(pg_sys::InvalidTransactionId) };
     /// The row that was looked up last and its xmin, if it has many obsolete entries.
-    static CROWDED: Cell<Option<(pg_sys::Oid, Vec<u8>, pg_sys::TransactionId)>> = const { Cell::new(None) };
+    static CLEANUP_CANDIDATE: Cell<Option<(pg_sys::Oid, Vec<u8>, pg_sys::TransactionId)>> = const { Cell::new(None) };
 }
 
 /// A process that finds this many obsolete entries for one row removes them.
-const CROWD: usize = 8;
+const CLEANUP_THRESHOLD: usize = 8;
 
 /// The key of entries that cover a whole table: a TRUNCATE or a table rewrite.
 pub(super) const WHOLE_TABLE: &[u8] = &[];
@@ -58,13 +58,13 @@ pub(super) unsafe fn each(
     entries: (pg_sys::Oid, pg_sys::Oid),
     relation: pg_sys::Oid,
     key: &[u8],
-    mut show: impl FnMut(*mut pg_sys::TupleTableSlot),
+    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot),
 ) {
     // SAFETY: the snapshot outlives the scan.
     unsafe {
         pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
         scan(entries, relation, key, pg_sys::GetActiveSnapshot(), |slot| {
-            show(slot);
+            visit(slot);
             true
         });
         pg_sys::PopActiveSnapshot();
@@ -111,7 +111,7 @@ unsafe fn scan(
     relation: pg_sys::Oid,
     key: &[u8],
     snapshot: pg_sys::Snapshot,
-    mut show: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
+    mut visit: impl FnMut(*mut pg_sys::TupleTableSlot) -> bool,
 ) {
     // SAFETY: relations are locked while they are open.
     unsafe {
@@ -123,7 +123,7 @@ unsafe fn scan(
         let scan = compat::index_beginscan(heap, index, snapshot, 2);
         let mut keys: [pg_sys::ScanKeyData; 2] = core::mem::zeroed();
         let equal = pg_sys::BTEqualStrategyNumber as u16;
-        for (place, (function, value)) in [
+        for (position, (function, value)) in [
             (pg_sys::F_OIDEQ, pg_sys::Datum::from(relation)),
             (pg_sys::F_BYTEAEQ, key),
         ]
@@ -131,11 +131,11 @@ unsafe fn scan(
         .enumerate()
         {
             let function = pg_sys::Oid::from(function);
-            pg_sys::ScanKeyInit(&mut keys[place], place as i16 + 1, equal, function, value);
+            pg_sys::ScanKeyInit(&mut keys[position], position as i16 + 1, equal, function, value);
         }
         pg_sys::index_rescan(scan, keys.as_mut_ptr(), 2, core::ptr::null_mut(), 0);
         while pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
-            && show(slot)
+            && visit(slot)
         {}
         pg_sys::index_endscan(scan);
         pg_sys::ExecDropSingleTupleTableSlot(slot);
@@ -157,9 +157,9 @@ pub(crate) unsafe fn column<T: FromDatum>(slot: *mut pg_sys::TupleTableSlot, num
 
 /// # Safety
 /// `slot` holds a row read from a table.
-unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> Stamp {
+unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> CommitInfo {
     // SAFETY: the caller's promise.
-    unsafe { stamp_of(writer_of(slot)) }
+    unsafe { commit_info_of(writer_of(slot)) }
 }
 
 /// The newest tombstone of a key, including a TRUNCATE of its table. `root` identifies the row, `table` holds it, and
@@ -167,66 +167,66 @@ unsafe fn writer(slot: *mut pg_sys::TupleTableSlot) -> Stamp {
 ///
 /// If there are many, the older ones are obsolete and are removed. Otherwise a key that is deleted repeatedly would
 /// cost more each time.
-pub(crate) fn newest_death(
+pub(crate) fn newest_tombstone(
     root: pg_sys::Oid,
     table: pg_sys::Oid,
     key: &KeyDigest,
-    newer: &mut dyn FnMut((Stamp, u32), (Stamp, u32)) -> (Stamp, u32),
-) -> Option<Dead> {
+    newer: &mut dyn FnMut((CommitInfo, u32), (CommitInfo, u32)) -> (CommitInfo, u32),
+) -> Option<KeyTombstones> {
     let (mut newest, mut own) = (None, None);
     // SAFETY: columns are those of the extension's table.
     unsafe {
         let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
         for (relation, key) in key.all().map(|key| (root, key)).chain([(table, WHOLE_TABLE)]) {
-            if tombstone_hints::deaths(relation.to_u32()) == 0 {
+            if tombstone_hints::tombstone_count(relation.to_u32()) == 0 {
                 continue;
             }
             let (mut last, mut earlier) = (None, Vec::new());
             each(entries, relation, key, |slot| {
                 let step = column::<i32>(slot, 3).unwrap_or_default().unsigned_abs();
                 let time = column::<i64>(slot, 4);
-                let stamp = match (time, column::<i32>(slot, 5)) {
-                    (Some(timestamp), Some(node)) => Stamp::True {
+                let commit = match (time, column::<i32>(slot, 5)) {
+                    (Some(timestamp), Some(node)) => CommitInfo::Recorded {
                         timestamp,
                         node: node as u16,
                     },
-                    (Some(timestamp), None) => Stamp::NotAfter { timestamp },
+                    (Some(timestamp), None) => CommitInfo::NotAfter { timestamp },
                     (None, _) => writer(slot),
                 };
-                let (death, place) = ((stamp, step), (*slot).tts_tid);
-                if matches!(stamp, Stamp::Own) {
+                let (tombstone, tid) = ((commit, step), (*slot).tts_tid);
+                if matches!(commit, CommitInfo::Own) {
                     own = own.max(Some(step));
                 } else if !pg_sys::TransactionIdIsCurrentTransactionId(writer_of(slot)) {
                     last = Some(match last {
-                        None => (death, place),
+                        None => (tombstone, tid),
                         Some((known, at)) => {
-                            let is_later = newer(known, death) == death;
-                            earlier.push(if is_later { at } else { place });
-                            if is_later { (death, place) } else { (known, at) }
+                            let is_later = newer(known, tombstone) == tombstone;
+                            earlier.push(if is_later { at } else { tid });
+                            if is_later { (tombstone, tid) } else { (known, at) }
                         }
                     });
                 }
                 newest = Some(match newest {
-                    None => death,
-                    Some(other) => newer(other, death),
+                    None => tombstone,
+                    Some(other) => newer(other, tombstone),
                 });
             });
-            if earlier.len() >= CROWD {
+            if earlier.len() >= CLEANUP_THRESHOLD {
                 remove(entries.0, earlier);
             }
         }
     }
-    newest.map(|newest| Dead { newest, own })
+    newest.map(|newest| KeyTombstones { newest, own })
 }
 
 /// The step of the current transaction's last delete of a key, if any. In a transaction.
-pub(super) fn own_death(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
+pub(super) fn own_tombstone_step(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
     let mut own = None;
     // SAFETY: columns are those of the extension's table.
     unsafe {
         let entries = find(c"dead_row_entries", c"dead_row_entries_key")?;
         each(entries, root, key, |slot| {
-            if column::<i64>(slot, 4).is_none() && matches!(writer(slot), Stamp::Own) {
+            if column::<i64>(slot, 4).is_none() && matches!(writer(slot), CommitInfo::Own) {
                 own = own.max(Some(column::<i32>(slot, 3).unwrap_or_default().unsigned_abs()));
             }
         });
@@ -236,7 +236,7 @@ pub(super) fn own_death(root: pg_sys::Oid, key: &[u8]) -> Option<u32> {
 
 /// Waits for transactions that are recording a tombstone for this key; false if there was none. In a transaction.
 /// Deadlocks are detected.
-pub(crate) fn await_deaths(root: pg_sys::Oid, key: &KeyDigest) -> bool {
+pub(crate) fn wait_for_tombstones(root: pg_sys::Oid, key: &KeyDigest) -> bool {
     // SAFETY: in a transaction.
     unsafe {
         find(c"dead_row_entries", c"dead_row_entries_key")
@@ -246,7 +246,7 @@ pub(crate) fn await_deaths(root: pg_sys::Oid, key: &KeyDigest) -> bool {
 
 /// Records a tombstone. `version`: commit time and node, if they differ from the current transaction's. In a
 /// transaction.
-pub(crate) fn remember_death(root: pg_sys::Oid, key: &[u8], step: u32, version: Option<(i64, u16)>) {
+pub(crate) fn record_tombstone(root: pg_sys::Oid, key: &[u8], step: u32, version: Option<(i64, u16)>) {
     // SAFETY: as below.
     unsafe {
         let (time, node) = match version {
@@ -261,21 +261,21 @@ pub(crate) fn remember_death(root: pg_sys::Oid, key: &[u8], step: u32, version: 
             node,
         ];
         if let Some((table, _)) = find(c"dead_row_entries", c"dead_row_entries_key") {
-            add(table, fields, || tombstone_hints::count_death(root.to_u32()));
+            add(table, fields, || tombstone_hints::count_tombstone(root.to_u32()));
             // Count again now that the entry can be found, so that a process that read the counter earlier rechecks.
-            tombstone_hints::count_death(root.to_u32());
+            tombstone_hints::count_tombstone(root.to_u32());
         }
     }
 }
 
 /// Records that the current transaction truncated a table.
-pub(crate) fn remember_truncate(table: pg_sys::Oid) {
-    remember_death(table, WHOLE_TABLE, step_of_truncate(table), None);
+pub(crate) fn record_truncate(table: pg_sys::Oid) {
+    record_tombstone(table, WHOLE_TABLE, step_of_truncate(table), None);
 }
 
 /// The step that the next TRUNCATE of a table in the open transaction has.
 pub(crate) fn step_of_truncate(table: pg_sys::Oid) -> u32 {
-    Death::step_of_truncate(own_death(table, WHOLE_TABLE))
+    Death::step_of_truncate(own_tombstone_step(table, WHOLE_TABLE))
 }
 
 /// Writes an entry.
@@ -310,19 +310,19 @@ pub(crate) unsafe fn add<const COLUMNS: usize>(
 ///
 /// # Safety
 /// In a transaction; the TIDs are of rows of the table.
-pub(crate) unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerData>) {
-    if places.is_empty() {
+pub(crate) unsafe fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) {
+    if tids.is_empty() {
         return;
     }
     // SAFETY: the caller's promise; the relation's lock is kept until the transaction ends.
     unsafe {
         let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
-        for mut place in places {
+        for mut tid in tids {
             let mut failure = pg_sys::TM_FailureData::default();
             let command = pg_sys::GetCurrentCommandId(true);
             let none = core::ptr::null_mut();
             // Do not wait for a concurrent delete.
-            pg_sys::heap_delete(heap, &mut place, command, none, false, &mut failure, false);
+            pg_sys::heap_delete(heap, &mut tid, command, none, false, &mut failure, false);
         }
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
     }
@@ -332,17 +332,17 @@ pub(crate) unsafe fn remove(table: pg_sys::Oid, places: Vec<pg_sys::ItemPointerD
 ///
 /// # Safety
 /// In a transaction.
-pub(crate) unsafe fn noted_version(
+pub(crate) unsafe fn recorded_version(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
     xmin: pg_sys::TransactionId,
-) -> Option<Stamp> {
-    let stamp = |(timestamp, node)| match node {
-        Some(node) => Stamp::True { timestamp, node },
-        None => Stamp::NotAfter { timestamp },
+) -> Option<CommitInfo> {
+    let commit = |(timestamp, node)| match node {
+        Some(node) => CommitInfo::Recorded { timestamp, node },
+        None => CommitInfo::NotAfter { timestamp },
     };
-    if let Some(row) = sync_versions::gathered(root, key) {
-        return Some(stamp(row.version));
+    if let Some(row) = sync_versions::buffered(root, key) {
+        return Some(commit(row.version));
     }
     let mut newest: Option<(i64, Option<u16>)> = None;
     let mut others = 0;
@@ -360,14 +360,14 @@ pub(crate) unsafe fn noted_version(
                 newest = newest.max(Some((time, node)));
             });
             if relation == root && !key.is_empty() {
-                CROWDED.set((others >= CROWD).then(|| (root, key.to_owned(), xmin)));
+                CLEANUP_CANDIDATE.set((others >= CLEANUP_THRESHOLD).then(|| (root, key.to_owned(), xmin)));
             }
             if newest.is_some() {
                 break;
             }
         }
     }
-    newest.map(stamp)
+    newest.map(commit)
 }
 
 /// The attribute numbers of the delta columns that are NULL in a row's newest version but hold a number here, for the
@@ -375,8 +375,8 @@ pub(crate) unsafe fn noted_version(
 ///
 /// # Safety
 /// In a transaction.
-pub(crate) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::TransactionId) -> Vec<i16> {
-    if let Some(row) = sync_versions::gathered(root, key) {
+pub(crate) unsafe fn recorded_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::TransactionId) -> Vec<i16> {
+    if let Some(row) = sync_versions::buffered(root, key) {
         return row.null_columns;
     }
     let mut newest: Option<(i64, i32, Vec<i16>)> = None;
@@ -405,41 +405,41 @@ pub(crate) unsafe fn noted_nulls(root: pg_sys::Oid, key: &[u8], xmin: pg_sys::Tr
 
 /// Records that the rows which `writer` inserted when it rewrote a table are not later than `time`, except those with an
 /// entry of their own.
-pub(crate) fn note_rewrite(table: pg_sys::Oid, time: i64, writer: pg_sys::TransactionId) {
-    note_version_of((table, table), WHOLE_TABLE, (time, None), Vec::new(), writer);
+pub(crate) fn record_rewrite(table: pg_sys::Oid, time: i64, writer: pg_sys::TransactionId) {
+    record_version_of((table, table), WHOLE_TABLE, (time, None), Vec::new(), writer);
 }
 
 /// Records the true version of a row that the current transaction writes to `table`, whose partition root is `root`.
 /// Without a node, the time is an upper bound. In a transaction.
-pub(crate) fn note_version(
+pub(crate) fn record_version(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
     time: i64,
     node: Option<u16>,
     null_columns: Vec<i16>,
 ) {
-    if sync_versions::unnoted().is_some() {
+    if sync_versions::unrecorded().is_some() {
         let version = (time, node);
-        return sync_versions::gather(
+        return sync_versions::buffer(
             root,
             key,
-            sync_versions::Gathered {
+            sync_versions::BufferedVersion {
                 table,
                 version,
                 null_columns,
             },
         );
     }
-    if let Some((of, row, holder)) = CROWDED.take()
+    if let Some((of, row, holder)) = CLEANUP_CANDIDATE.take()
         && (of, row.as_slice()) == (root, key)
     {
         // SAFETY: in a transaction.
-        unsafe { forget_before(root, key, holder) };
+        unsafe { prune_versions(root, key, holder) };
     }
     // SAFETY: the transaction has a number, or gets one here.
     let writer = unsafe { pg_sys::GetCurrentTransactionId() };
-    NOTED.set(writer);
-    note_version_of((root, table), key, (time, node), null_columns, writer);
+    LAST_RECORDER.set(writer);
+    record_version_of((root, table), key, (time, node), null_columns, writer);
 }
 
 /// Removes the recorded versions of this key that predate the row that `last` wrote. Otherwise a counter that many
@@ -447,8 +447,8 @@ pub(crate) fn note_version(
 ///
 /// # Safety
 /// In a transaction that has locked the row, whose writer is `last`.
-unsafe fn forget_before(root: pg_sys::Oid, key: &[u8], last: pg_sys::TransactionId) {
-    let mut places = Vec::new();
+unsafe fn prune_versions(root: pg_sys::Oid, key: &[u8], last: pg_sys::TransactionId) {
+    let mut tids = Vec::new();
     // SAFETY: columns are those of the extension's table.
     unsafe {
         let Some(entries) = find(c"row_versions", c"row_versions_key") else {
@@ -457,15 +457,15 @@ unsafe fn forget_before(root: pg_sys::Oid, key: &[u8], last: pg_sys::Transaction
         let own = pg_sys::GetCurrentTransactionIdIfAny();
         each(entries, root, key, |slot| {
             if ![last, own].contains(&holder(slot)) {
-                places.push((*slot).tts_tid);
+                tids.push((*slot).tts_tid);
             }
         });
-        remove(entries.0, places);
+        remove(entries.0, tids);
     }
 }
 
 /// Like [`record_version`], for the row that the transaction `writer` wrote.
-pub(crate) fn note_version_of(
+pub(crate) fn record_version_of(
     (root, table): (pg_sys::Oid, pg_sys::Oid),
     key: &[u8],
     (time, node): (i64, Option<u16>),
@@ -491,16 +491,16 @@ pub(crate) fn note_version_of(
 }
 
 /// Whether the current transaction has recorded a version for any of its rows.
-pub(crate) fn has_noted() -> bool {
+pub(crate) fn has_recorded() -> bool {
     // SAFETY: a variable of this process.
     let writer = unsafe { pg_sys::GetCurrentTransactionIdIfAny() };
-    writer != pg_sys::InvalidTransactionId && NOTED.get() == writer
+    writer != pg_sys::InvalidTransactionId && LAST_RECORDER.get() == writer
 }
 
 /// Removes the versions that the current transaction recorded for a key: the row that it writes now is a different one,
 /// and may be older. In a transaction.
-pub(crate) fn forget_noted(root: pg_sys::Oid, key: &[u8]) {
-    let mut places = Vec::new();
+pub(crate) fn remove_own_versions(root: pg_sys::Oid, key: &[u8]) {
+    let mut tids = Vec::new();
     // SAFETY: columns are those of the extension's table; nobody else sees the entries yet.
     unsafe {
         let writer = pg_sys::GetCurrentTransactionIdIfAny();
@@ -509,10 +509,10 @@ pub(crate) fn forget_noted(root: pg_sys::Oid, key: &[u8]) {
         };
         each(entries, root, key, |slot| {
             if holder(slot) == writer {
-                places.push((*slot).tts_tid);
+                tids.push((*slot).tts_tid);
             }
         });
-        remove(entries.0, places);
+        remove(entries.0, tids);
     }
 }
 

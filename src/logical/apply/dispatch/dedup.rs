@@ -2,30 +2,35 @@
 //!
 //! A quarantined change counts as delivered. It is quarantined only once, and its retry needs no duplicate check.
 
-use pg_ha_replication::origin::dedup::{Change, Doubt, Kind, Left, Part, Passage, Row, Verdict};
+use pg_ha_replication::origin::dedup::{
+    ChangeDigest, ChangedRow, DedupAction, DedupResult, DigestKind, KeyChangePart, MergeHazard, PathInfo,
+};
 use pg_ha_replication::protocol::codec::{Delete, Insert, List, Message, Truncate};
 
-use super::{Apply, Failure, Open};
-use crate::logical::apply::exec::table::{Look, RowChange};
+use super::{ApplierError, Dispatcher, OpenTransaction};
+use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::catalog::applied_changes::TransactionId;
 
 /// The part of a change that remains to be applied, unless all of it is skipped.
-pub(super) fn rest<'t, 'a>(left: Left, change: RowChange<'t, 'a>) -> RowChange<'t, 'a> {
-    match (left.part, change) {
-        (Part::Arrival, RowChange::Update(_, new)) => RowChange::Insert(new, Look::First),
-        (Part::Departure, RowChange::Update(Some((kind, old)), _)) => RowChange::Delete(kind, old),
+pub(super) fn remainder<'t, 'a>(result: DedupResult, change: RowChange<'t, 'a>) -> RowChange<'t, 'a> {
+    match (result.part, change) {
+        (KeyChangePart::NewKey, RowChange::Update(_, new)) => RowChange::Insert(new, InsertMode::LookupFirst),
+        (KeyChangePart::OldKey, RowChange::Update(Some((kind, old)), _)) => RowChange::Delete(kind, old),
         // The row may exist from an earlier delivery, so an optimistic insert would fail.
-        (_, RowChange::Insert(new, _)) if left.verdict != Verdict::Apply => {
-            RowChange::Insert(new, Look::First)
+        (_, RowChange::Insert(new, _)) if result.action != DedupAction::Apply => {
+            RowChange::Insert(new, InsertMode::LookupFirst)
         }
         _ => change,
     }
 }
 
 /// The table and row change in a message, if it has one.
-pub(super) fn row_change<'t, 'a>(message: &'t Message<'a>, look: Look) -> Option<(u32, RowChange<'t, 'a>)> {
+pub(super) fn row_change<'t, 'a>(
+    message: &'t Message<'a>,
+    mode: InsertMode,
+) -> Option<(u32, RowChange<'t, 'a>)> {
     Some(match message {
-        Message::Insert(insert) => (insert.relation, RowChange::Insert(&insert.new, look)),
+        Message::Insert(insert) => (insert.relation, RowChange::Insert(&insert.new, mode)),
         Message::Update(update) => {
             let old = update.old.as_ref().map(|(kind, tuple)| (*kind, tuple));
             (update.relation, RowChange::Update(old, &update.new))
@@ -35,7 +40,7 @@ pub(super) fn row_change<'t, 'a>(message: &'t Message<'a>, look: Look) -> Option
     })
 }
 
-impl Open {
+impl OpenTransaction {
     /// The transaction's identity, which is the same on all paths.
     pub(super) fn id(&self) -> TransactionId {
         TransactionId {
@@ -46,105 +51,116 @@ impl Open {
     }
 
     /// How one of its changes arrived.
-    pub(super) fn passage(&self, told: bool) -> Passage {
-        Passage {
-            forwarded: self.lane_number != 0,
-            told,
-            detained: self.detained,
+    pub(super) fn path_info(&self, has_pre_image: bool) -> PathInfo {
+        PathInfo {
+            forwarded: self.path_id != 0,
+            has_pre_image,
+            quarantined_upstream: self.quarantined_upstream,
         }
     }
 }
 
-impl Apply {
+impl Dispatcher {
     /// Loads the digests that other paths have recorded for the open transaction. Call before its first change.
-    pub(super) fn meet_others(&mut self) -> Result<(), Failure> {
+    pub(super) fn start_dedup(&mut self) -> Result<(), ApplierError> {
         // A retried change was recorded when it was quarantined.
-        let shared = |open: &&mut Open| {
-            !open.skip && self.stream.retry.is_none() && self.stream.rivals.share(open.version.origin)
+        let shared = |open: &&mut OpenTransaction| {
+            !open.skip && self.stream.retry.is_none() && self.stream.overlapping.share(open.version.origin)
         };
         let Some(open) = self.transaction.open.as_mut().filter(shared) else {
             return Ok(());
         };
-        if open.arrival.insert(self.stream.rivals.meet(open.id())?).is_late() {
-            self.ward.look_beside()?;
+        if open
+            .dedup
+            .insert(self.stream.overlapping.load_dedup_state(open.id())?)
+            .is_late()
+        {
+            self.quarantine.load_other_subscriptions()?;
         }
         Ok(())
     }
 
     /// The earlier result for the current message and this table. A failed change is checked again for quarantine.
-    fn met_before(&self, relation: u32) -> Option<Left> {
+    fn earlier_result(&self, relation: u32) -> Option<DedupResult> {
         let open = self.transaction.open.as_ref()?;
-        match open.arrival {
-            None => Some(Left::whole(Verdict::Apply)),
+        match open.dedup {
+            None => Some(DedupResult::whole(DedupAction::Apply)),
             Some(_) => open
-                .met
+                .dedup_results
                 .iter()
                 .find(|(met, _)| *met == relation)
-                .map(|(_, left)| *left),
+                .map(|(_, result)| *result),
         }
     }
 
     /// Checks whether another path has delivered a row change, and records it if not.
-    pub(super) fn meet_row(
+    pub(super) fn check_duplicate_row(
         &mut self,
         relation: u32,
         change: RowChange<'_, '_>,
-        told: bool,
-    ) -> Result<Left, Failure> {
-        if let Some(left) = self.met_before(relation) {
-            return Ok(left);
+        has_pre_image: bool,
+    ) -> Result<DedupResult, ApplierError> {
+        if let Some(result) = self.earlier_result(relation) {
+            return Ok(result);
         }
-        let marks = self.tables.marks(relation)?;
+        let table = self.tables.dedup_table(relation)?;
         let Some(open) = &mut self.transaction.open else {
-            return Ok(Left::whole(Verdict::Apply));
+            return Ok(DedupResult::whole(DedupAction::Apply));
         };
-        let (passage, (old, new)) = (open.passage(told), change.rows());
-        let row = Row {
+        let (path, (old, new)) = (open.path_info(has_pre_image), change.rows());
+        let row = ChangedRow {
             relation,
             operation: change.operation(),
             old,
             new,
         };
-        let left = open
-            .arrival
+        let result = open
+            .dedup
             .as_mut()
-            .map_or(Left::whole(Verdict::Apply), |arrival| {
-                arrival.meet_row(&marks, self.stream.rivals.era(marks.shape()), row, passage)
+            .map_or(DedupResult::whole(DedupAction::Apply), |dedup| {
+                dedup.check_row(
+                    &table,
+                    self.stream.overlapping.copy_salt(table.shape()),
+                    row,
+                    path,
+                )
             });
-        open.met.push((relation, left));
-        Ok(left)
+        open.dedup_results.push((relation, result));
+        Ok(result)
     }
 
     /// The same for the TRUNCATE of one table.
-    pub(super) fn meet_truncate(&mut self, relation: u32) -> Result<Verdict, Failure> {
-        if let Some(left) = self.met_before(relation) {
-            return Ok(left.verdict);
+    pub(super) fn check_duplicate_truncate(&mut self, relation: u32) -> Result<DedupAction, ApplierError> {
+        if let Some(result) = self.earlier_result(relation) {
+            return Ok(result.action);
         }
         let (merges, shape) = (
-            self.tables.marks(relation)?.merges(),
+            self.tables.dedup_table(relation)?.merges(),
             self.tables.shape(relation)?,
         );
         let Some(open) = &mut self.transaction.open else {
-            return Ok(Verdict::Apply);
+            return Ok(DedupAction::Apply);
         };
-        let verdict = open.arrival.as_mut().map_or(Verdict::Apply, |arrival| {
-            arrival.meet(Change {
-                digest: shape.truncate() ^ self.stream.rivals.era(&shape),
+        let action = open.dedup.as_mut().map_or(DedupAction::Apply, |dedup| {
+            dedup.check_duplicate(ChangeDigest {
+                digest: shape.truncate() ^ self.stream.overlapping.copy_salt(&shape),
                 relation,
                 keyed: shape.is_keyed() && !merges,
-                kind: Kind::Truncate,
+                kind: DigestKind::Truncate,
             })
         });
-        open.met.push((relation, Left::whole(verdict)));
-        Ok(verdict)
+        open.dedup_results.push((relation, DedupResult::whole(action)));
+        Ok(action)
     }
 
     /// The error for a change of this table that has a merge hazard.
-    pub(crate) fn refusal(&self, relation: u32, doubt: Doubt) -> Failure {
-        match (self.tables.described(relation), doubt) {
-            (Ok((_, table)), Doubt::MayCountTwice) => Failure::may_count_twice(&table.qualified_name()),
-            (Ok((_, table)), Doubt::NotMerged) => {
-                Failure::not_merged(&table.qualified_name(), self.stream.provider)
+    pub(crate) fn hazard_error(&self, relation: u32, hazard: MergeHazard) -> ApplierError {
+        match (self.tables.described(relation), hazard) {
+            (Ok((_, table)), MergeHazard::MayCountTwice) => {
+                ApplierError::may_count_twice(&table.qualified_name())
+            }
+            (Ok((_, table)), MergeHazard::NotMerged) => {
+                ApplierError::not_merged(&table.qualified_name(), self.stream.provider)
             }
             (Err(error), _) => error.into(),
         }
@@ -152,40 +168,40 @@ impl Apply {
 
     /// The part of a change to quarantine, with its error if it has a [`MergeHazard`]. None if another path has
     /// delivered it. `truncated` is a buffer for the tables of a TRUNCATE.
-    pub(super) fn left_to_set_aside<'a>(
+    pub(super) fn remainder_to_quarantine<'a>(
         &mut self,
         message: &Message<'a>,
-        told: bool,
-        emptied: &'a mut Vec<u32>,
-    ) -> Result<Option<(Message<'a>, Option<Failure>)>, Failure> {
+        has_pre_image: bool,
+        truncated: &'a mut Vec<u32>,
+    ) -> Result<Option<(Message<'a>, Option<ApplierError>)>, ApplierError> {
         let end_lsn = self.transaction.open.as_ref().map_or(0, |open| open.end_lsn);
         if let Message::Truncate(truncate) = message {
             for relation in truncate.relations.iter() {
                 if !self.tables.may_change(relation, end_lsn)
-                    || self.meet_truncate(relation)? != Verdict::Skip
+                    || self.check_duplicate_truncate(relation)? != DedupAction::Skip
                 {
-                    emptied.push(relation);
+                    truncated.push(relation);
                 }
             }
-            let emptied: &'a [u32] = emptied;
+            let truncated: &'a [u32] = truncated;
             let rest = Truncate {
-                relations: List::from(emptied),
+                relations: List::from(truncated),
                 ..*truncate
             };
-            return Ok((!emptied.is_empty()).then_some((Message::Truncate(rest), None)));
+            return Ok((!truncated.is_empty()).then_some((Message::Truncate(rest), None)));
         }
-        let change = row_change(message, Look::First);
+        let change = row_change(message, InsertMode::LookupFirst);
         let Some((relation, change)) =
             change.filter(|(relation, _)| self.tables.may_change(*relation, end_lsn))
         else {
             return Ok(Some((*message, None)));
         };
-        let left = self.meet_row(relation, change, told)?;
+        let result = self.check_duplicate_row(relation, change, has_pre_image)?;
         // A retry could not recognize a duplicate delete, and this one already has a tombstone.
-        if matches!(left.verdict, Verdict::Skip | Verdict::Remains) {
+        if matches!(result.action, DedupAction::Skip | DedupAction::RecheckDelete) {
             return Ok(None);
         }
-        let rest = match rest(left, change) {
+        let rest = match remainder(result, change) {
             RowChange::Insert(new, _) => Message::Insert(Insert { relation, new: *new }),
             RowChange::Delete(kind, old) => Message::Delete(Delete {
                 relation,
@@ -195,7 +211,7 @@ impl Apply {
         };
         Ok(Some((
             rest,
-            left.doubt.map(|doubt| self.refusal(relation, doubt)),
+            result.hazard.map(|hazard| self.hazard_error(relation, hazard)),
         )))
     }
 }

@@ -1,66 +1,66 @@
 //! Quarantine in the dispatcher: decides which changes go to [`crate::logical::apply::quarantine`].
 
 use pg_ha_model::{Lsn, PgTimestamp};
-use pg_ha_replication::apply::quarantine::{Behaviour, Cause};
-use pg_ha_replication::conflict::types::SeenVersions;
+use pg_ha_replication::apply::quarantine::{ErrorClass, ExceptionBehaviour};
+use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::{Message, Seen};
 
 use super::dedup::row_change;
-use super::two_phase::opened;
-use super::{Apply, Failure, Open, Progress};
+use super::two_phase::open_transaction;
+use super::{ApplierError, Dispatcher, OpenTransaction, Progress};
 use crate::guc;
-use crate::logical::apply::error::Trouble;
+use crate::logical::apply::error::ClassifiedError;
 use crate::logical::apply::exec::{self, error_context};
-use crate::logical::apply::paths::Lane;
-use crate::logical::apply::preimage::Kept;
-use crate::logical::apply::quarantine::{Head, Replay, Why, is_change};
-use crate::logical::catalog::exceptions::Fault;
+use crate::logical::apply::paths::PathOrigin;
+use crate::logical::apply::preimage::OwnedPreImage;
+use crate::logical::apply::quarantine::{QuarantineInfo, Replay, TransactionHeader, is_change};
+use crate::logical::catalog::exceptions::ApplyFailure;
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::subxact;
 
-impl Apply {
+impl Dispatcher {
     /// Sets the dispatcher up to retry a quarantined transaction under `origin`. The other arguments replace the fields
     /// of [`super::state::StreamState`] with their values for that transaction.
-    pub(crate) fn retries(
+    pub(crate) fn prepare_retry(
         &mut self,
         origin: Origin,
         resumes: Option<Origin>,
-        seen: SeenVersions,
-        settled: PgTimestamp,
+        seen: VersionVector,
+        watermark: PgTimestamp,
     ) {
-        self.stream.retry = Some(Lane { origin, progress: 0 });
+        self.stream.retry = Some(PathOrigin { origin, progress: 0 });
         self.stream.resumes = resumes;
         self.stream.seen = seen;
-        self.stream.provider_settled = settled;
-        self.stream.check = pg_ha_replication::protocol::validate::StreamCheck::greeted();
+        self.stream.provider_watermark = watermark;
+        self.stream.check = pg_ha_replication::protocol::validate::StreamCheck::after_hello();
     }
 
     /// The end LSN of the transaction that is being applied or has just failed.
-    pub(crate) fn under_way(&self) -> Option<u64> {
-        self.transaction.under_way
+    pub(crate) fn current_end_lsn(&self) -> Option<u64> {
+        self.transaction.current_end_lsn
     }
 
     /// The number of messages seen in this attempt. After an error, the last of them is the one that failed.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn message_number(&self) -> u64 {
         self.attempt.number
     }
 
     /// See [`crate::logical::apply::quarantine::QuarantineState::refresh`].
-    pub(crate) fn attend_quarantine(&mut self) -> Result<(), Report> {
-        self.ward.attend(self.stream.rivals.beside())
+    pub(crate) fn refresh_quarantine(&mut self) -> Result<(), Report> {
+        self.quarantine.refresh(self.stream.overlapping.ids())
     }
 
     /// The other subscriptions whose quarantine can block changes of this one. Call between transactions.
-    pub(crate) fn beside(&mut self) -> Result<&[i32], Report> {
-        self.stream.rivals.attend()?;
-        Ok(self.stream.rivals.beside())
+    pub(crate) fn overlapping_ids(&mut self) -> Result<&[i32], Report> {
+        self.stream.overlapping.refresh()?;
+        Ok(self.stream.overlapping.ids())
     }
 
     /// See [`crate::logical::apply::quarantine::QuarantineState::remove_orphan_files`].
-    pub(crate) fn tidy(&self) -> Result<(), Report> {
-        self.ward.tidy()
+    pub(crate) fn remove_orphan_files(&self) -> Result<(), Report> {
+        self.quarantine.remove_orphan_files()
     }
 
     /// Sets whether changes are applied one by one, and quarantined if they fail.
@@ -69,138 +69,146 @@ impl Apply {
     }
 
     /// Applies a change that may have to be quarantined: it is hazardous, is blocked, or fails in row-by-row mode.
-    pub(super) fn carefully(
+    pub(super) fn apply_or_quarantine(
         &mut self,
         message: &Message<'_>,
         progress: &mut dyn Progress,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApplierError> {
         let Some(open) = self.transaction.open.as_ref().filter(|open| !open.skip) else {
-            return self.act(message, progress);
+            return self.dispatch(message, progress);
         };
-        let tentative = open.tentative;
+        let is_prepare = open.is_prepare;
         // Quarantine it alone, so that discarding it does not discard the rest of its transaction.
-        if open.arrival.is_some()
-            && let Some((relation, change)) = row_change(message, self.attempt.look)
-            && !self.is_gated(message)
-            && guc::exception_behaviour() != Behaviour::Stop
+        if open.dedup.is_some()
+            && let Some((relation, change)) = row_change(message, self.attempt.insert_mode)
+            && !self.is_covered_by_copy(message)
+            && guc::exception_behaviour() != ExceptionBehaviour::Stop
             && self
-                .meet_row(relation, change, self.transaction.prior.is_some())?
-                .doubt
+                .check_duplicate_row(relation, change, self.transaction.pre_image.is_some())?
+                .hazard
                 .is_some()
         {
-            let told = self.transaction.prior.take();
-            return self.put_aside(message, None, None, told.as_ref(), None);
+            let pre_image = self.transaction.pre_image.take();
+            return self.quarantine_change(message, None, None, pre_image.as_ref(), None);
         }
         if self.stream.retry.is_none()
-            && let Some(mut waits_for) = self.ward.holds(&self.tables, message)?
+            && let Some(mut waits_for) = self.quarantine.blocker(&self.tables, message)?
         {
-            if tentative {
-                return Err(Failure::NotBeforeCommit(
+            if is_prepare {
+                return Err(ApplierError::NotBeforeCommit(
                     "it changes a row that has quarantined changes".to_owned(),
                 ));
             }
-            if !self.ward.is_locked() && self.ward.lock()? {
-                match self.ward.holds(&self.tables, message)? {
+            if !self.quarantine.is_locked() && self.quarantine.lock()? {
+                match self.quarantine.blocker(&self.tables, message)? {
                     Some(now) => waits_for = now,
-                    None => return self.act(message, progress),
+                    None => return self.dispatch(message, progress),
                 }
             }
             // A change that a table copy covers is skipped, not quarantined.
-            if self.is_gated(message) {
-                return self.act(message, progress);
+            if self.is_covered_by_copy(message) {
+                return self.dispatch(message, progress);
             }
-            let told = self.transaction.prior.take();
+            let pre_image = self.transaction.pre_image.take();
             let waits_for = Some(waits_for).filter(|id| *id != i64::MAX);
-            return self.put_aside(message, None, waits_for, told.as_ref(), None);
+            return self.quarantine_change(message, None, waits_for, pre_image.as_ref(), None);
         }
-        if self.attempt.by_rows && !tentative {
-            return self.by_itself(message, progress);
+        if self.attempt.by_rows && !is_prepare {
+            return self.apply_in_subtransaction(message, progress);
         }
-        self.act(message, progress)
+        self.dispatch(message, progress)
     }
 
-    fn is_gated(&self, message: &Message<'_>) -> bool {
+    fn is_covered_by_copy(&self, message: &Message<'_>) -> bool {
         let Some(open) = &self.transaction.open else {
             return false;
         };
-        row_change(message, self.attempt.look)
+        row_change(message, self.attempt.insert_mode)
             .is_some_and(|(relation, _)| !self.tables.may_change(relation, open.end_lsn))
     }
 
     /// Applies one change in a subtransaction, and quarantines it after a permanent error.
-    fn by_itself(&mut self, message: &Message<'_>, progress: &mut dyn Progress) -> Result<(), Failure> {
+    fn apply_in_subtransaction(
+        &mut self,
+        message: &Message<'_>,
+        progress: &mut dyn Progress,
+    ) -> Result<(), ApplierError> {
         // An open table must not outlive the subtransaction that opened it.
         self.tables.close();
-        let told = self.transaction.prior.clone();
+        let pre_image = self.transaction.pre_image.clone();
         let outcome = subxact::run(|| {
-            self.act(message, progress)?;
+            self.dispatch(message, progress)?;
             self.tables.close();
             Ok(())
         });
-        let trouble = match outcome {
+        let classified = match outcome {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(failure)) => {
-                self.tables.forget_open();
-                let trouble = Trouble::of(&failure);
-                if trouble.cause != Some(Cause::Lasting) {
+                self.tables.abandon_open();
+                let classified = ClassifiedError::of(&failure);
+                if classified.class != Some(ErrorClass::Permanent) {
                     return Err(failure);
                 }
-                trouble
+                classified
             }
             Err(caught) => {
-                self.tables.forget_open();
-                let trouble = Trouble::from(caught.clone());
-                if trouble.cause != Some(Cause::Lasting) {
-                    return Err(Failure::Raised(caught));
+                self.tables.abandon_open();
+                let classified = ClassifiedError::from(caught.clone());
+                if classified.class != Some(ErrorClass::Permanent) {
+                    return Err(ApplierError::Raised(caught));
                 }
-                trouble
+                classified
             }
         };
-        let fault = trouble.fault(error_context::take_place());
-        self.put_aside(message, Some(fault), None, told.as_ref(), None)
+        let fault = classified.to_failure(error_context::take_context());
+        self.quarantine_change(message, Some(fault), None, pre_image.as_ref(), None)
     }
 
     /// Quarantines one change of the open transaction, unless another path has delivered it. `whole` is the size and
     /// number of attempts of the transaction, if all of it is quarantined.
-    fn put_aside(
+    fn quarantine_change(
         &mut self,
         message: &Message<'_>,
-        fault: Option<Fault>,
+        fault: Option<ApplyFailure>,
         waits_for: Option<i64>,
-        told: Option<&Kept>,
+        pre_image: Option<&OwnedPreImage>,
         whole: Option<(u64, u32)>,
-    ) -> Result<(), Failure> {
-        let mut emptied = Vec::new();
-        let Some((message, refusal)) = self.left_to_set_aside(message, told.is_some(), &mut emptied)? else {
+    ) -> Result<(), ApplierError> {
+        let mut truncated = Vec::new();
+        let Some((message, hazard)) =
+            self.remainder_to_quarantine(message, pre_image.is_some(), &mut truncated)?
+        else {
             return Ok(());
         };
-        let fault = refusal.map(|refusal| Trouble::of(&refusal).fault(None)).or(fault);
+        let fault = hazard
+            .map(|hazard| ClassifiedError::of(&hazard).to_failure(None))
+            .or(fault);
         let Some(open) = &self.transaction.open else {
             return Ok(());
         };
         let seen = seen(&self.stream.seen);
         let (bytes, attempts) = whole.unwrap_or((0, u32::from(fault.is_some())));
-        let why = Why {
+        let info = QuarantineInfo {
             whole: whole.is_some(),
             bytes,
             attempts,
-            head: &head(open, &seen, self.stream.provider_settled),
+            head: &head(open, &seen, self.stream.provider_watermark),
         };
-        self.ward
-            .set_aside(&self.tables, (&message, told), fault, waits_for, &why)
+        self.quarantine
+            .add_change(&self.tables, (&message, pre_image), fault, waits_for, &info)
     }
 
     /// Quarantines the whole transaction, which failed at message number `failed`. It then counts as applied.
-    pub(crate) fn set_transaction_aside(
+    pub(crate) fn quarantine_transaction(
         &mut self,
         replay: &dyn Replay,
-        (failed, trouble): (u64, &Trouble),
+        (failed, classified): (u64, &ClassifiedError),
         attempts: u32,
-        place: Option<String>,
+        context: Option<String>,
         progress: &mut dyn Progress,
-    ) -> Result<(), Failure> {
-        let end = self.transaction.under_way;
-        self.forget_open_transaction();
+    ) -> Result<(), ApplierError> {
+        let end = self.transaction.current_end_lsn;
+        self.reset_transaction();
         // First find its size and the failed change. An error at commit is attributed to the last change.
         let (mut number, mut bytes, mut last, mut at) = (0u64, 0u64, 0u64, 0u64);
         let mut within = false;
@@ -221,7 +229,7 @@ impl Apply {
             Ok(())
         })?;
         let at = if at == 0 { last } else { at };
-        let fault = trouble.fault(place);
+        let fault = classified.to_failure(context);
         self.attempt.number = 0;
         replay.each(&mut |message| {
             self.attempt.number += 1;
@@ -233,32 +241,38 @@ impl Apply {
             match message {
                 Message::Relation(relation) => self.tables.describe(relation),
                 Message::Begin(begin) if Some(begin.end_lsn.0) == end => {
-                    let lane = self.learn(begin)?;
-                    lane.origin.use_in_session();
+                    let path = self.resolve_path(begin)?;
+                    path.origin.use_in_session();
                     exec::begin();
-                    lane.origin.mark_changes();
-                    self.transaction.under_way = end;
-                    self.transaction.open = Some(opened(begin, lane));
-                    self.meet_others()?;
+                    path.origin.set_session_origin();
+                    self.transaction.current_end_lsn = end;
+                    self.transaction.open = Some(open_transaction(begin, path));
+                    self.start_dedup()?;
                 }
                 Message::Commit(commit) if self.transaction.open.is_some() => {
-                    replay.leave()?;
+                    replay.on_quarantine()?;
                     self.commit(commit, progress)?;
                 }
                 Message::Logical(logical) if logical.transactional && logical.prefix == RETRIED_MESSAGE => {
-                    self.told(logical)?;
+                    self.handle_transactional(logical)?;
                 }
                 Message::Prior(prior) if self.transaction.open.is_some() => {
-                    self.transaction.prior = Some(Kept::keep(prior)?)
+                    self.transaction.pre_image = Some(OwnedPreImage::new(prior)?)
                 }
                 message if self.transaction.open.is_some() && is_change(message) => {
-                    let told = self.transaction.prior.take();
-                    crate::pg::bgworker::heed_signals(0);
+                    let pre_image = self.transaction.pre_image.take();
+                    crate::pg::bgworker::handle_interrupts(0);
                     let fault = (self.attempt.number == at).then(|| fault.clone());
                     if let Some(open) = &mut self.transaction.open {
-                        open.met.clear();
+                        open.dedup_results.clear();
                     }
-                    self.put_aside(message, fault, None, told.as_ref(), Some((bytes, attempts)))?;
+                    self.quarantine_change(
+                        message,
+                        fault,
+                        None,
+                        pre_image.as_ref(),
+                        Some((bytes, attempts)),
+                    )?;
                 }
                 _ => {}
             }
@@ -271,7 +285,7 @@ impl Apply {
         &self,
         replay: &dyn Replay,
         wanted: u64,
-    ) -> Result<Option<(String, String)>, Failure> {
+    ) -> Result<Option<(String, String)>, ApplierError> {
         let (mut number, mut found) = (0, None);
         replay.each(&mut |message| {
             number += 1;
@@ -293,12 +307,16 @@ impl Apply {
     }
 
     /// Whether another transaction failed for this reason a moment ago.
-    pub(crate) fn knows(&mut self, trouble: &Trouble, table: Option<&(String, String)>) -> bool {
-        self.ward.knows(trouble, table)
+    pub(crate) fn is_repeated_error(
+        &mut self,
+        classified: &ClassifiedError,
+        table: Option<&(String, String)>,
+    ) -> bool {
+        self.quarantine.is_repeated_error(classified, table)
     }
 }
 
-fn seen(versions: &SeenVersions) -> Vec<Seen> {
+fn seen(versions: &VersionVector) -> Vec<Seen> {
     let of = |(origin, timestamp)| Seen {
         origin,
         lsn: Lsn(0),
@@ -307,16 +325,16 @@ fn seen(versions: &SeenVersions) -> Vec<Seen> {
     versions.iter().map(of).collect()
 }
 
-fn head<'h>(open: &'h Open, seen: &'h [Seen], settled: PgTimestamp) -> Head<'h> {
-    Head {
-        settled,
+fn head<'h>(open: &'h OpenTransaction, seen: &'h [Seen], watermark: PgTimestamp) -> TransactionHeader<'h> {
+    TransactionHeader {
+        watermark,
         xid: open.xid,
         commit_lsn: open.commit_lsn,
         end_lsn: Lsn(open.end_lsn),
         commit_ts: open.version.timestamp,
         origin: open.version.origin,
         origin_lsn: Lsn(open.position),
-        lane: open.lane_number,
+        path_id: open.path_id,
         via: &open.via,
         seen,
     }

@@ -2,20 +2,20 @@
 
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::conflict::types::Operation;
-use pg_ha_replication::conflict::{Outcome, Write};
-use pg_ha_replication::origin::dedup::{Doubt, Verdict};
+use pg_ha_replication::conflict::{Outcome, WriteAction};
+use pg_ha_replication::origin::dedup::{DedupAction, MergeHazard};
 
-use super::{Apply, Failure, dedup, two_phase};
+use super::{ApplierError, Dispatcher, dedup, two_phase};
 use crate::logical::apply::conflict::parked_rows;
 use crate::logical::apply::exec::table::RowChange;
-use crate::logical::apply::preimage::Kept;
-use crate::logical::apply::resolve::{Judging, Witness};
+use crate::logical::apply::preimage::OwnedPreImage;
+use crate::logical::apply::resolve::{CausalContext, StreamResolver};
 use crate::shmem::watermarks;
 
-impl Apply {
-    pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), Failure> {
-        self.count_passed();
-        let told = self.transaction.prior.take();
+impl Dispatcher {
+    pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), ApplierError> {
+        self.count_skipped();
+        let owned_pre_image = self.transaction.pre_image.take();
         let Some(open) = &self.transaction.open else {
             return Ok(());
         };
@@ -23,108 +23,109 @@ impl Apply {
             return Ok(());
         }
         if !self.tables.may_change(relation, open.end_lsn) {
-            return match open.tentative {
+            return match open.is_prepare {
                 true => Err(two_phase::being_copied()),
-                false => self.leave_to_copy(relation),
+                false => self.skip_for_copy(relation),
             };
         }
-        let tentative = open.tentative;
-        let (operation, left) = (
+        let is_prepare = open.is_prepare;
+        let (operation, dedup_result) = (
             change.operation(),
-            self.meet_row(relation, change, told.is_some())?,
+            self.check_duplicate_row(relation, change, owned_pre_image.is_some())?,
         );
-        let (verdict, change) = (left.verdict, &dedup::rest(left, change));
+        let (action, change) = (dedup_result.action, &dedup::remainder(dedup_result, change));
         let Some(open) = self
             .transaction
             .open
             .as_mut()
-            .filter(|_| verdict != Verdict::Skip)
+            .filter(|_| action != DedupAction::Skip)
         else {
             return Ok(());
         };
         open.changes += 1;
-        let (remote, passage) = (open.version, open.passage(told.is_some()));
+        let (remote, path) = (open.version, open.path_info(owned_pre_image.is_some()));
         let origin_lsn = open.origin_lsn;
         let (target, table, counters) = self.tables.open(relation)?;
-        if target.came.has(remote.origin, Lsn(origin_lsn)) {
+        if target.sync_progress.covers(remote.origin, Lsn(origin_lsn)) {
             self.counts.skipped();
             return Ok(());
         }
         // Also if this is the only path, so that there was no duplicate check.
-        if passage.hides_count(operation) && !target.merges.is_empty() {
-            return Err(Failure::not_merged(&target.name, self.stream.provider));
+        if path.lacks_delta(operation) && !target.merges.is_empty() {
+            return Err(ApplierError::not_merged(&target.name, self.stream.provider));
         }
-        if matches!(left.doubt, Some(Doubt::MayCountTwice)) {
-            return Err(Failure::may_count_twice(&target.name));
+        if matches!(dedup_result.hazard, Some(MergeHazard::MayCountTwice)) {
+            return Err(ApplierError::may_count_twice(&target.name));
         }
-        if tentative {
-            two_phase::can_wait(target)?;
+        if is_prepare {
+            two_phase::check_preparable(target)?;
         }
-        let prior = told.as_ref().and_then(Kept::prior);
-        let witness = Witness::Stream {
+        let pre_image = owned_pre_image.as_ref().and_then(OwnedPreImage::pre_image);
+        let context = CausalContext::Stream {
             seen: &self.stream.seen,
-            forwarder: passage.forwarded.then_some(self.stream.provider),
+            forwarder: path.forwarded.then_some(self.stream.provider),
             complete: &open.complete,
             // While the provider has quarantined changes, its version vector overstates what it has.
-            gaps: self.stream.provider_settled < watermarks::told_gap(self.stream.provider),
-            ahead: match watermarks::told_ahead(self.stream.provider) {
+            gaps: self.stream.provider_watermark < watermarks::reported_gap(self.stream.provider),
+            ahead: match watermarks::reported_ahead(self.stream.provider) {
                 PgTimestamp::BEGIN => false,
-                ahead => ahead > self.stream.rivals.others_reached(),
+                ahead => ahead > self.stream.overlapping.others_reached(),
             },
-            out_of_turn: self.stream.retry.is_some() || open.detained,
-            settled: self.stream.provider_settled,
+            out_of_order: self.stream.retry.is_some() || open.quarantined_upstream,
+            watermark: self.stream.provider_watermark,
             resumes: self.stream.resumes,
-            bygone: prior
-                .and_then(|prior| prior.after)
-                .filter(|death| self.stream.rivals.began_after(death.version)),
+            predates_subscription: pre_image
+                .and_then(|pre_image| pre_image.after)
+                .filter(|tombstone| self.stream.overlapping.predates_subscriptions(tombstone.version)),
         };
-        let mut judging =
-            Judging::new(remote, verdict, target, witness, &mut self.stream.origins).knowing(prior);
-        let outcome = if tentative {
+        let mut resolver = StreamResolver::new(remote, action, target, context, &mut self.stream.origins)
+            .with_pre_image(pre_image);
+        let outcome = if is_prepare {
             // Do not fetch TOAST values: uncommitted rows are not visible on the provider.
-            judging.unseen = true;
-            table.apply(target, change, &mut judging)?
+            resolver.unseen = true;
+            table.apply(target, change, &mut resolver)?
         } else {
-            self.completer
-                .apply(target, table, relation, change, &mut judging)?
+            self.toast_fetcher
+                .apply(target, table, relation, change, &mut resolver)?
         };
-        let met = judging.into_met();
-        if tentative && parked_rows::take_met() {
-            return Err(Failure::NotBeforeCommit(format!(
+        let detected = resolver.into_detected();
+        if is_prepare && parked_rows::take_touched() {
+            return Err(ApplierError::NotBeforeCommit(format!(
                 "a row of table \"{}\" is parked or would have to be parked",
                 target.name
             )));
         }
         let plan = match outcome {
-            Outcome::Do(plan) => plan,
-            Outcome::NeedRow => return Err(two_phase::not_shown(target)),
-            Outcome::Refuse(_) | Outcome::Ask(_) if tentative => {
-                return Err(Failure::NotBeforeCommit(format!(
+            Outcome::Execute(plan) => plan,
+            Outcome::NeedRow => return Err(two_phase::needs_toast_fetch(target)),
+            Outcome::Reject(_) | Outcome::CallResolver(_) if is_prepare => {
+                return Err(ApplierError::NotBeforeCommit(format!(
                     "a conflict on table \"{}\" cannot be resolved before commit",
                     target.name
                 )));
             }
-            Outcome::Refuse(refusal) => return Err(Failure::refused(target, refusal)),
-            Outcome::Ask(kind) => return Err(Failure::nobody_to_ask(target, kind)),
+            Outcome::Reject(refusal) => return Err(ApplierError::unresolvable(target, refusal)),
+            Outcome::CallResolver(kind) => return Err(ApplierError::resolver_unavailable(target, kind)),
         };
-        let as_it_came = match operation {
-            Operation::Insert => matches!(plan.write, Write::Insert | Write::Update),
-            Operation::Update => plan.write == Write::Update,
-            Operation::Delete => plan.write == Write::Delete,
+        let applied_as_sent = match operation {
+            Operation::Insert => matches!(plan.write, WriteAction::Insert | WriteAction::Update),
+            Operation::Update => plan.write == WriteAction::Update,
+            Operation::Delete => plan.write == WriteAction::Delete,
         };
-        if tentative && (!met.is_empty() || !as_it_came) {
-            let what = met
+        if is_prepare && (!detected.is_empty() || !applied_as_sent) {
+            let what = detected
                 .first()
-                .map_or("unexpected local row", |met| met.conflict.kind.as_str());
-            return Err(Failure::NotBeforeCommit(format!(
+                .map_or("unexpected local row", |detected| detected.conflict.kind.as_str());
+            return Err(ApplierError::NotBeforeCommit(format!(
                 "{what} on table {}",
                 target.name
             )));
         }
-        for met in &met {
-            self.conflicts.note(met, target, (remote, origin_lsn), counters)?;
+        for detected in &detected {
+            self.conflicts
+                .record(detected, target, (remote, origin_lsn), counters)?;
         }
-        if plan.write == Write::Nothing {
+        if plan.write == WriteAction::Nothing {
             self.counts.skipped();
         } else {
             self.counts.wrote(operation, counters);
@@ -134,11 +135,11 @@ impl Apply {
 
     /// Skips a change that a table copy covers. A retried change stays in quarantine while the copy is pending, because
     /// it would be lost if the copy were canceled.
-    pub(super) fn leave_to_copy(&self, relation: u32) -> Result<(), Failure> {
+    pub(super) fn skip_for_copy(&self, relation: u32) -> Result<(), ApplierError> {
         if self.stream.retry.is_none() || !self.tables.awaits_copy(relation) {
             return Ok(());
         }
         let table = self.tables.described(relation)?.1;
-        Err(Failure::awaits_copy(&table.namespace, &table.name))
+        Err(ApplierError::awaits_copy(&table.namespace, &table.name))
     }
 }

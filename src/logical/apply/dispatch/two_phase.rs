@@ -4,23 +4,23 @@ use std::cell::OnceCell;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::NodeId;
-use pg_ha_replication::apply::skip::Verdict;
+use pg_ha_replication::apply::skip::SkipAction;
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::protocol::codec::Begin;
 use pgrx::PgSqlErrorCode;
 
-use super::{Apply, Failure, Open, Passed, Progress};
+use super::{ApplierError, Dispatcher, OpenTransaction, Progress, SkippedTransaction};
 use crate::logical::apply::exec;
-use crate::logical::apply::exec::table::Look;
-use crate::logical::apply::exec::target::{Key, Target};
-use crate::logical::apply::paths::Lane;
+use crate::logical::apply::exec::table::InsertMode;
+use crate::logical::apply::exec::target::{LookupKey, Target};
+use crate::logical::apply::paths::PathOrigin;
 use crate::logical::apply::two_phase::commit;
 use crate::logical::catalog::subscription_tables;
 use crate::pg::error::Report;
 use crate::pg::xact;
 use crate::pg::{bgworker, run_as};
 
-impl Apply {
+impl Dispatcher {
     /// The provider of this stream.
     pub(crate) fn provider(&self) -> NodeId {
         self.stream.provider
@@ -28,74 +28,74 @@ impl Apply {
 
     /// Whether a transaction that ends there was applied before a restart.
     pub(crate) fn is_behind(&self, begin: &Begin<'_>) -> bool {
-        begin.origin_lsn.0 <= self.stream.lanes.own.progress
+        begin.origin_lsn.0 <= self.stream.paths.own.progress
     }
 
     /// Whether this node has other subscriptions.
     pub(crate) fn has_others(&self) -> bool {
-        self.stream.rivals.has_others()
+        self.stream.overlapping.has_others()
     }
 
     /// Whether `ha.sub_skip_lsn` names this transaction.
-    pub(crate) fn passes_over(&mut self, begin: &Begin<'_>) -> Result<bool, Report> {
-        Ok(self.stream.skip.judge(begin)? == Verdict::PassOver)
+    pub(crate) fn should_skip(&mut self, begin: &Begin<'_>) -> Result<bool, Report> {
+        Ok(self.stream.skip.decide(begin)? == SkipAction::Skip)
     }
 
     /// Begins a transaction that will be prepared. `again`: an earlier attempt at it failed.
-    pub(crate) fn begin_tentative(
+    pub(crate) fn begin_prepare(
         &mut self,
         begin: &Begin<'_>,
         again: bool,
-        look: Look,
-    ) -> Result<(), Failure> {
-        self.start_frame(again, look);
+        mode: InsertMode,
+    ) -> Result<(), ApplierError> {
+        self.start_frame(again, mode);
         if !again {
             self.stream.check.begin_prepared(begin)?;
         }
-        let lane = self.learn(begin)?;
-        lane.origin.use_in_session();
+        let path = self.resolve_path(begin)?;
+        path.origin.use_in_session();
         exec::begin();
-        lane.origin.mark_changes();
-        self.transaction.open = Some(Open {
-            tentative: true,
-            ..opened(begin, lane)
+        path.origin.set_session_origin();
+        self.transaction.open = Some(OpenTransaction {
+            is_prepare: true,
+            ..open_transaction(begin, path)
         });
         Ok(())
     }
 
     /// Aborts a transaction that was to be prepared.
-    pub(crate) fn give_up(&mut self) {
+    pub(crate) fn abort_prepare(&mut self) {
         xact::abort();
-        self.forget_open_transaction();
-        self.stream.check.give_up();
+        self.reset_transaction();
+        self.stream.check.abandon_transaction();
     }
 
     /// Prepares the open transaction, or returns `NotBeforeCommit` if the server cannot: triggers may have used
     /// temporary tables, or too many transactions are prepared whose commits follow this one in the stream.
-    pub(crate) fn prepare(&mut self, gid: &str, progress: &mut dyn Progress) -> Result<(), Failure> {
+    pub(crate) fn prepare(&mut self, gid: &str, progress: &mut dyn Progress) -> Result<(), ApplierError> {
         let Some(open) = &self.transaction.open else {
             return Ok(());
         };
-        let stamp = open.lane.origin;
+        let origin = open.path.origin;
         let (end_lsn, origin_lsn, time) = (open.end_lsn, open.origin_lsn, open.version.timestamp.0);
         self.tables.close();
         // An error in a deferred trigger may be transient. The transaction stays open while this can fail, so that the
         // error can name it.
         run_as::fire_deferred();
-        bgworker::catch(|| commit::prepare(stamp, origin_lsn, time, gid)).map_err(|caught| {
-            match caught.sqlstate {
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED
-                | PgSqlErrorCode::ERRCODE_OUT_OF_MEMORY
-                | PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE => {
-                    Failure::NotBeforeCommit(caught.message)
-                }
-                _ => Failure::Raised(caught),
+        bgworker::catch(|| commit::prepare(origin, origin_lsn, time, gid)).map_err(|caught| match caught
+            .sqlstate
+        {
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED
+            | PgSqlErrorCode::ERRCODE_OUT_OF_MEMORY
+            | PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE => {
+                ApplierError::NotBeforeCommit(caught.message)
             }
+            _ => ApplierError::Raised(caught),
         })?;
         self.transaction.open = None;
         let counts = core::mem::take(&mut self.counts);
         self.stream.prepared_counts.insert(gid.to_owned(), counts);
-        self.stream.check.give_up();
+        self.stream.check.abandon_transaction();
         self.done(end_lsn, origin_lsn, progress);
         Ok(())
     }
@@ -105,14 +105,14 @@ impl Apply {
         &mut self,
         begin: &Begin<'_>,
         progress: &mut dyn Progress,
-        work: impl FnOnce() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let stamp = self.learn(begin)?.origin;
-        stamp.use_in_session();
+        work: impl FnOnce() -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
+        let origin = self.resolve_path(begin)?.origin;
+        origin.use_in_session();
         exec::begin();
-        stamp.mark_changes();
+        origin.set_session_origin();
         work()?;
-        let local_end = exec::commit(stamp, begin.origin_lsn.0, begin.commit_ts.0);
+        let local_end = exec::commit(origin, begin.origin_lsn.0, begin.commit_ts.0);
         self.advance(begin.origin_lsn.0);
         match local_end {
             Some(local_end) => progress.committed(begin.end_lsn.0, local_end),
@@ -122,20 +122,20 @@ impl Apply {
     }
 
     /// The same for a skipped transaction; also clears the skip LSN.
-    pub(crate) fn pass_over(
+    pub(crate) fn skip_transaction(
         &mut self,
         begin: &Begin<'_>,
         progress: &mut dyn Progress,
-        work: impl FnOnce() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let stamp = self.learn(begin)?.origin;
-        stamp.use_in_session();
-        self.stream.skip.begin_in_its_place()?;
-        stamp.mark_changes();
+        work: impl FnOnce() -> Result<(), ApplierError>,
+    ) -> Result<(), ApplierError> {
+        let origin = self.resolve_path(begin)?.origin;
+        origin.use_in_session();
+        self.stream.skip.begin_replacement()?;
+        origin.set_session_origin();
         work()?;
-        let local_end = exec::commit(stamp, begin.origin_lsn.0, begin.commit_ts.0);
+        let local_end = exec::commit(origin, begin.origin_lsn.0, begin.commit_ts.0);
         self.advance(begin.origin_lsn.0);
-        self.stream.skip.done(&Passed::new(begin));
+        self.stream.skip.report_skipped(&SkippedTransaction::new(begin));
         match local_end {
             Some(local_end) => progress.committed(begin.end_lsn.0, local_end),
             None => progress.received(begin.end_lsn.0),
@@ -150,18 +150,18 @@ impl Apply {
         begin: &Begin<'_>,
         commits: bool,
         progress: &mut dyn Progress,
-    ) -> Result<(), Failure> {
-        let stamp = self.learn(begin)?.origin;
-        stamp.use_in_session();
+    ) -> Result<(), ApplierError> {
+        let origin = self.resolve_path(begin)?.origin;
+        origin.use_in_session();
         let time = begin.commit_ts.0;
-        commit::finish(stamp, begin.origin_lsn.0, time, gid, commits);
+        commit::finish(origin, begin.origin_lsn.0, time, gid, commits);
         let counts = self.stream.prepared_counts.remove(gid);
         if commits {
             if let Some(mut counts) = counts {
-                counts.publish(self.stream.place);
+                counts.publish(self.stream.shared);
             }
-            self.stream.place.transactions.fetch_add(1, Relaxed);
-            self.stream.place.applied_commit.store(time, Relaxed);
+            self.stream.shared.transactions.fetch_add(1, Relaxed);
+            self.stream.shared.applied_commit.store(time, Relaxed);
         }
         self.done(begin.end_lsn.0, begin.origin_lsn.0, progress);
         Ok(())
@@ -169,7 +169,7 @@ impl Apply {
 
     /// Prepared transactions are always the provider's own: it forwards those of other nodes only at their commit.
     fn advance(&mut self, origin_lsn: u64) {
-        let own = &mut self.stream.lanes.own;
+        let own = &mut self.stream.paths.own;
         own.progress = own.progress.max(origin_lsn);
     }
 
@@ -182,8 +182,8 @@ impl Apply {
 }
 
 /// A new open transaction that is not skipped.
-pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
-    Open {
+pub(super) fn open_transaction(begin: &Begin<'_>, path: PathOrigin) -> OpenTransaction {
+    OpenTransaction {
         xid: begin.xid,
         commit_lsn: begin.commit_lsn,
         end_lsn: begin.end_lsn.0,
@@ -194,15 +194,15 @@ pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
             origin: begin.origin,
         },
         skip: false,
-        tentative: false,
-        lane,
-        lane_number: begin.lane,
+        is_prepare: false,
+        path,
+        path_id: begin.lane,
         via: begin.via.iter().collect(),
-        arrival: None,
-        met: Vec::new(),
-        detained: false,
-        passed: None,
-        forget_skip: false,
+        dedup: None,
+        dedup_results: Vec::new(),
+        quarantined_upstream: false,
+        skipped: None,
+        clears_skip: false,
         changes: 0,
         complete: OnceCell::new(),
     }
@@ -213,7 +213,7 @@ pub(super) fn opened(begin: &Begin<'_>, lane: Lane) -> Open {
 /// Without a key, the row locked here may be another of several equal rows than on the provider. A later change
 /// could wait for it, while its commit comes after that change. Triggers may likewise write rows that are not locked
 /// on the provider, such as totals.
-pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
+pub(super) fn check_preparable(target: &Target) -> Result<(), ApplierError> {
     let runs = match target.runs_triggers.get() {
         Some(runs) => *runs,
         None => {
@@ -222,29 +222,29 @@ pub(super) fn can_wait(target: &Target) -> Result<(), Failure> {
         }
     };
     if runs {
-        return Err(Failure::NotBeforeCommit(format!(
+        return Err(ApplierError::NotBeforeCommit(format!(
             "it fires triggers or rules of table \"{}\"",
             target.name
         )));
     }
     match target.key {
-        Key::Full => Err(Failure::NotBeforeCommit(format!(
+        LookupKey::Full => Err(ApplierError::NotBeforeCommit(format!(
             "table \"{}\" has no key",
             target.name
         ))),
-        Key::Index { .. } | Key::None => Ok(()),
+        LookupKey::Index { .. } | LookupKey::None => Ok(()),
     }
 }
 
 /// The reason for deferring a transaction that needs a TOAST value from the provider.
-pub(super) fn not_shown(target: &Target) -> Failure {
-    Failure::NotBeforeCommit(format!(
+pub(super) fn needs_toast_fetch(target: &Target) -> ApplierError {
+    ApplierError::NotBeforeCommit(format!(
         "a row of table \"{}\" must be fetched from the provider, where it is not visible yet",
         target.name
     ))
 }
 
 /// The reason for deferring a transaction that changes a table being copied.
-pub(super) fn being_copied() -> Failure {
-    Failure::NotBeforeCommit("one of its tables is being copied".to_owned())
+pub(super) fn being_copied() -> ApplierError {
+    ApplierError::NotBeforeCommit("one of its tables is being copied".to_owned())
 }

@@ -5,7 +5,7 @@ use pg_ha_replication::protocol::codec::{Column as Value, OMITTED_VALUE, OldKind
 use pgrx::pg_sys;
 
 use super::ApplyError;
-use super::error_context::{During, shown};
+use super::error_context::{ContextGuard, abbreviate};
 use super::table::{OpenTable, per_tuple_context};
 use super::target::{LocalColumn, Target};
 use crate::pg::datum::identifier;
@@ -18,13 +18,13 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    pub(crate) unsafe fn compose(
+    pub(crate) unsafe fn build_row(
         &mut self,
         target: &Target,
         row: &Tuple<'_>,
         over: bool,
     ) -> Result<(), ApplyError> {
-        self.lacks = None;
+        self.missing_column = None;
         // SAFETY: the slots belong to the open table.
         unsafe {
             self.fill(target, row, self.new_row, over)?;
@@ -93,11 +93,11 @@ impl OpenTable {
             } else {
                 clear(slot);
             }
-            for (place, (column, value)) in target.columns.iter().zip(row.columns()).enumerate() {
+            for (col_idx, (column, value)) in target.columns.iter().zip(row.columns()).enumerate() {
                 if matches!(value, Value::Unchanged) {
                     // A merge column does not need an unchanged value.
-                    if !target.is_merged(place) {
-                        self.lacks = Some(place);
+                    if !target.is_merged(col_idx) {
+                        self.missing_column = Some(col_idx);
                     }
                     continue;
                 }
@@ -167,7 +167,7 @@ pub(crate) unsafe fn datum_of(
                     return Err(bad(bytes.len()));
                 };
                 let datum = plain.decode(bytes).ok_or_else(|| bad(bytes.len()))?;
-                let text = written(foreign.output, datum);
+                let text = output_text(foreign.output, datum);
                 Ok(Some(input(target, column, text)))
             }
             Value::Text(bytes) => {
@@ -177,12 +177,15 @@ pub(crate) unsafe fn datum_of(
                 Ok(Some(input(target, column, text)))
             }
             Value::Binary(bytes) => {
-                let _during = During(|| {
+                let _context = ContextGuard(|| {
                     let length = bytes.len();
-                    format!("{}, binary value of length {length}", place(target, column))
+                    format!(
+                        "{}, binary value of length {length}",
+                        column_context(target, column)
+                    )
                 });
                 if let Some(receive) = column.receive {
-                    let datum = received(receive, column.io_param, column.typmod, bytes);
+                    let datum = receive_binary(receive, column.io_param, column.typmod, bytes);
                     return datum.map(Some).ok_or_else(|| bad(bytes.len()));
                 }
                 let Some((receive, foreign)) = column.foreign.as_ref().and_then(|foreign| {
@@ -191,8 +194,9 @@ pub(crate) unsafe fn datum_of(
                 }) else {
                     return Err(bad(bytes.len()));
                 };
-                let datum = received(receive, foreign.io_param, -1, bytes).ok_or_else(|| bad(bytes.len()))?;
-                let text = written(foreign.output, datum);
+                let datum =
+                    receive_binary(receive, foreign.io_param, -1, bytes).ok_or_else(|| bad(bytes.len()))?;
+                let text = output_text(foreign.output, datum);
                 Ok(Some(input(target, column, text)))
             }
         }
@@ -211,7 +215,7 @@ pub(super) unsafe fn text_of(
     // SAFETY: the caller's promise; the output function is the type's own.
     unsafe {
         let datum = datum_of(target, column, value)?;
-        Ok(datum.map(|datum| identifier(written(column.output, datum))))
+        Ok(datum.map(|datum| identifier(output_text(column.output, datum))))
     }
 }
 
@@ -219,7 +223,7 @@ pub(super) unsafe fn text_of(
 ///
 /// # Safety
 /// The function is the type's output function.
-unsafe fn written(output: pg_sys::Oid, datum: pg_sys::Datum) -> *mut core::ffi::c_char {
+unsafe fn output_text(output: pg_sys::Oid, datum: pg_sys::Datum) -> *mut core::ffi::c_char {
     /// The session's time zone, put back when an error unwinds too.
     struct Local(*mut pg_sys::pg_tz);
     impl Drop for Local {
@@ -243,7 +247,7 @@ unsafe fn written(output: pg_sys::Oid, datum: pg_sys::Datum) -> *mut core::ffi::
 ///
 /// # Safety
 /// The function is a type's receive function, with its own parameter.
-unsafe fn received(
+unsafe fn receive_binary(
     receive: *mut pg_sys::FmgrInfo,
     io_param: pg_sys::Oid,
     typmod: i32,
@@ -260,17 +264,21 @@ unsafe fn received(
 }
 
 /// For messages.
-fn place(target: &Target, column: &LocalColumn) -> String {
+fn column_context(target: &Target, column: &LocalColumn) -> String {
     format!("column \"{}\" of table \"{}\"", column.name, target.name)
 }
 
 /// # Safety
 /// `text` is nul-terminated.
 unsafe fn input(target: &Target, column: &LocalColumn, text: *mut core::ffi::c_char) -> pg_sys::Datum {
-    let _during = During(|| {
+    let _context = ContextGuard(|| {
         // SAFETY: the text is there for as long as it is read.
         let value = unsafe { identifier(text) };
-        format!("{}, value \"{}\"", place(target, column), shown(&value))
+        format!(
+            "{}, value \"{}\"",
+            column_context(target, column),
+            abbreviate(&value)
+        )
     });
     // SAFETY: the type's own input function with its own parameters, kept in the target's memory.
     unsafe { pg_sys::InputFunctionCall(column.input, text, column.io_param, column.typmod) }

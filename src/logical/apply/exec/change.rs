@@ -1,15 +1,15 @@
 //! Row changes: finds the local row, resolves any conflict and executes the plan.
 #![allow(unsafe_code)]
 
-use pg_ha_replication::conflict::{Death, Kind, Outcome, Plan, RowVersion, Whose, Write};
+use pg_ha_replication::conflict::{ChangeKind, Death, Outcome, Plan, RowVersion, Side, WriteAction};
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use super::partition::tuple_map::Routed;
-use super::table::{KeyChange, Look, OpenTable, Updated, is_incomplete};
-use super::target::{Key, Target};
-use super::{ApplyError, Found, Judge, unique_conflict};
-use crate::logical::apply::conflict::parked_rows::{self, Named};
+use super::partition::tuple_map::RoutedRow;
+use super::table::{InsertMode, KeyChange, OpenTable, UpdateResult, is_incomplete};
+use super::target::{LookupKey, Target};
+use super::{ApplyError, ConflictResolver, LookupResult, unique_conflict};
+use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::apply::conflict::{row_versions, sync_versions, tombstones};
 use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
@@ -23,11 +23,11 @@ impl OpenTable {
     pub(crate) unsafe fn insert(
         &mut self,
         target: &Target,
-        kind: Kind,
+        kind: ChangeKind,
         new: &Tuple<'_>,
-        look: Look,
-        routed: Option<&Routed<'_>>,
-        judge: &mut dyn Judge,
+        mode: InsertMode,
+        routed: Option<&RoutedRow<'_>>,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         target.check(Operation::Insert)?;
         let change = KeyChange {
@@ -37,17 +37,17 @@ impl OpenTable {
         };
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let before = self.deaths(target);
+            let before = self.tombstone_count(target);
             let mut found = match target.key {
-                Key::Index { .. } if look == Look::First || self.has_waiting() => {
+                LookupKey::Index { .. } if mode == InsertMode::LookupFirst || self.has_parked() => {
                     self.find(target, OldKind::Full, new, true)?
                 }
                 // Without a key there is nothing that an insert could collide with.
-                Key::Index { .. } | Key::Full | Key::None => Found::Missing,
+                LookupKey::Index { .. } | LookupKey::Full | LookupKey::None => LookupResult::Missing,
             };
-            found = self.remembered(target, found, change.search, judge)?;
-            let outcome = self.settle(target, change, found, routed, judge)?;
-            self.nothing_died(target, before, change, outcome, judge)?;
+            found = self.with_tombstones(target, found, change.search, resolver)?;
+            let outcome = self.resolve_and_execute(target, change, found, routed, resolver)?;
+            self.check_concurrent_delete(target, before, change, outcome, resolver)?;
             Ok(outcome)
         }
     }
@@ -60,73 +60,77 @@ impl OpenTable {
     pub(super) unsafe fn update(
         &mut self,
         target: &Target,
-        kind: Kind,
+        kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
-        routed: Option<&Routed<'_>>,
-        judge: &mut dyn Judge,
-    ) -> Result<Updated, ApplyError> {
+        routed: Option<&RoutedRow<'_>>,
+        resolver: &mut dyn ConflictResolver,
+    ) -> Result<UpdateResult, ApplyError> {
         let change = KeyChange {
             kind,
             search,
             new: Some(new),
         };
-        let mut direct = self.direct_updates && self.rules.is_none() && !unique_conflict::looks();
+        let mut direct = self.direct_updates && self.rules.is_none() && !unique_conflict::precheck_enabled();
         let mut incomplete = false;
         target.check(Operation::Update)?;
         // SAFETY: the slots belong to the open table.
         unsafe {
             loop {
-                let before = self.deaths(target);
-                let mut found = self.find_for(target, search, !direct, Some(judge))?;
-                found = self.remembered(target, found, search, judge)?;
-                direct &= self.waits.is_none();
-                if judge.returns() && self.waits.is_none() {
+                let before = self.tombstone_count(target);
+                let mut found = self.find_for(target, search, !direct, Some(resolver))?;
+                found = self.with_tombstones(target, found, search, resolver)?;
+                direct &= self.parked.is_none();
+                if resolver.is_unparking() && self.parked.is_none() {
                     // A backend has inserted a new row with this key, or another process has unparked the row.
                     if let Some((root, key)) = row_versions::name_as_owner(target, search)? {
-                        parked_rows::forget(Named { root, key: &key });
+                        parked_rows::delete(RowIdentity { root, key: &key });
                     }
-                    return Ok(Updated::Done(judge.judge(kind, Found::Missing, false)));
+                    return Ok(UpdateResult::Done(resolver.resolve(
+                        kind,
+                        LookupResult::Missing,
+                        false,
+                    )));
                 }
-                if !found.stands() {
+                if !found.exists() {
                     incomplete = is_incomplete(new);
                 }
-                let outcome = judge.judge(kind, found, incomplete);
-                if let Outcome::Ask(conflict) = outcome {
-                    self.ask(target, conflict, found, change, judge)?;
+                let outcome = resolver.resolve(kind, found, incomplete);
+                if let Outcome::CallResolver(conflict) = outcome {
+                    self.call_resolver(target, conflict, found, change, resolver)?;
                     continue;
                 }
-                let Outcome::Do(plan) = outcome else {
-                    return Ok(Updated::Done(outcome));
+                let Outcome::Execute(plan) = outcome else {
+                    return Ok(UpdateResult::Done(outcome));
                 };
                 match plan.write {
                     // The recorded version may be gone if the row was replaced concurrently.
-                    Write::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
+                    WriteAction::Nothing if direct && tombstone_hints::has_versions(target.oid.to_u32()) => {
                         direct = false;
                         continue;
                     }
-                    Write::Nothing => self.tell(target, &plan, found, change, judge),
-                    Write::Delete => {
+                    WriteAction::Nothing => self.report_conflict(target, &plan, found, change, resolver),
+                    WriteAction::Delete => {
                         if direct {
                             // The row must be locked first: find it and resolve again.
                             direct = false;
                             continue;
                         }
-                        self.tell(target, &plan, found, change, judge);
+                        self.report_conflict(target, &plan, found, change, resolver);
                         self.remove();
                     }
-                    Write::Insert => {
-                        self.tell(target, &plan, found, change, judge);
+                    WriteAction::Insert => {
+                        self.report_conflict(target, &plan, found, change, resolver);
                         if routed.is_some() {
-                            return Ok(Updated::ToInsert(plan));
+                            return Ok(UpdateResult::ToInsert(plan));
                         }
-                        self.compose_plan(target, &plan, change, new, judge)?;
-                        self.put(target, change, plan.version, judge)?;
-                        self.nothing_died(target, before, change, outcome, judge)?;
+                        self.build_planned_row(target, &plan, change, new, resolver)?;
+                        self.insert_or_park(target, change, plan.version, resolver)?;
+                        self.check_concurrent_delete(target, before, change, outcome, resolver)?;
                     }
-                    Write::Update => {
-                        self.compose_plan(target, &plan, change, new, judge)?;
-                        if self.lacks.is_some() && !incomplete {
+                    WriteAction::Update => {
+                        self.build_planned_row(target, &plan, change, new, resolver)?;
+                        if self.missing_column.is_some() && !incomplete {
                             incomplete = true;
                             continue;
                         }
@@ -137,10 +141,10 @@ impl OpenTable {
                                 direct = false;
                                 continue;
                             }
-                            self.tell(target, &plan, found, change, judge);
-                            routed.take(self.new_row);
+                            self.report_conflict(target, &plan, found, change, resolver);
+                            routed.copy_from_partition(self.new_row);
                             self.remove();
-                            return Ok(Updated::Moves(plan));
+                            return Ok(UpdateResult::Moves(plan));
                         }
                         if direct && !self.null_columns.is_empty() {
                             // The relay message could not be retracted if the unlocked update failed.
@@ -148,10 +152,10 @@ impl OpenTable {
                             continue;
                         }
                         if !direct {
-                            self.tell(target, &plan, found, change, judge);
-                            self.replace(target, change, plan.version, judge)?;
-                        } else if self.update_row(target, judge) {
-                            self.tell(target, &plan, found, change, judge);
+                            self.report_conflict(target, &plan, found, change, resolver);
+                            self.replace(target, change, plan.version, resolver)?;
+                        } else if self.update_row(target, resolver) {
+                            self.report_conflict(target, &plan, found, change, resolver);
                         } else {
                             // The row changed concurrently: find it and resolve again.
                             incomplete = false;
@@ -159,8 +163,8 @@ impl OpenTable {
                         }
                     }
                 }
-                self.remember(target, &plan, change, judge)?;
-                return Ok(Updated::Done(outcome));
+                self.record_metadata(target, &plan, change, resolver)?;
+                return Ok(UpdateResult::Done(outcome));
             }
         }
     }
@@ -172,9 +176,9 @@ impl OpenTable {
     pub(super) unsafe fn delete(
         &mut self,
         target: &Target,
-        kind: Kind,
+        kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         target.check(Operation::Delete)?;
         let change = KeyChange {
@@ -184,9 +188,9 @@ impl OpenTable {
         };
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let mut found = self.find_for(target, search, true, Some(judge))?;
-            found = self.remembered(target, found, search, judge)?;
-            self.settle(target, change, found, None, judge)
+            let mut found = self.find_for(target, search, true, Some(resolver))?;
+            found = self.with_tombstones(target, found, search, resolver)?;
+            self.resolve_and_execute(target, change, found, None, resolver)
         }
     }
 
@@ -200,50 +204,57 @@ impl OpenTable {
         target: &Target,
         old: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         target.check(Operation::Update)?;
-        let (away, here) = moves(old, new);
+        let (away, here) = key_change_halves(old, new);
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let before = self.deaths(target);
+            let before = self.tombstone_count(target);
             let mut there = self.find(target, OldKind::Full, new, true)?;
-            there = self.remembered(target, there, here.search, judge)?;
-            let left = if there.stands() {
+            there = self.with_tombstones(target, there, here.search, resolver)?;
+            let left = if there.exists() {
                 None
             } else {
                 let left = self.find(target, old.0, old.1, true)?;
-                Some(self.remembered(target, left, old, judge)?)
+                Some(self.with_tombstones(target, left, old, resolver)?)
             };
-            let (mut arrives, mut leaves) = judge_move(judge, there, left, is_incomplete(new));
-            if let Outcome::Ask(conflict) = arrives {
-                self.ask(target, conflict, there, here, judge)?;
-                (arrives, leaves) = judge_move(judge, there, left, is_incomplete(new));
+            let (mut new_key, mut old_key) = resolve_key_change(resolver, there, left, is_incomplete(new));
+            if let Outcome::CallResolver(conflict) = new_key {
+                self.call_resolver(target, conflict, there, here, resolver)?;
+                (new_key, old_key) = resolve_key_change(resolver, there, left, is_incomplete(new));
             }
-            let Outcome::Do(arrives) = arrives else {
-                return Ok(arrives);
+            let Outcome::Execute(new_key) = new_key else {
+                return Ok(new_key);
             };
             if let Some(left) = left
-                && let Some(Outcome::Do(leaves)) = leaves
-                && leaves.write == Write::Delete
-                && arrives.write == Write::Insert
+                && let Some(Outcome::Execute(old_key)) = old_key
+                && old_key.write == WriteAction::Delete
+                && new_key.write == WriteAction::Insert
             {
-                self.tell(target, &leaves, left, away, judge);
-                self.tell(target, &arrives, there, here, judge);
-                self.compose(target, new, true)?;
-                self.replace(target, here, arrives.version, judge)?;
-                self.nothing_died(target, before, here, Outcome::Do(arrives), judge)?;
-                self.remember(target, &leaves, away, judge)?;
-                self.remember(target, &arrives, here, judge)?;
-                return Ok(Outcome::Do(arrives));
+                self.report_conflict(target, &old_key, left, away, resolver);
+                self.report_conflict(target, &new_key, there, here, resolver);
+                self.build_row(target, new, true)?;
+                self.replace(target, here, new_key.version, resolver)?;
+                self.check_concurrent_delete(target, before, here, Outcome::Execute(new_key), resolver)?;
+                self.record_metadata(target, &old_key, away, resolver)?;
+                self.record_metadata(target, &new_key, here, resolver)?;
+                return Ok(Outcome::Execute(new_key));
             }
-            let left = self.delete(target, Kind::MoveAway, old, judge)?;
-            if !matches!(left, Outcome::Do(_)) {
+            let left = self.delete(target, ChangeKind::MoveAway, old, resolver)?;
+            if !matches!(left, Outcome::Execute(_)) {
                 return Ok(left);
             }
             pg_sys::CommandCounterIncrement();
             (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
-            self.insert(target, Kind::MoveHere, new, Look::First, None, judge)
+            self.insert(
+                target,
+                ChangeKind::MoveHere,
+                new,
+                InsertMode::LookupFirst,
+                None,
+                resolver,
+            )
         }
     }
 
@@ -251,35 +262,37 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn settle(
+    unsafe fn resolve_and_execute(
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
-        found: Found,
-        routed: Option<&Routed<'_>>,
-        judge: &mut dyn Judge,
+        found: LookupResult,
+        routed: Option<&RoutedRow<'_>>,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         let mut incomplete = false;
         // SAFETY: the slots belong to the open table.
         unsafe {
             loop {
-                let outcome = judge.judge(change.kind, found, incomplete);
-                if let Outcome::Ask(conflict) = outcome {
-                    self.ask(target, conflict, found, change, judge)?;
+                let outcome = resolver.resolve(change.kind, found, incomplete);
+                if let Outcome::CallResolver(conflict) = outcome {
+                    self.call_resolver(target, conflict, found, change, resolver)?;
                     continue;
                 }
-                let Outcome::Do(plan) = outcome else {
+                let Outcome::Execute(plan) = outcome else {
                     return Ok(outcome);
                 };
                 if let Some(new) = change.new
-                    && matches!(plan.write, Write::Insert | Write::Update)
+                    && matches!(plan.write, WriteAction::Insert | WriteAction::Update)
                 {
                     match routed {
-                        Some(routed) if plan.write == Write::Insert => self.lacks = routed.lacks,
-                        _ => self.compose_plan(target, &plan, change, new, judge)?,
+                        Some(routed) if plan.write == WriteAction::Insert => {
+                            self.missing_column = routed.missing_column
+                        }
+                        _ => self.build_planned_row(target, &plan, change, new, resolver)?,
                     }
-                    if let Some(column) = self.lacks {
-                        if incomplete && plan.write == Write::Insert {
+                    if let Some(column) = self.missing_column {
+                        if incomplete && plan.write == WriteAction::Insert {
                             return Err(target.incomplete(column));
                         }
                         if !incomplete {
@@ -288,26 +301,28 @@ impl OpenTable {
                         }
                     }
                 }
-                self.tell(target, &plan, found, change, judge);
+                self.report_conflict(target, &plan, found, change, resolver);
                 match (plan.write, routed) {
-                    (Write::Nothing, _) => {}
-                    (Write::Insert, Some(routed)) => {
-                        self.put_routed(target, change, plan.version, routed, judge)?;
+                    (WriteAction::Nothing, _) => {}
+                    (WriteAction::Insert, Some(routed)) => {
+                        self.insert_routed(target, change, plan.version, routed, resolver)?;
                     }
-                    (Write::Insert, None) => self.put(target, change, plan.version, judge)?,
-                    (Write::Update, _) => self.replace(target, change, plan.version, judge)?,
-                    (Write::Delete, _) => {
+                    (WriteAction::Insert, None) => {
+                        self.insert_or_park(target, change, plan.version, resolver)?
+                    }
+                    (WriteAction::Update, _) => self.replace(target, change, plan.version, resolver)?,
+                    (WriteAction::Delete, _) => {
                         // Record the tombstone first, so that a backend that sees the delete also finds it for its
                         // pre-image.
-                        self.remember(target, &plan, change, judge)?;
+                        self.record_metadata(target, &plan, change, resolver)?;
                         self.remove();
                     }
                 }
-                if plan.write != Write::Delete {
-                    self.remember(target, &plan, change, judge)?;
+                if plan.write != WriteAction::Delete {
+                    self.record_metadata(target, &plan, change, resolver)?;
                 }
-                if change.kind.deletes() && !found.stands() && plan.death.is_some() {
-                    self.nothing_came(target, change.search)?;
+                if change.kind.deletes() && !found.exists() && plan.tombstone.is_some() {
+                    self.check_concurrent_insert(target, change.search)?;
                 }
                 return Ok(outcome);
             }
@@ -323,13 +338,13 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn nothing_came(
+    unsafe fn check_concurrent_insert(
         &mut self,
         target: &Target,
         search: (OldKind, &Tuple<'_>),
     ) -> Result<(), ApplyError> {
         // SAFETY: the caller's promise.
-        if unsafe { self.find(target, search.0, search.1, true)? }.stands() {
+        if unsafe { self.find(target, search.0, search.1, true)? }.exists() {
             Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                 format!(
@@ -348,71 +363,72 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    pub(super) unsafe fn remember(
+    pub(super) unsafe fn record_metadata(
         &mut self,
         target: &Target,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        if plan.write == Write::Delete
-            && self.has_waiting()
+        if plan.write == WriteAction::Delete
+            && self.has_parked()
             && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
         {
             // A row may have been parked under this key when a backend inserted the row that is now deleted.
             // SAFETY: in a transaction.
-            unsafe { parked_rows::forget(Named { root, key: &key }) };
+            unsafe { parked_rows::delete(RowIdentity { root, key: &key }) };
         }
         // A version that was recorded for an earlier generation in this transaction does not apply to this row.
-        let begins = plan.write == Write::Insert || plan.write == Write::Update && !plan.merge_local;
+        let begins =
+            plan.write == WriteAction::Insert || plan.write == WriteAction::Update && !plan.merge_local;
         if begins
-            && tombstones::has_noted()
+            && tombstones::has_recorded()
             && let Some(new) = change.new
             && let Some((root, key)) = row_versions::name_as_owner(target, (OldKind::Full, new))?
         {
-            tombstones::forget_noted(root, &key.exact);
+            tombstones::remove_own_versions(root, &key.exact);
         }
-        let own = judge.own();
-        let writes = matches!(plan.write, Write::Insert | Write::Update);
+        let own = resolver.own_version();
+        let writes = matches!(plan.write, WriteAction::Insert | WriteAction::Update);
         let version = plan.version.filter(|version| {
             writes
-                && !self.steps_aside
+                && !self.was_parked
                 && (*version != RowVersion::Known(own)
                     || !self.null_columns.is_empty()
-                    || sync_versions::unnoted().is_some())
+                    || sync_versions::unrecorded().is_some())
         });
         // With merge columns every delete is recorded, even if a later one is known: the changes that follow it in its
         // transaction belong to the next generation.
-        let noted = (change.kind.deletes() && !target.merges.is_empty()).then(|| Death {
+        let own_delete = (change.kind.deletes() && !target.merges.is_empty()).then(|| Death {
             version: own,
-            step: judge.step(),
+            step: resolver.step(),
         });
-        if plan.write == Write::Nothing && plan.death.is_some() {
+        if plan.write == WriteAction::Nothing && plan.tombstone.is_some() {
             // SAFETY: the caller's promise; nothing is written.
             unsafe { self.relay_missed_delete(target, change.search)? };
         }
-        let death = plan
-            .death
-            .or(noted)
+        let tombstone = plan
+            .tombstone
+            .or(own_delete)
             // The tombstone separates row generations, even with only two nodes.
-            .filter(|death| {
-                death.version != own || tombstone_hints::wants_remote() || !target.merges.is_empty()
+            .filter(|tombstone| {
+                tombstone.version != own || tombstone_hints::records_remote() || !target.merges.is_empty()
             });
-        if version.is_none() && death.is_none() || self.root.is_none() {
+        if version.is_none() && tombstone.is_none() || self.root.is_none() {
             return Ok(());
         }
-        if let Some(death) = death
+        if let Some(tombstone) = tombstone
             && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
         {
-            let version = (death.version != own || sync_versions::catches_up())
-                .then(|| (death.version.timestamp.0, death.version.origin.get()));
-            tombstones::remember_death(root, key.identity(), death.step, version);
+            let version = (tombstone.version != own || sync_versions::is_catching_up())
+                .then(|| (tombstone.version.timestamp.0, tombstone.version.origin.get()));
+            tombstones::record_tombstone(root, key.identity(), tombstone.step, version);
         }
         if let (Some(version), Some(new)) = (version, change.new)
             && let Some((root, key)) = match (plan.write, plan.plain) {
                 // The row keeps its own spelling of the key, which may differ from the change's.
                 // SAFETY: the caller's promise; the slot holds the row that was written.
-                (Write::Update, Whose::Local) => unsafe {
+                (WriteAction::Update, Side::Local) => unsafe {
                     row_versions::name_of_slot(target.oid, self.new_row)
                 },
                 _ => row_versions::name_as_owner(target, (OldKind::Full, new))?,
@@ -423,7 +439,7 @@ impl OpenTable {
                 RowVersion::NotAfter(_) => None,
             };
             let nulls = self.null_columns.clone();
-            tombstones::note_version((root, target.oid), &key.exact, version.timestamp().0, node, nulls);
+            tombstones::record_version((root, target.oid), &key.exact, version.timestamp().0, node, nulls);
         }
         Ok(())
     }
@@ -436,40 +452,41 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn nothing_died(
+    unsafe fn check_concurrent_delete(
         &self,
         target: &Target,
         before: u64,
         change: KeyChange<'_, '_, '_>,
         outcome: Outcome,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        if !self.may_have_died(target, before, outcome) {
+        if !self.may_have_been_deleted(target, before, outcome) {
             return Ok(());
         }
         // SAFETY: the caller's promise.
-        unsafe { self.judge_again(target, change, judge) }
+        unsafe { self.resolve_again(target, change, resolver) }
     }
 
     /// Whether a row was inserted and tombstones were recorded since [`Self::tombstone_count`] returned `before`.
-    pub(super) fn may_have_died(&self, target: &Target, before: u64, outcome: Outcome) -> bool {
-        matches!(outcome, Outcome::Do(plan) if plan.write == Write::Insert) && self.deaths(target) != before
+    pub(super) fn may_have_been_deleted(&self, target: &Target, before: u64, outcome: Outcome) -> bool {
+        matches!(outcome, Outcome::Execute(plan) if plan.write == WriteAction::Insert)
+            && self.tombstone_count(target) != before
     }
 
     /// The second half of [`Self::check_concurrent_delete`], called on the table that holds the row.
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    pub(super) unsafe fn judge_again(
+    pub(super) unsafe fn resolve_again(
         &self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: the caller's promise.
-        let found = unsafe { self.missing(target, change.search, judge)? };
-        match judge.judge(change.kind, found, false) {
-            Outcome::Do(plan) if plan.write == Write::Insert => Ok(()),
+        let found = unsafe { self.missing(target, change.search, resolver)? };
+        match resolver.resolve(change.kind, found, false) {
+            Outcome::Execute(plan) if plan.write == WriteAction::Insert => Ok(()),
             _ => Report::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                 format!(
@@ -484,18 +501,18 @@ impl OpenTable {
 }
 
 /// Splits a key change into its two halves.
-pub(crate) fn moves<'c, 't, 'a>(
+pub(crate) fn key_change_halves<'c, 't, 'a>(
     old: (OldKind, &'c Tuple<'a>),
     new: &'t Tuple<'a>,
 ) -> (KeyChange<'c, 't, 'a>, KeyChange<'t, 't, 'a>) {
     (
         KeyChange {
-            kind: Kind::MoveAway,
+            kind: ChangeKind::MoveAway,
             search: old,
             new: None,
         },
         KeyChange {
-            kind: Kind::MoveHere,
+            kind: ChangeKind::MoveHere,
             search: (OldKind::Full, new),
             new: Some(new),
         },
@@ -504,16 +521,19 @@ pub(crate) fn moves<'c, 't, 'a>(
 
 /// Resolves both halves of a key change. Returns the outcome for the new key first, since it may need a resolver call.
 /// `left`: the state of the old key, if already known.
-pub(super) fn judge_move(
-    judge: &mut dyn Judge,
-    there: Found,
-    left: Option<Found>,
+pub(super) fn resolve_key_change(
+    resolver: &mut dyn ConflictResolver,
+    there: LookupResult,
+    left: Option<LookupResult>,
     incomplete: bool,
 ) -> (Outcome, Option<Outcome>) {
-    let leaves = left.map(|left| judge.judge(Kind::MoveAway, left, false));
-    let is_moved =
-        matches!(leaves, Some(Outcome::Do(plan)) if plan.write == Write::Delete) && !there.stands();
+    let old_key = left.map(|left| resolver.resolve(ChangeKind::MoveAway, left, false));
+    let is_moved = matches!(old_key, Some(Outcome::Execute(plan)) if plan.write == WriteAction::Delete)
+        && !there.exists();
     // The local row at the old key supplies the unchanged values.
-    let taken = is_moved && left.is_some_and(|left| judge.same_before(left));
-    (judge.judge(Kind::MoveHere, there, incomplete && !taken), leaves)
+    let taken = is_moved && left.is_some_and(|left| resolver.unchanged_columns_match(left));
+    (
+        resolver.resolve(ChangeKind::MoveHere, there, incomplete && !taken),
+        old_key,
+    )
 }

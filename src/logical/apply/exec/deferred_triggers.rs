@@ -12,7 +12,7 @@ use super::table::OpenTable;
 use crate::pg::run_as;
 
 /// The deferred triggers of a table.
-pub(crate) struct Deferred {
+pub(crate) struct DeferredTriggers {
     /// The table's triggers, of which none but these fire.
     triggers: *mut pg_sys::TriggerDesc,
     /// The unique indexes that are checked by them, by oid.
@@ -21,7 +21,7 @@ pub(crate) struct Deferred {
 
 /// The change whose events are queued.
 #[derive(Clone, Copy)]
-pub(super) enum Queued {
+pub(super) enum QueuedEvent {
     Insert,
     Update,
     Delete,
@@ -36,7 +36,7 @@ fn fires(trigger: &pg_sys::Trigger) -> bool {
 ///
 /// # Safety
 /// `triggers` is null or a copy that nobody else uses.
-pub(super) unsafe fn settle(triggers: *mut pg_sys::TriggerDesc) -> bool {
+pub(super) unsafe fn pin_deferral(triggers: *mut pg_sys::TriggerDesc) -> bool {
     let mut any = false;
     // SAFETY: the caller's promise; the array has as many members as the descriptor says.
     unsafe {
@@ -55,12 +55,12 @@ pub(super) unsafe fn settle(triggers: *mut pg_sys::TriggerDesc) -> bool {
     any
 }
 
-impl Deferred {
+impl DeferredTriggers {
     /// Takes the deferred triggers out of a table's own copy of its triggers.
     ///
     /// # Safety
     /// As [`pin_deferral`], which has been called; not null. In the memory of the open table.
-    pub(super) unsafe fn take_from(triggers: *mut pg_sys::TriggerDesc) -> Deferred {
+    pub(super) unsafe fn take_from(triggers: *mut pg_sys::TriggerDesc) -> DeferredTriggers {
         // SAFETY: the copy has as many triggers as the original, in the same order.
         unsafe {
             let copy = pg_sys::CopyTriggerDesc(triggers);
@@ -76,7 +76,7 @@ impl Deferred {
                     (*(*copy).triggers.add(index)).tgenabled = pg_sys::TRIGGER_DISABLED as core::ffi::c_char;
                 }
             }
-            Deferred {
+            DeferredTriggers {
                 triggers: copy,
                 unique,
             }
@@ -89,15 +89,15 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`OpenTable::apply`]. `new_row` holds the row that was written, `local_row` the one that was there.
-    pub(super) unsafe fn queue_deferred(&mut self, change: Queued) {
+    pub(super) unsafe fn queue_deferred(&mut self, change: QueuedEvent) {
         let Some(deferred) = &self.deferred else { return };
         // SAFETY: the slots belong to the open table; the triggers are put back before anything else can look.
         unsafe {
-            let mut place = (*self.local_row).tts_tid;
-            let old = &raw mut place;
+            let mut tid = (*self.local_row).tts_tid;
+            let old = &raw mut tid;
             let written = match change {
-                Queued::Insert | Queued::Update => (*self.new_row).tts_tid.ip_posid != 0,
-                Queued::Delete => !pg_sys::table_tuple_fetch_row_version(
+                QueuedEvent::Insert | QueuedEvent::Update => (*self.new_row).tts_tid.ip_posid != 0,
+                QueuedEvent::Delete => !pg_sys::table_tuple_fetch_row_version(
                     self.relation,
                     old,
                     &raw mut pg_sys::SnapshotSelfData,
@@ -112,10 +112,10 @@ impl OpenTable {
             pg_sys::AfterTriggerBeginQuery();
             let own = core::mem::replace(&mut (*result).ri_TrigDesc, deferred.triggers);
             match change {
-                Queued::Insert => {
+                QueuedEvent::Insert => {
                     pg_sys::ExecARInsertTriggers(estate, result, self.new_row, deferred.unique, none.cast());
                 }
-                Queued::Update => pg_sys::ExecARUpdateTriggers(
+                QueuedEvent::Update => pg_sys::ExecARUpdateTriggers(
                     estate,
                     result,
                     none.cast(),
@@ -127,7 +127,7 @@ impl OpenTable {
                     none.cast(),
                     false,
                 ),
-                Queued::Delete => {
+                QueuedEvent::Delete => {
                     pg_sys::ExecARDeleteTriggers(estate, result, old, none.cast(), none.cast(), false);
                 }
             }

@@ -6,22 +6,22 @@
 use std::cell::RefCell;
 
 thread_local! {
-    static PLACE: RefCell<Option<String>> = const { RefCell::new(None) };
+    static CONTEXT: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Longest part of a value that is shown, in characters.
-const SHOWN: usize = 100;
+const MAX_SHOWN_CHARS: usize = 100;
 
 /// A guard that records the context if an error unwinds through it.
-pub(super) struct During<F: Fn() -> String>(pub(super) F);
+pub(super) struct ContextGuard<F: Fn() -> String>(pub(super) F);
 
-impl<F: Fn() -> String> Drop for During<F> {
+impl<F: Fn() -> String> Drop for ContextGuard<F> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            PLACE.with_borrow_mut(|place| {
+            CONTEXT.with_borrow_mut(|context| {
                 // The innermost context is the most specific.
-                if place.is_none() {
-                    *place = Some((self.0)());
+                if context.is_none() {
+                    *context = Some((self.0)());
                 }
             });
         }
@@ -29,14 +29,14 @@ impl<F: Fn() -> String> Drop for During<F> {
 }
 
 /// Takes the context of the error that was just caught, if a change was being applied.
-pub(crate) fn take_place() -> Option<String> {
-    PLACE.take()
+pub(crate) fn take_context() -> Option<String> {
+    CONTEXT.take()
 }
 
 /// The beginning of a value, for messages.
-pub(super) fn shown(text: &str) -> String {
+pub(super) fn abbreviate(text: &str) -> String {
     let mut characters = text.chars();
-    let mut shown: String = characters.by_ref().take(SHOWN).collect();
+    let mut shown: String = characters.by_ref().take(MAX_SHOWN_CHARS).collect();
     if characters.next().is_some() {
         shown.push('…');
     }

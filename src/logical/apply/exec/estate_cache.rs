@@ -13,7 +13,7 @@
 use pgrx::pg_sys;
 
 use super::table::{self, OpenTable};
-use super::target::{Key, Target};
+use super::target::{LookupKey, Target};
 use crate::logical::apply::conflict::parked_rows;
 use crate::pg::{inval, unguarded};
 
@@ -21,17 +21,17 @@ use crate::pg::{inval, unguarded};
 const MAX_MEMORY: usize = 128 << 10;
 
 /// The executor state of a table between two transactions.
-pub(crate) struct Kept {
+pub(crate) struct CachedEState {
     table: Box<OpenTable>,
     /// When it was opened, see [`inval::generation`].
     generation: u64,
 }
 
-impl Kept {
+impl CachedEState {
     /// Locks a table in a new transaction ([`super::lock_table`]) and opens it, if its cached state is still valid.
     /// Otherwise discards the state. An error while locking leaves the cache intact.
-    pub(crate) fn resume(kept: &mut Option<Kept>, target: &Target) -> Option<super::Opened> {
-        let (oid, generation) = (target.oid, kept.as_ref()?.generation);
+    pub(crate) fn resume(cached: &mut Option<CachedEState>, target: &Target) -> Option<super::OpenTarget> {
+        let (oid, generation) = (target.oid, cached.as_ref()?.generation);
         // SAFETY: in a transaction. Once the table is locked its definition stays; where it is what it was, so is all that is
         // kept, in a memory of its own. Numbers and plain pointers cross the guard.
         unsafe {
@@ -43,19 +43,19 @@ impl Kept {
                     core::ptr::null_mut()
                 }
             });
-            let mut table = kept.take()?.table;
+            let mut table = cached.take()?.table;
             if relation.is_null() {
                 table.abandon();
                 return None;
             }
             table.relation = relation;
             (*table.result).ri_RelationDesc = relation;
-            Some(super::Opened::Plain(table))
+            Some(super::OpenTarget::Plain(table))
         }
     }
 
     /// Frees the cached state.
-    pub(crate) fn forget(self) {
+    pub(crate) fn discard(self) {
         self.table.abandon();
     }
 }
@@ -64,7 +64,7 @@ impl Kept {
 ///
 /// # Safety
 /// The relation is open.
-pub(super) unsafe fn may_be_kept(target: &Target, relation: pg_sys::Relation) -> bool {
+pub(super) unsafe fn is_cacheable(target: &Target, relation: pg_sys::Relation) -> bool {
     // SAFETY: the caller's promise.
     unsafe {
         let constraints = (*(*relation).rd_att).constr;
@@ -73,7 +73,7 @@ pub(super) unsafe fn may_be_kept(target: &Target, relation: pg_sys::Relation) ->
         plain
             && !target.partitioned
             && target.defaulted.is_empty()
-            && !matches!(target.key, Key::Full)
+            && !matches!(target.key, LookupKey::Full)
             && !triggers_matter((*relation).trigdesc)
             && !(*(*relation).rd_rel).relispartition
     }
@@ -97,13 +97,13 @@ unsafe fn triggers_matter(triggers: *const pg_sys::TriggerDesc) -> bool {
 
 impl OpenTable {
     /// Closes the table and returns its state if that can be cached. Called before the commit.
-    pub(crate) fn close_and_keep(mut self: Box<Self>) -> Option<Kept> {
-        if !self.lasts {
+    pub(crate) fn close_and_cache(mut self: Box<Self>) -> Option<CachedEState> {
+        if !self.cacheable {
             self.close();
             return None;
         }
-        if self.has_waiting() {
-            parked_rows::may_free();
+        if self.has_parked() {
+            parked_rows::mark_may_unpark();
         }
         // SAFETY: what belongs to the transaction is closed once, and the rest is looked at before it is kept.
         unsafe {
@@ -129,7 +129,7 @@ impl OpenTable {
             self.relation = core::ptr::null_mut();
         }
         let generation = self.generation;
-        Some(Kept {
+        Some(CachedEState {
             table: self,
             generation,
         })
@@ -137,7 +137,7 @@ impl OpenTable {
 
     /// Gives its memory back after an abort, which has released everything else, or between two transactions.
     pub(crate) fn abandon(self) {
-        if self.lasts {
+        if self.cacheable {
             // SAFETY: the memory is its own, nothing else leads there; contexts may be deleted at any time.
             unsafe { pg_sys::MemoryContextDelete((*self.estate).es_query_cxt) };
         }
@@ -162,9 +162,10 @@ impl OpenTable {
                 unguarded::ExecOpenIndices(result, false);
                 pg_sys::MemoryContextSwitchTo(previous);
             });
-            if self.lasts {
+            if self.cacheable {
                 let count = usize::try_from((*result).ri_NumIndices).unwrap_or(0);
-                let opened = (0..count).map(|place| (**(*result).ri_IndexRelationDescs.add(place)).rd_id);
+                let opened =
+                    (0..count).map(|position| (**(*result).ri_IndexRelationDescs.add(position)).rd_id);
                 self.indexes = opened.collect();
             }
         }
@@ -180,9 +181,9 @@ impl OpenTable {
         // SAFETY: the server's array has a place for each of ours.
         unsafe {
             unguarded::guarded(|| {
-                for place in 0..count {
-                    let index = unguarded::index_open(*oids.add(place), pg_sys::RowExclusiveLock as i32);
-                    *(*result).ri_IndexRelationDescs.add(place) = index;
+                for position in 0..count {
+                    let index = unguarded::index_open(*oids.add(position), pg_sys::RowExclusiveLock as i32);
+                    *(*result).ri_IndexRelationDescs.add(position) = index;
                 }
             });
             let unchanged = inval::generation() == self.generation;
@@ -199,8 +200,8 @@ impl OpenTable {
     /// The arrays are those that ExecOpenIndices made, or there are none.
     unsafe fn plain_indexes(&self) -> bool {
         // SAFETY: the caller's promise; each member describes an index.
-        (0..self.indexes.len()).all(|place| unsafe {
-            let known = *(*self.result).ri_IndexRelationInfo.add(place);
+        (0..self.indexes.len()).all(|position| unsafe {
+            let known = *(*self.result).ri_IndexRelationInfo.add(position);
             (*known).ii_Am == pg_sys::BTREE_AM_OID
                 && (*known).ii_Expressions.is_null()
                 && (*known).ii_Predicate.is_null()
@@ -216,18 +217,21 @@ impl OpenTable {
 unsafe fn release(result: *mut pg_sys::ResultRelInfo, count: usize) {
     // SAFETY: each was opened once.
     unsafe {
-        for place in 0..count {
-            unguarded::index_close(*(*result).ri_IndexRelationDescs.add(place), pg_sys::NoLock as i32);
+        for position in 0..count {
+            unguarded::index_close(
+                *(*result).ri_IndexRelationDescs.add(position),
+                pg_sys::NoLock as i32,
+            );
         }
     }
 }
 
-impl super::Opened {
+impl super::OpenTarget {
     /// Closes the table and returns its state if that can be cached.
-    pub(crate) fn close_and_keep(self) -> Option<Kept> {
+    pub(crate) fn close_and_cache(self) -> Option<CachedEState> {
         match self {
-            super::Opened::Plain(table) => table.close_and_keep(),
-            super::Opened::Partitioned(table) => {
+            super::OpenTarget::Plain(table) => table.close_and_cache(),
+            super::OpenTarget::Partitioned(table) => {
                 table.close();
                 None
             }
@@ -236,7 +240,7 @@ impl super::Opened {
 
     /// Frees, after an abort, the memory that the transaction did not own.
     pub(crate) fn abandon(self) {
-        if let super::Opened::Plain(table) = self {
+        if let super::OpenTarget::Plain(table) = self {
             table.abandon();
         }
     }

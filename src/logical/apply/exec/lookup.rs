@@ -9,7 +9,7 @@
 
 use pgrx::pg_sys;
 
-use super::Stamp;
+use super::CommitInfo;
 use super::target::LocalColumn;
 use crate::logical::apply::conflict::{frozen, row_versions};
 use crate::pg::compat;
@@ -138,7 +138,7 @@ pub(super) unsafe fn by_index(
 }
 
 /// The key of one row, saved for a lookup later in the transaction.
-pub(crate) struct Key {
+pub(crate) struct SavedKey {
     index: pg_sys::Oid,
     /// The numbers of its columns.
     attributes: Vec<i16>,
@@ -147,7 +147,7 @@ pub(crate) struct Key {
     copies: Vec<pg_sys::Datum>,
 }
 
-impl Key {
+impl SavedKey {
     /// Frees the key's memory. The key must not be used afterwards.
     ///
     /// # Safety
@@ -163,7 +163,7 @@ impl Key {
     ///
     /// # Safety
     /// In that transaction; `row` holds a row of the table.
-    pub(crate) unsafe fn is_of(&self, row: *mut pg_sys::TupleTableSlot) -> bool {
+    pub(crate) unsafe fn matches(&self, row: *mut pg_sys::TupleTableSlot) -> bool {
         let values = self.attributes.iter().copied().zip(self.values.iter().copied());
         // SAFETY: the caller's promise: the columns are the table's.
         unsafe { has_values(row, values) }
@@ -176,7 +176,7 @@ impl Key {
     pub(crate) unsafe fn as_row<T>(
         &self,
         relation: pg_sys::Relation,
-        show: impl FnOnce(*mut pg_sys::TupleTableSlot) -> T,
+        visit: impl FnOnce(*mut pg_sys::TupleTableSlot) -> T,
     ) -> T {
         // SAFETY: a slot of the relation's own descriptor, whose arrays have a member for each column.
         unsafe {
@@ -190,9 +190,9 @@ impl Key {
                 *(*row).tts_values.add(*attribute as usize - 1) = *value;
             }
             pg_sys::ExecStoreVirtualTuple(row);
-            let shown = show(row);
+            let result = visit(row);
             pg_sys::ExecDropSingleTupleTableSlot(row);
-            shown
+            result
         }
     }
 }
@@ -202,7 +202,10 @@ impl Key {
 ///
 /// # Safety
 /// In a transaction; the relation is open and locked, `new` holds a row of it.
-pub(crate) unsafe fn free_key(relation: pg_sys::Relation, new: *mut pg_sys::TupleTableSlot) -> Option<Key> {
+pub(crate) unsafe fn key_to_recheck(
+    relation: pg_sys::Relation,
+    new: *mut pg_sys::TupleTableSlot,
+) -> Option<SavedKey> {
     // SAFETY: the index is one of the relation's, whose keys are set from the row's values.
     unsafe {
         let mut oid = pg_sys::RelationGetReplicaIndex(relation);
@@ -252,7 +255,7 @@ pub(crate) unsafe fn free_key(relation: pg_sys::Relation, new: *mut pg_sys::Tupl
             copies.push(*value);
         }
         pg_sys::MemoryContextSwitchTo(previous);
-        Some(Key {
+        Some(SavedKey {
             index: oid,
             attributes,
             values,
@@ -265,7 +268,7 @@ pub(crate) unsafe fn free_key(relation: pg_sys::Relation, new: *mut pg_sys::Tupl
 ///
 /// # Safety
 /// In the transaction in which the key was taken; the relation is the same one, open and locked.
-pub(crate) unsafe fn is_own(relation: pg_sys::Relation, key: &Key) -> bool {
+pub(crate) unsafe fn is_own(relation: pg_sys::Relation, key: &SavedKey) -> bool {
     // SAFETY: the caller's promise.
     unsafe {
         // The index was dropped, so this cannot be determined.
@@ -286,7 +289,7 @@ unsafe fn scan_key(
     relation: pg_sys::Relation,
     index: pg_sys::Oid,
     values: &[pg_sys::Datum],
-    mut show: impl FnMut(pg_sys::TransactionId, pg_sys::TransactionId) -> Option<bool>,
+    mut visit: impl FnMut(pg_sys::TransactionId, pg_sys::TransactionId) -> Option<bool>,
 ) -> Option<bool> {
     // SAFETY: the caller's promise; the keys outlive the scan, and all is closed before return.
     unsafe {
@@ -302,7 +305,7 @@ unsafe fn scan_key(
         }
         let index = OpenIndex::open(relation, index, keys.as_mut_ptr(), values.len());
         let row = pg_sys::table_slot_create(relation, core::ptr::null_mut());
-        let mut shown = None;
+        let mut result = None;
         loop {
             pgrx::check_for_interrupts!();
             let count = index.count as i32;
@@ -321,14 +324,14 @@ unsafe fn scan_key(
                 // Release the buffer pins before waiting.
                 pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
             }
-            shown = show(writer, busy);
-            if shown.is_some() {
+            result = visit(writer, busy);
+            if result.is_some() {
                 break;
             }
         }
         pg_sys::ExecDropSingleTupleTableSlot(row);
         index.close();
-        shown
+        result
     }
 }
 
@@ -596,26 +599,26 @@ pub(crate) unsafe fn writer_of(row: *mut pg_sys::TupleTableSlot) -> pg_sys::Tran
 ///
 /// # Safety
 /// `row` holds a row read from the table.
-pub(super) unsafe fn version_of(row: *mut pg_sys::TupleTableSlot) -> Stamp {
+pub(super) unsafe fn version_of(row: *mut pg_sys::TupleTableSlot) -> CommitInfo {
     // SAFETY: the caller's promise; the commit-timestamp store answers for any transaction id, with "unknown" for those it no
     // longer has.
     unsafe {
         let xmin = writer_of(row);
-        let stamp = frozen::checked(stamp_of(xmin), xmin, row);
-        row_versions::true_version(stamp, xmin, row).unwrap_or(stamp)
+        let commit = frozen::checked(commit_info_of(xmin), xmin, row);
+        row_versions::true_version(commit, xmin, row).unwrap_or(commit)
     }
 }
 
 /// The commit information of a transaction.
-pub(crate) fn stamp_of(xid: pg_sys::TransactionId) -> Stamp {
+pub(crate) fn commit_info_of(xid: pg_sys::TransactionId) -> CommitInfo {
     // SAFETY: answers for any number.
     unsafe {
         if pg_sys::TransactionIdIsCurrentTransactionId(xid) {
-            return Stamp::Own;
+            return CommitInfo::Own;
         }
         let (mut timestamp, mut origin) = (0, 0);
         let known = pg_sys::TransactionIdGetCommitTsData(xid, &mut timestamp, &mut origin);
-        Stamp::Transaction {
+        CommitInfo::Transaction {
             timestamp: known.then_some(timestamp),
             origin,
         }

@@ -4,22 +4,22 @@
 //! use their own operators. See docs/internals/merge-columns.md for the meaning of NULL.
 #![allow(unsafe_code)]
 
-use pg_ha_replication::conflict::{MergeRule, Plan, Take, Whose, Write, shown_sum};
+use pg_ha_replication::conflict::{ColumnAction, MergeRule, Plan, Side, WriteAction, nullable_sum};
 use pg_ha_replication::protocol::codec::{Column as Value, Prior, Tuple};
 use pgrx::{FromDatum, PgSqlErrorCode, pg_sys};
 
 use super::build_tuple::datum_of;
 use super::table::{KeyChange, OpenTable};
 use super::target::Target;
-use super::{ApplyError, Judge};
+use super::{ApplyError, ConflictResolver};
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
 use crate::pg::error::Report;
 
 /// A merge column that the provider sends.
-pub(crate) struct MergePlace {
+pub(crate) struct MappedMergeColumn {
     /// Its index among the remote columns.
-    place: usize,
+    col_idx: usize,
     /// Its index in the local row, from 0.
     index: usize,
     typmod: i32,
@@ -34,21 +34,21 @@ pub(crate) struct MergePlace {
 ///
 /// # Safety
 /// `relation` is open and locked.
-pub(crate) unsafe fn places(
+pub(crate) unsafe fn map_columns(
     relation: pg_sys::Relation,
     indexes: impl Iterator<Item = (usize, i32)> + Clone,
-) -> Vec<MergePlace> {
+) -> Vec<MappedMergeColumn> {
     // SAFETY: the caller's promise.
     let columns = unsafe { merge_columns::of(relation) };
     columns
         .iter()
         .filter_map(|column| {
-            let (place, (index, typmod)) = indexes
+            let (col_idx, (index, typmod)) = indexes
                 .clone()
                 .enumerate()
                 .find(|(_, (index, _))| *index as i16 + 1 == column.number)?;
-            Some(MergePlace {
-                place,
+            Some(MappedMergeColumn {
+                col_idx,
                 index,
                 typmod,
                 column: *column,
@@ -58,16 +58,16 @@ pub(crate) unsafe fn places(
         .collect()
 }
 
-impl MergePlace {
+impl MappedMergeColumn {
     /// Its index among the remote columns.
-    pub(crate) fn place(&self) -> usize {
-        self.place
+    pub(crate) fn col_idx(&self) -> usize {
+        self.col_idx
     }
 
     fn out_of_range(&self, target: &Target) -> ApplyError {
         ApplyError::SumOutOfRange {
             table: target.name.clone(),
-            column: target.columns[self.place].name.clone(),
+            column: target.columns[self.col_idx].name.clone(),
         }
     }
 }
@@ -77,23 +77,23 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; if the plan updates, `local_row` holds the row.
-    pub(super) unsafe fn compose_plan(
+    pub(super) unsafe fn build_planned_row(
         &mut self,
         target: &Target,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         new: &Tuple<'_>,
-        judge: &dyn Judge,
+        resolver: &dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        let over = plan.write == Write::Update;
+        let over = plan.write == WriteAction::Update;
         // SAFETY: the caller's promise.
         unsafe {
-            if over && plan.plain == Whose::Local {
+            if over && plan.plain == Side::Local {
                 self.keep_local();
             } else {
-                self.compose(target, new, over)?;
+                self.build_row(target, new, over)?;
             }
-            self.merge(target, plan, change, new, judge)
+            self.merge(target, plan, change, new, resolver)
         }
     }
 
@@ -107,34 +107,41 @@ impl OpenTable {
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         new: &Tuple<'_>,
-        judge: &dyn Judge,
+        resolver: &dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         self.null_columns.clear();
-        if judge.returns() {
-            let waits = self.waits.as_ref();
-            self.null_columns = waits.map_or_else(Vec::new, |waits| waits.null_columns.clone());
+        if resolver.is_unparking() {
+            let parked = self.parked.as_ref();
+            self.null_columns = parked.map_or_else(Vec::new, |parked| parked.null_columns.clone());
             return Ok(());
         }
         if target.merges.is_empty() {
             return Ok(());
         }
-        self.counts_on = plan.merge_local;
+        self.includes_local_counts = plan.merge_local;
         // Delta columns that are NULL in the newest version so far but hold a number.
-        let noted = if plan.plain == Whose::Local && plan.write == Write::Update {
-            match &self.waits {
-                Some(waits) => waits.null_columns.clone(),
+        let recorded_null = if plan.plain == Side::Local && plan.write == WriteAction::Update {
+            match &self.parked {
+                Some(parked) => parked.null_columns.clone(),
                 // SAFETY: the caller's promise.
-                None => unsafe { row_versions::noted_nulls(self.local_row) },
+                None => unsafe { row_versions::recorded_nulls(self.local_row) },
             }
         } else {
             Vec::new()
         };
         for merged in &target.merges {
-            let prior = judge.prior();
+            let pre_image = resolver.pre_image();
             // SAFETY: the slots have as many columns as the table; datums live as long as the per-tuple memory.
             unsafe {
-                let noted = noted.contains(&merged.column.number);
-                let value = self.merged(target, merged, plan, change, new, (prior.as_ref(), noted))?;
+                let recorded_null = recorded_null.contains(&merged.column.number);
+                let value = self.merged(
+                    target,
+                    merged,
+                    plan,
+                    change,
+                    new,
+                    (pre_image.as_ref(), recorded_null),
+                )?;
                 let slot = self.new_row;
                 *(*slot).tts_isnull.add(merged.index) = value.is_none();
                 *(*slot).tts_values.add(merged.index) = value.unwrap_or(pg_sys::Datum::from(0));
@@ -148,22 +155,22 @@ impl OpenTable {
     unsafe fn merged(
         &mut self,
         target: &Target,
-        merged: &MergePlace,
+        merged: &MappedMergeColumn,
         plan: &Plan,
         change: KeyChange<'_, '_, '_>,
         new: &Tuple<'_>,
-        (prior, noted): (Option<&Prior<'_>>, bool),
+        (pre_image, recorded_null): (Option<&Prior<'_>>, bool),
     ) -> Result<Option<pg_sys::Datum>, ApplyError> {
-        let column = &target.columns[merged.place];
+        let column = &target.columns[merged.col_idx];
         // SAFETY: values are of the column's type; if the plan reads the local row, that row is in its slot.
         unsafe {
-            let here = plan.merge_local && plan.write == Write::Update;
+            let here = plan.merge_local && plan.write == WriteAction::Update;
             let local = if here {
                 self.local_value(merged.index)
             } else {
                 None
             };
-            let value = sent(new, merged.place);
+            let value = sent(new, merged.col_idx);
             // A value that was not sent is one that the writer left alone: it adds nothing.
             let unchanged = matches!(value, Value::Unchanged);
             let remote = datum_of(target, column, &value)?;
@@ -171,22 +178,29 @@ impl OpenTable {
                 MergeRule::Delta if !merged.counted => MergeRule::LastUpdate,
                 rule => rule,
             };
-            match plan.take(change.kind, rule) {
-                Take::Remote | Take::Greater | Take::Lesser | Take::Sum { .. } if unchanged => Ok(local),
-                Take::Remote => Ok(remote),
-                Take::Local => Ok(local),
-                Take::Greater => Ok(kept(&merged.column, local, remote, true)),
-                Take::Lesser => Ok(kept(&merged.column, local, remote, false)),
-                Take::Sum { minus_old, .. } => {
-                    let old = match prior
-                        .and_then(|prior| prior.old.as_ref())
-                        .map(|old| sent(old, merged.place))
+            match plan.column_action(change.kind, rule) {
+                ColumnAction::Remote
+                | ColumnAction::Greater
+                | ColumnAction::Lesser
+                | ColumnAction::Sum { .. }
+                    if unchanged =>
+                {
+                    Ok(local)
+                }
+                ColumnAction::Remote => Ok(remote),
+                ColumnAction::Local => Ok(local),
+                ColumnAction::Greater => Ok(max_or_min(&merged.column, local, remote, true)),
+                ColumnAction::Lesser => Ok(max_or_min(&merged.column, local, remote, false)),
+                ColumnAction::Sum { minus_old, .. } => {
+                    let old = match pre_image
+                        .and_then(|pre_image| pre_image.old.as_ref())
+                        .map(|old| sent(old, merged.col_idx))
                     {
                         _ if !minus_old => None,
                         None | Some(Value::Unchanged) => remote,
                         Some(old) => datum_of(target, column, &old)?,
                     };
-                    if plan.plain == Whose::Remote
+                    if plan.plain == Side::Remote
                         && minus_old
                         && remote.is_some()
                         && same(&merged.column, local, old)
@@ -197,13 +211,13 @@ impl OpenTable {
                     let (sum, is_zero) =
                         sum(merged, local, remote, old).ok_or_else(|| merged.out_of_range(target))?;
                     let newest_is_null = match plan.plain {
-                        Whose::Remote => remote.is_none(),
-                        Whose::Local => local.is_none() || noted,
+                        Side::Remote => remote.is_none(),
+                        Side::Local => local.is_none() || recorded_null,
                     };
                     if newest_is_null && !is_zero {
                         self.null_columns.push(merged.column.number);
                     }
-                    Ok(shown_sum(sum, is_zero, newest_is_null))
+                    Ok(nullable_sum(sum, is_zero, newest_is_null))
                 }
             }
         }
@@ -215,12 +229,12 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; the slots hold these rows.
-    pub(super) unsafe fn counted_from(
+    pub(super) unsafe fn old_counter_values(
         &mut self,
         target: &Target,
         replaces: bool,
     ) -> Vec<(u16, Option<Vec<u8>>)> {
-        let mut told = Vec::new();
+        let mut old_values = Vec::new();
         for merged in target
             .merges
             .iter()
@@ -228,7 +242,7 @@ impl OpenTable {
         {
             // SAFETY: the caller's promise; values are of the column's type.
             unsafe {
-                let mut old = (replaces && self.counts_on)
+                let mut old = (replaces && self.includes_local_counts)
                     .then(|| self.local_value(merged.index))
                     .flatten();
                 if self.null_columns.contains(&merged.column.number) {
@@ -245,13 +259,13 @@ impl OpenTable {
                     };
                     old = Some(difference);
                 }
-                told.push((
+                old_values.push((
                     merged.column.number as u16,
                     old.map(|old| merged.column.raw(old).into_owned()),
                 ));
             }
         }
-        told
+        old_values
     }
 
     /// Builds the new row as a copy of the local row.
@@ -259,7 +273,7 @@ impl OpenTable {
     /// # Safety
     /// `local_row` holds a row; the new row points into it.
     unsafe fn keep_local(&mut self) {
-        self.lacks = None;
+        self.missing_column = None;
         // SAFETY: both slots have as many columns as the table.
         unsafe {
             let slot = self.new_row;
@@ -283,8 +297,8 @@ impl OpenTable {
 }
 
 /// A column of a remote row.
-fn sent<'a>(row: &Tuple<'a>, place: usize) -> Value<'a> {
-    row.columns().nth(place).unwrap_or(Value::Unchanged)
+fn sent<'a>(row: &Tuple<'a>, col_idx: usize) -> Value<'a> {
+    row.columns().nth(col_idx).unwrap_or(Value::Unchanged)
 }
 
 /// # Safety
@@ -302,7 +316,7 @@ unsafe fn same(column: &MergeColumn, one: Option<pg_sys::Datum>, other: Option<p
 ///
 /// # Safety
 /// Both are values of the column.
-unsafe fn kept(
+unsafe fn max_or_min(
     column: &MergeColumn,
     local: Option<pg_sys::Datum>,
     remote: Option<pg_sys::Datum>,
@@ -332,7 +346,7 @@ const INTERVAL_SUB: u32 = 1170;
 /// # Safety
 /// Values are of the column's type; in a transaction.
 unsafe fn sum(
-    merged: &MergePlace,
+    merged: &MappedMergeColumn,
     local: Option<pg_sys::Datum>,
     new: Option<pg_sys::Datum>,
     old: Option<pg_sys::Datum>,

@@ -12,18 +12,18 @@ use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::types::ConflictType;
-use pg_ha_replication::conflict::{Kind, Outcome, Plan, Write};
+use pg_ha_replication::conflict::{ChangeKind, Outcome, Plan, WriteAction};
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
 use pgrx::pg_sys;
 use pgrx::{PgSqlErrorCode, PgTryBuilder};
 
-use super::change::{judge_move, moves};
-use super::table::{KeyChange, Look, OpenTable, RowChange, Updated, is_incomplete};
-use super::target::{Key, Target};
-use super::{ApplyError, Found, Judge};
+use super::change::{key_change_halves, resolve_key_change};
+use super::table::{InsertMode, KeyChange, OpenTable, RowChange, UpdateResult, is_incomplete};
+use super::target::{LookupKey, Target};
+use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::pg::compat;
 use crate::pg::run_as::Operation;
-use tuple_map::Routed;
+use tuple_map::RoutedRow;
 
 // Exported by the server and not bound by pgrx.
 unsafe extern "C-unwind" {
@@ -66,7 +66,7 @@ struct Leaf {
     target: Rc<Target>,
     table: OpenTable,
     /// For each column of the parent, its index in the partition.
-    places: Vec<Option<usize>>,
+    column_map: Vec<Option<usize>>,
 }
 
 impl PartitionedTable {
@@ -120,7 +120,7 @@ impl PartitionedTable {
         &mut self,
         target: &Target,
         change: &RowChange<'_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         target.check(match change {
             RowChange::Insert(..) => Operation::Insert,
@@ -132,15 +132,17 @@ impl PartitionedTable {
         unsafe {
             let entered = self.root.enter();
             let outcome = match change {
-                RowChange::Insert(new, look) => self.insert(target, Kind::Insert, new, *look, judge),
-                RowChange::Update(old, new) => match target.leaves_key(*old, new) {
-                    Some(old) => self.change_key(target, old, new, judge),
+                RowChange::Insert(new, mode) => self.insert(target, ChangeKind::Insert, new, *mode, resolver),
+                RowChange::Update(old, new) => match target.changed_key(*old, new) {
+                    Some(old) => self.change_key(target, old, new, resolver),
                     None => {
                         let search = old.unwrap_or((OldKind::Full, new));
-                        self.update(target, Kind::Update, search, new, judge)
+                        self.update(target, ChangeKind::Update, search, new, resolver)
                     }
                 },
-                RowChange::Delete(kind, old) => self.delete(target, Kind::Delete, (*kind, old), judge),
+                RowChange::Delete(kind, old) => {
+                    self.delete(target, ChangeKind::Delete, (*kind, old), resolver)
+                }
             };
             self.root.leave(entered);
             outcome
@@ -152,27 +154,27 @@ impl PartitionedTable {
     unsafe fn insert(
         &mut self,
         target: &Target,
-        kind: Kind,
+        kind: ChangeKind,
         new: &Tuple<'_>,
-        look: Look,
-        judge: &mut dyn Judge,
+        mode: InsertMode,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            self.root.compose(target, new, false)?;
-            let lacks = self.root.lacks;
-            let place = self.route(target)?;
+            self.root.build_row(target, new, false)?;
+            let missing_column = self.root.missing_column;
+            let leaf_idx = self.route(target)?;
             let slot = self.root.new_row;
-            let leaf = &mut self.leaves[place];
-            let routed = Routed {
+            let leaf = &mut self.leaves[leaf_idx];
+            let routed = RoutedRow {
                 slot,
-                places: &leaf.places,
-                lacks,
+                column_map: &leaf.column_map,
+                missing_column,
             };
             let entered = leaf.table.enter();
             let outcome = leaf
                 .table
-                .insert(&leaf.target, kind, new, look, Some(&routed), judge);
+                .insert(&leaf.target, kind, new, mode, Some(&routed), resolver);
             leaf.table.leave(entered);
             outcome
         }
@@ -183,10 +185,10 @@ impl PartitionedTable {
     unsafe fn update(
         &mut self,
         target: &Target,
-        kind: Kind,
+        kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
@@ -195,46 +197,49 @@ impl PartitionedTable {
                 search,
                 new: Some(new),
             };
-            let before = self.root.deaths(target);
+            let before = self.root.tombstone_count(target);
             let outcome = match self.locate(target, search.0, search.1)? {
-                Some(place) => {
+                Some(leaf_idx) => {
                     let slot = self.root.new_row;
-                    let leaf = &mut self.leaves[place];
-                    let routed = Routed {
+                    let leaf = &mut self.leaves[leaf_idx];
+                    let routed = RoutedRow {
                         slot,
-                        places: &leaf.places,
-                        lacks: None,
+                        column_map: &leaf.column_map,
+                        missing_column: None,
                     };
                     let entered = leaf.table.enter();
                     let outcome = leaf
                         .table
-                        .update(&leaf.target, kind, search, new, Some(&routed), judge);
+                        .update(&leaf.target, kind, search, new, Some(&routed), resolver);
                     leaf.table.leave(entered);
                     outcome?
                 }
                 None => {
-                    let outcome = self.without_partition(target, change, is_incomplete(new), judge)?;
+                    let outcome = self.without_partition(target, change, is_incomplete(new), resolver)?;
                     match outcome {
-                        Outcome::Do(plan) if plan.write == Write::Insert => Updated::ToInsert(plan),
-                        _ => Updated::Done(outcome),
+                        Outcome::Execute(plan) if plan.write == WriteAction::Insert => {
+                            UpdateResult::ToInsert(plan)
+                        }
+                        _ => UpdateResult::Done(outcome),
                     }
                 }
             };
             let plan = match outcome {
-                Updated::Done(outcome) => return Ok(outcome),
-                Updated::ToInsert(plan) => {
-                    self.root.compose_plan(target, &plan, change, new, judge)?;
-                    if let Some(column) = self.root.lacks {
+                UpdateResult::Done(outcome) => return Ok(outcome),
+                UpdateResult::ToInsert(plan) => {
+                    self.root
+                        .build_planned_row(target, &plan, change, new, resolver)?;
+                    if let Some(column) = self.root.missing_column {
                         return Err(target.incomplete(column));
                     }
                     plan
                 }
                 // The old row is deleted, and the new one is in the root's slot.
-                Updated::Moves(plan) => plan,
+                UpdateResult::Moves(plan) => plan,
             };
-            self.put(target, change, &plan, judge)?;
-            let outcome = Outcome::Do(plan);
-            self.nothing_died(target, before, change, outcome, judge)?;
+            self.insert_or_park(target, change, &plan, resolver)?;
+            let outcome = Outcome::Execute(plan);
+            self.check_concurrent_delete(target, before, change, outcome, resolver)?;
             Ok(outcome)
         }
     }
@@ -244,17 +249,17 @@ impl PartitionedTable {
     unsafe fn delete(
         &mut self,
         target: &Target,
-        kind: Kind,
+        kind: ChangeKind,
         search: (OldKind, &Tuple<'_>),
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
             match self.locate(target, search.0, search.1)? {
-                Some(place) => {
-                    let leaf = &mut self.leaves[place];
+                Some(leaf_idx) => {
+                    let leaf = &mut self.leaves[leaf_idx];
                     let entered = leaf.table.enter();
-                    let outcome = leaf.table.delete(&leaf.target, kind, search, judge);
+                    let outcome = leaf.table.delete(&leaf.target, kind, search, resolver);
                     leaf.table.leave(entered);
                     outcome
                 }
@@ -264,7 +269,7 @@ impl PartitionedTable {
                         search,
                         new: None,
                     };
-                    self.without_partition(target, change, false, judge)
+                    self.without_partition(target, change, false, resolver)
                 }
             }
         }
@@ -279,38 +284,45 @@ impl PartitionedTable {
         target: &Target,
         old: (OldKind, &Tuple<'_>),
         new: &Tuple<'_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
-        let (away, here) = moves(old, new);
+        let (away, here) = key_change_halves(old, new);
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            let before = self.root.deaths(target);
-            let (there, taken) = self.look(target, here, judge)?;
-            let (left, place) = self.look(target, away, judge)?;
-            let left_if_free = (!there.stands()).then_some(left);
-            let (mut arrives, mut leaves) = judge_move(judge, there, left_if_free, is_incomplete(new));
-            if let (Outcome::Ask(conflict), Some(taken)) = (arrives, taken) {
-                self.ask(taken, conflict, here, judge)?;
-                (arrives, leaves) = judge_move(judge, there, left_if_free, is_incomplete(new));
+            let before = self.root.tombstone_count(target);
+            let (there, taken) = self.find_locked(target, here, resolver)?;
+            let (left, leaf_idx) = self.find_locked(target, away, resolver)?;
+            let left_if_free = (!there.exists()).then_some(left);
+            let (mut new_key, mut old_key) =
+                resolve_key_change(resolver, there, left_if_free, is_incomplete(new));
+            if let (Outcome::CallResolver(conflict), Some(taken)) = (new_key, taken) {
+                self.call_resolver(taken, conflict, here, resolver)?;
+                (new_key, old_key) = resolve_key_change(resolver, there, left_if_free, is_incomplete(new));
             }
-            let Outcome::Do(arrives) = arrives else {
-                return Ok(arrives);
+            let Outcome::Execute(new_key) = new_key else {
+                return Ok(new_key);
             };
-            if let Some(Outcome::Do(leaves)) = leaves
-                && leaves.write == Write::Delete
-                && arrives.write == Write::Insert
-                && let Some(place) = place
+            if let Some(Outcome::Execute(old_key)) = old_key
+                && old_key.write == WriteAction::Delete
+                && new_key.write == WriteAction::Insert
+                && let Some(leaf_idx) = leaf_idx
             {
-                let outcome = self.take_along(target, place, (away, leaves), (here, arrives), judge)?;
-                self.nothing_died(target, before, here, outcome, judge)?;
+                let outcome = self.move_row(target, leaf_idx, (away, old_key), (here, new_key), resolver)?;
+                self.check_concurrent_delete(target, before, here, outcome, resolver)?;
                 return Ok(outcome);
             }
-            let left = self.delete(target, Kind::MoveAway, old, judge)?;
-            if !matches!(left, Outcome::Do(_)) {
+            let left = self.delete(target, ChangeKind::MoveAway, old, resolver)?;
+            if !matches!(left, Outcome::Execute(_)) {
                 return Ok(left);
             }
             pg_sys::CommandCounterIncrement();
-            self.insert(target, Kind::MoveHere, new, Look::First, judge)
+            self.insert(
+                target,
+                ChangeKind::MoveHere,
+                new,
+                InsertMode::LookupFirst,
+                resolver,
+            )
         }
     }
 
@@ -318,30 +330,31 @@ impl PartitionedTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn take_along(
+    unsafe fn move_row(
         &mut self,
         target: &Target,
-        place: usize,
-        (away, leaves): (KeyChange<'_, '_, '_>, Plan),
-        (here, arrives): (KeyChange<'_, '_, '_>, Plan),
-        judge: &mut dyn Judge,
+        leaf_idx: usize,
+        (away, old_key): (KeyChange<'_, '_, '_>, Plan),
+        (here, new_key): (KeyChange<'_, '_, '_>, Plan),
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         let Some(new) = here.new else {
-            return Ok(Outcome::Do(arrives));
+            return Ok(Outcome::Execute(new_key));
         };
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
             let slot = self.root.new_row;
-            let leaf = &mut self.leaves[place];
+            let leaf = &mut self.leaves[leaf_idx];
             let entered = leaf.table.enter();
             let outcome = (|| -> Result<bool, ApplyError> {
                 let found = leaf
                     .table
                     .find(&leaf.target, away.search.0, away.search.1, true)?;
-                leaf.table.tell(&leaf.target, &leaves, found, away, judge);
                 leaf.table
-                    .tell(&leaf.target, &arrives, Found::Missing, here, judge);
-                leaf.table.compose(&leaf.target, new, true)?;
+                    .report_conflict(&leaf.target, &old_key, found, away, resolver);
+                leaf.table
+                    .report_conflict(&leaf.target, &new_key, LookupResult::Missing, here, resolver);
+                leaf.table.build_row(&leaf.target, new, true)?;
                 let stays = pg_sys::ExecPartitionCheck(
                     leaf.table.result,
                     leaf.table.new_row,
@@ -349,25 +362,28 @@ impl PartitionedTable {
                     false,
                 );
                 if stays {
-                    leaf.table.replace(&leaf.target, here, arrives.version, judge)?;
-                    leaf.table.remember(&leaf.target, &arrives, here, judge)?;
+                    leaf.table
+                        .replace(&leaf.target, here, new_key.version, resolver)?;
+                    leaf.table
+                        .record_metadata(&leaf.target, &new_key, here, resolver)?;
                 } else {
-                    let routed = Routed {
+                    let routed = RoutedRow {
                         slot,
-                        places: &leaf.places,
-                        lacks: None,
+                        column_map: &leaf.column_map,
+                        missing_column: None,
                     };
-                    routed.take(leaf.table.new_row);
+                    routed.copy_from_partition(leaf.table.new_row);
                     leaf.table.remove();
                 }
-                leaf.table.remember(&leaf.target, &leaves, away, judge)?;
+                leaf.table
+                    .record_metadata(&leaf.target, &old_key, away, resolver)?;
                 Ok(stays)
             })();
             leaf.table.leave(entered);
             if !outcome? {
-                self.put(target, here, &arrives, judge)?;
+                self.insert_or_park(target, here, &new_key, resolver)?;
             }
-            Ok(Outcome::Do(arrives))
+            Ok(Outcome::Execute(new_key))
         }
     }
 
@@ -375,32 +391,32 @@ impl PartitionedTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn put(
+    unsafe fn insert_or_park(
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
         plan: &Plan,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            let place = self.route(target)?;
+            let leaf_idx = self.route(target)?;
             let slot = self.root.new_row;
-            let leaf = &mut self.leaves[place];
+            let leaf = &mut self.leaves[leaf_idx];
             leaf.target.check(Operation::Insert)?;
-            let routed = Routed {
+            let routed = RoutedRow {
                 slot,
-                places: &leaf.places,
-                lacks: None,
+                column_map: &leaf.column_map,
+                missing_column: None,
             };
             let entered = leaf.table.enter();
             let nulls = self.root.null_columns.iter();
-            let nulls = nulls.filter_map(|number| leaf.places[*number as usize - 1]);
-            leaf.table.null_columns = nulls.map(|place| place as i16 + 1).collect();
+            let nulls = nulls.filter_map(|number| leaf.column_map[*number as usize - 1]);
+            leaf.table.null_columns = nulls.map(|position| position as i16 + 1).collect();
             let put = leaf
                 .table
-                .put_routed(&leaf.target, change, plan.version, &routed, judge)
-                .and_then(|()| leaf.table.remember(&leaf.target, plan, change, judge));
+                .insert_routed(&leaf.target, change, plan.version, &routed, resolver)
+                .and_then(|()| leaf.table.record_metadata(&leaf.target, plan, change, resolver));
             leaf.table.leave(entered);
             put
         }
@@ -410,27 +426,27 @@ impl PartitionedTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn nothing_died(
+    unsafe fn check_concurrent_delete(
         &mut self,
         target: &Target,
         before: u64,
         change: KeyChange<'_, '_, '_>,
         outcome: Outcome,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
-        if !self.root.may_have_died(target, before, outcome) {
+        if !self.root.may_have_been_deleted(target, before, outcome) {
             return Ok(());
         }
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            let Some(place) = self.locate(target, change.search.0, change.search.1)? else {
-                return self.root.judge_again(target, change, judge);
+            let Some(leaf_idx) = self.locate(target, change.search.0, change.search.1)? else {
+                return self.root.resolve_again(target, change, resolver);
             };
-            let leaf = &mut self.leaves[place];
+            let leaf = &mut self.leaves[leaf_idx];
             let entered = leaf.table.enter();
-            let judged = leaf.table.judge_again(&leaf.target, change, judge);
+            let result = leaf.table.resolve_again(&leaf.target, change, resolver);
             leaf.table.leave(entered);
-            judged
+            result
         }
     }
 
@@ -438,27 +454,29 @@ impl PartitionedTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn look(
+    unsafe fn find_locked(
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
-    ) -> Result<(Found, Option<usize>), ApplyError> {
+        resolver: &mut dyn ConflictResolver,
+    ) -> Result<(LookupResult, Option<usize>), ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            let Some(place) = self.locate(target, change.search.0, change.search.1)? else {
-                let found = self.root.missing(target, change.search, judge)?;
+            let Some(leaf_idx) = self.locate(target, change.search.0, change.search.1)? else {
+                let found = self.root.missing(target, change.search, resolver)?;
                 return Ok((found, None));
             };
-            let leaf = &mut self.leaves[place];
+            let leaf = &mut self.leaves[leaf_idx];
             let entered = leaf.table.enter();
             let (kind, row) = change.search;
             let found = match leaf.table.find(&leaf.target, kind, row, true) {
-                Ok(found) => leaf.table.remembered(&leaf.target, found, change.search, judge),
+                Ok(found) => leaf
+                    .table
+                    .with_tombstones(&leaf.target, found, change.search, resolver),
                 error => error,
             };
             leaf.table.leave(entered);
-            Ok((found?, Some(place)))
+            Ok((found?, Some(leaf_idx)))
         }
     }
 
@@ -466,24 +484,26 @@ impl PartitionedTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    unsafe fn ask(
+    unsafe fn call_resolver(
         &mut self,
-        place: usize,
+        leaf_idx: usize,
         conflict: ConflictType,
         change: KeyChange<'_, '_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            let leaf = &mut self.leaves[place];
+            let leaf = &mut self.leaves[leaf_idx];
             let entered = leaf.table.enter();
             let (kind, row) = change.search;
-            let asked = match leaf.table.find(&leaf.target, kind, row, true) {
-                Ok(found) => leaf.table.ask(&leaf.target, conflict, found, change, judge),
+            let result = match leaf.table.find(&leaf.target, kind, row, true) {
+                Ok(found) => leaf
+                    .table
+                    .call_resolver(&leaf.target, conflict, found, change, resolver),
                 Err(error) => Err(error),
             };
             leaf.table.leave(entered);
-            asked
+            result
         }
     }
 
@@ -496,15 +516,15 @@ impl PartitionedTable {
         target: &Target,
         change: KeyChange<'_, '_, '_>,
         incomplete: bool,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         // SAFETY: no row was found, and none is looked at.
         unsafe {
-            let found = self.root.missing(target, change.search, judge)?;
-            let outcome = judge.judge(change.kind, found, incomplete);
-            if let Outcome::Do(plan) = outcome {
-                self.root.tell(target, &plan, found, change, judge);
-                self.root.remember(target, &plan, change, judge)?;
+            let found = self.root.missing(target, change.search, resolver)?;
+            let outcome = resolver.resolve(change.kind, found, incomplete);
+            if let Outcome::Execute(plan) = outcome {
+                self.root.report_conflict(target, &plan, found, change, resolver);
+                self.root.record_metadata(target, &plan, change, resolver)?;
             }
             Ok(outcome)
         }
@@ -522,7 +542,7 @@ impl PartitionedTable {
     ) -> Result<Option<usize>, ApplyError> {
         // SAFETY: slots and partitions belong to the open table.
         unsafe {
-            if matches!(target.key, Key::Index { .. }) {
+            if matches!(target.key, LookupKey::Index { .. }) {
                 self.root.fill_key(target, kind, row)?;
                 return match self.find_partition() {
                     Some(oid) => self.leaf(target, oid).map(Some),
@@ -531,9 +551,9 @@ impl PartitionedTable {
             }
             let mut searchable = false;
             for oid in self.all_leaves(target) {
-                let place = self.leaf(target, oid)?;
-                let leaf = &mut self.leaves[place];
-                if matches!(leaf.target.key, Key::None) {
+                let leaf_idx = self.leaf(target, oid)?;
+                let leaf = &mut self.leaves[leaf_idx];
+                if matches!(leaf.target.key, LookupKey::None) {
                     continue;
                 }
                 searchable = true;
@@ -541,8 +561,8 @@ impl PartitionedTable {
                 // Lock the row, so that it cannot move to another partition before the next lookup.
                 let found = leaf.table.find(&leaf.target, kind, row, true);
                 leaf.table.leave(entered);
-                if found?.stands() {
-                    return Ok(Some(place));
+                if found?.exists() {
+                    return Ok(Some(leaf_idx));
                 }
             }
             if searchable {
@@ -596,8 +616,8 @@ impl PartitionedTable {
 
     /// A partition, opened.
     fn leaf(&mut self, target: &Target, oid: pg_sys::Oid) -> Result<usize, ApplyError> {
-        if let Some(place) = self.opened.get(&oid) {
-            return Ok(*place);
+        if let Some(leaf_idx) = self.opened.get(&oid) {
+            return Ok(*leaf_idx);
         }
         let leaf_target = target.partition(oid)?;
         // SAFETY: what is opened lives in the memory of the table above, which is closed after its partitions.
@@ -609,7 +629,7 @@ impl PartitionedTable {
         };
         table.rules.clone_from(&self.root.rules);
         // SAFETY: both relations are open.
-        let places = unsafe {
+        let column_map = unsafe {
             let (above, below) = ((*self.root.relation).rd_att, (*table.relation).rd_att);
             (0..(*above).natts as usize)
                 .map(|index| {
@@ -618,8 +638,8 @@ impl PartitionedTable {
                         return None;
                     }
                     let name = core::ffi::CStr::from_ptr(attribute.attname.data.as_ptr());
-                    (0..(*below).natts as usize).find(|place| {
-                        let other = compat::attribute(below, *place);
+                    (0..(*below).natts as usize).find(|position| {
+                        let other = compat::attribute(below, *position);
                         !other.attisdropped && core::ffi::CStr::from_ptr(other.attname.data.as_ptr()) == name
                     })
                 })
@@ -629,19 +649,21 @@ impl PartitionedTable {
         self.leaves.push(Leaf {
             target: leaf_target,
             table,
-            places,
+            column_map,
         });
         Ok(self.leaves.len() - 1)
     }
 
     /// All partitions that hold rows here.
     fn all_leaves(&mut self, target: &Target) -> Vec<pg_sys::Oid> {
-        self.all.get_or_insert_with(|| leaves(target.oid)).clone()
+        self.all
+            .get_or_insert_with(|| leaf_partitions(target.oid))
+            .clone()
     }
 }
 
 /// The partitions of a table, without those that are partitioned themselves, locked for changes.
-fn leaves(root: pg_sys::Oid) -> Vec<pg_sys::Oid> {
+fn leaf_partitions(root: pg_sys::Oid) -> Vec<pg_sys::Oid> {
     inheritors(root, pg_sys::RowExclusiveLock as i32)
         .into_iter()
         // SAFETY: a look-up of an existing relation.
@@ -657,7 +679,7 @@ pub(crate) fn inheritors(root: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> Vec<pg_sy
             pg_sys::ffi::pg_guard_ffi_boundary(|| find_all_inheritors(root, lock, core::ptr::null_mut()));
         let count = if list.is_null() { 0 } else { (*list).length };
         (0..count)
-            .map(|place| pg_sys::list_nth_oid(list, place))
+            .map(|position| pg_sys::list_nth_oid(list, position))
             .collect()
     }
 }

@@ -7,12 +7,12 @@
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::types::Operation;
-use pg_ha_replication::protocol::codec::{Note, NoteKind, OldKind, Relay, Tuple};
+use pg_ha_replication::protocol::codec::{OldKind, PreImageKind, PreImageMessage, Relay, Tuple};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::table::OpenTable;
-use super::target::{Key, Target};
-use super::{ApplyError, Judge, truncate};
+use super::target::{LookupKey, Target};
+use super::{ApplyError, ConflictResolver, truncate};
 use crate::logical::apply::conflict::row_versions;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::pg::error::Report;
@@ -43,10 +43,10 @@ pub(crate) fn as_truncate<T, E>(
     delete: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
     // A table without a key has no tombstones, so the local deletes are the whole effect.
-    if !matches!(table.key, Key::Index { .. }) {
+    if !matches!(table.key, LookupKey::Index { .. }) {
         return delete();
     }
-    log(&Relay::Emptying {
+    log(&Relay::TruncateBegin {
         // SAFETY: in a transaction that may write.
         subtransaction: unsafe { pg_sys::GetCurrentTransactionId() }.into(),
         partial,
@@ -56,7 +56,7 @@ pub(crate) fn as_truncate<T, E>(
             .collect(),
     });
     let done = delete()?;
-    log(&Relay::Emptied);
+    log(&Relay::TruncateEnd);
     Ok(done)
 }
 
@@ -71,24 +71,29 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; the slots hold these rows.
-    pub(super) unsafe fn relay_note(&mut self, target: &Target, replaces: bool, judge: &dyn Judge) {
+    pub(super) unsafe fn relay_pre_image(
+        &mut self,
+        target: &Target,
+        replaces: bool,
+        resolver: &dyn ConflictResolver,
+    ) {
         if target.merges.is_empty() {
             return;
         }
         let updates = replaces || !self.null_columns.is_empty();
         let old = match updates {
             // SAFETY: the caller's promise.
-            true => unsafe { self.counted_from(target, replaces) },
+            true => unsafe { self.old_counter_values(target, replaces) },
             false => Vec::new(),
         };
-        log(&Relay::Note(Note {
+        log(&Relay::PreImage(PreImageMessage {
             kind: if updates {
-                NoteKind::Update
+                PreImageKind::Update
             } else {
-                NoteKind::Insert
+                PreImageKind::Insert
             },
             relation: target.oid.to_u32(),
-            after: judge.life(),
+            after: resolver.generation_start(),
             old: old
                 .iter()
                 .map(|(number, value)| (*number, value.as_deref()))
@@ -101,13 +106,18 @@ impl OpenTable {
     ///
     /// # Safety
     /// As [`Self::relay_pre_image`].
-    pub(super) unsafe fn relay_row(&mut self, target: &Target, replaces: bool, judge: &dyn Judge) {
+    pub(super) unsafe fn relay_row(
+        &mut self,
+        target: &Target,
+        replaces: bool,
+        resolver: &dyn ConflictResolver,
+    ) {
         if origin::of_changes().is_none() {
             return;
         }
         // SAFETY: the caller's promise.
         unsafe {
-            self.relay_note(target, replaces, judge);
+            self.relay_pre_image(target, replaces, resolver);
             // An insert cannot carry both a delta and a NULL.
             let updates = replaces || !self.null_columns.is_empty();
             let before = if replaces { self.local_row } else { self.new_row };
@@ -151,7 +161,7 @@ impl OpenTable {
         target: &Target,
         (kind, row): (OldKind, &Tuple<'_>),
     ) -> Result<(), ApplyError> {
-        let Key::Index { oid, .. } = target.key else {
+        let LookupKey::Index { oid, .. } = target.key else {
             return Ok(());
         };
         // SAFETY: the caller's promise; the relation is open.

@@ -16,24 +16,24 @@ use super::lookup;
 use super::table::OpenTable;
 use super::target::Target;
 use crate::pg::error::Report;
-use crate::pg::run_as::Actor;
+use crate::pg::run_as::ApplyUser;
 use crate::pg::{compat, datum, unguarded};
 
 /// A table with rules that fire during apply. As in SQL, the named table's rules cover all its partitions, and the
 /// partitions' own rules are ignored.
-pub(super) struct Ruled {
+pub(super) struct RewriteRules {
     name: String,
     partitioned: bool,
-    actor: Actor,
+    actor: ApplyUser,
     events: Vec<pg_sys::CmdType::Type>,
 }
 
-impl Ruled {
+impl RewriteRules {
     /// None: it has no such rule.
     ///
     /// # Safety
     /// `relation` is the target's, and open.
-    pub(crate) unsafe fn of(target: &Target, relation: pg_sys::Relation) -> Option<Rc<Ruled>> {
+    pub(crate) unsafe fn of(target: &Target, relation: pg_sys::Relation) -> Option<Rc<RewriteRules>> {
         // SAFETY: the caller's promise; the array has as many members as its descriptor says.
         let events: Vec<_> = unsafe {
             let rules = (*relation).rd_rules.as_ref()?;
@@ -44,7 +44,7 @@ impl Ruled {
                 .collect()
         };
         (!events.is_empty()).then(|| {
-            Rc::new(Ruled {
+            Rc::new(RewriteRules {
                 name: target.name.clone(),
                 partitioned: target.partitioned,
                 actor: target.actor,
@@ -86,7 +86,7 @@ struct Rewritten {
     /// The remainder of the original statement, as a query that returns a row if the write should happen.
     own: Option<*mut pg_sys::Query>,
     actions: Vec<*mut pg_sys::Query>,
-    actor: Actor,
+    actor: ApplyUser,
 }
 
 impl OpenTable {
@@ -97,14 +97,18 @@ impl OpenTable {
     /// Within [`Self::apply`]; the slots hold what `operation` needs, and the old row is locked.
     #[inline]
     pub(super) unsafe fn by_rules(&mut self, operation: Operation, write: impl FnOnce(&mut Self)) {
-        let Some(ruled) = self.rules.as_ref().filter(|ruled| ruled.acts_on(operation)) else {
+        let Some(table_rules) = self
+            .rules
+            .as_ref()
+            .filter(|table_rules| table_rules.acts_on(operation))
+        else {
             return write(self);
         };
-        let ruled = Rc::clone(ruled);
-        let table = &ruled.name;
+        let table_rules = Rc::clone(table_rules);
+        let table = &table_rules.name;
         // SAFETY: the caller's promise.
         unsafe {
-            let rewritten = self.rewrite(&ruled, operation);
+            let rewritten = self.rewrite(&table_rules, operation);
             let (before, after) = match operation {
                 Operation::Insert => (&[][..], &rewritten.actions[..]),
                 _ => (&rewritten.actions[..], &[][..]),
@@ -140,18 +144,18 @@ impl OpenTable {
         let own_changes = &raw mut pg_sys::SnapshotSelfData;
         // SAFETY: the row is locked, so that all newer versions are of this transaction.
         unsafe {
-            let mut place = (*self.local_row).tts_tid;
+            let mut tid = (*self.local_row).tts_tid;
             let scan = pg_sys::table_beginscan_tid(self.relation, own_changes);
-            pg_sys::table_tuple_get_latest_tid(scan, &mut place);
+            pg_sys::table_tuple_get_latest_tid(scan, &mut tid);
             pg_sys::table_endscan(scan);
-            if pg_sys::ItemPointerEquals(&mut place, &raw mut (*self.local_row).tts_tid) {
+            if pg_sys::ItemPointerEquals(&mut tid, &raw mut (*self.local_row).tts_tid) {
                 return;
             }
             if operation == Operation::Update {
                 // Its values may lie in the old row's page.
                 pg_sys::ExecMaterializeSlot(self.new_row);
             }
-            pg_sys::table_tuple_fetch_row_version(self.relation, &mut place, own_changes, self.local_row);
+            pg_sys::table_tuple_fetch_row_version(self.relation, &mut tid, own_changes, self.local_row);
         }
     }
 
@@ -168,19 +172,19 @@ impl OpenTable {
                 return false;
             }
             let version = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
-            let (mut place, mut moved) = ((*self.local_row).tts_tid, false);
+            let (mut tid, mut moved) = ((*self.local_row).tts_tid, false);
             while pg_sys::table_tuple_fetch_row_version(
                 self.relation,
-                &mut place,
+                &mut tid,
                 &raw mut pg_sys::SnapshotAnyData,
                 version,
             ) {
                 let mut next = (*(*(*version.cast::<pg_sys::HeapTupleTableSlot>()).tuple).t_data).t_ctid;
                 moved = u32::from(next.ip_posid) == pg_sys::MovedPartitionsOffsetNumber;
-                if moved || pg_sys::ItemPointerEquals(&mut next, &mut place) {
+                if moved || pg_sys::ItemPointerEquals(&mut next, &mut tid) {
                     break;
                 }
-                place = next;
+                tid = next;
             }
             pg_sys::ExecDropSingleTupleTableSlot(version);
             moved
@@ -189,19 +193,20 @@ impl OpenTable {
 
     /// # Safety
     /// As [`Self::by_rules`].
-    unsafe fn rewrite(&self, ruled: &Ruled, operation: Operation) -> Rewritten {
+    unsafe fn rewrite(&self, table_rules: &RewriteRules, operation: Operation) -> Rewritten {
         let mut parameters = Parameters::default();
         // SAFETY: the caller's promise; the text is one statement, and the lists hold what the server says they do.
         unsafe {
-            let text = crate::pg::encoding::c_string(&self.statement(ruled, operation, &mut parameters))
-                .unwrap_or_default();
+            let text =
+                crate::pg::encoding::c_string(&self.statement(table_rules, operation, &mut parameters))
+                    .unwrap_or_default();
             let types: Vec<_> = parameters.0.iter().map(|parameter| parameter.ptype).collect();
             let list = pg_sys::makeParamList(types.len() as i32);
             (*list)
                 .params
                 .as_mut_slice(types.len())
                 .copy_from_slice(&parameters.0);
-            let acting = ruled.actor.begin();
+            let acting = table_rules.actor.begin();
             let queries = pg_sys::pg_analyze_and_rewrite_fixedparams(
                 pg_sys::list_nth(pg_sys::pg_parse_query(text.as_ptr()), 0).cast(),
                 text.as_ptr(),
@@ -212,7 +217,7 @@ impl OpenTable {
             acting.end();
             let (own, actions): (Vec<*mut pg_sys::Query>, _) =
                 (0..queries.as_ref().map_or(0, |list| list.length))
-                    .map(|place| pg_sys::list_nth(queries, place).cast::<pg_sys::Query>())
+                    .map(|position| pg_sys::list_nth(queries, position).cast::<pg_sys::Query>())
                     .partition(|query| (**query).querySource == pg_sys::QuerySource::QSRC_ORIGINAL);
             for query in &own {
                 (**query).commandType = pg_sys::CmdType::CMD_SELECT;
@@ -224,7 +229,7 @@ impl OpenTable {
                 parameters: list,
                 own: own.first().copied(),
                 actions,
-                actor: ruled.actor,
+                actor: table_rules.actor,
             }
         }
     }
@@ -233,8 +238,13 @@ impl OpenTable {
     ///
     /// # Safety
     /// As [`Self::by_rules`].
-    unsafe fn statement(&self, ruled: &Ruled, operation: Operation, parameters: &mut Parameters) -> String {
-        let table = &ruled.name;
+    unsafe fn statement(
+        &self,
+        table_rules: &RewriteRules,
+        operation: Operation,
+        parameters: &mut Parameters,
+    ) -> String {
+        let table = &table_rules.name;
         // SAFETY: the caller's promise.
         let (columns, values) = unsafe { self.assignments(operation, parameters) };
         if operation == Operation::Insert {
@@ -244,13 +254,13 @@ impl OpenTable {
             };
         }
         // SAFETY: the relation is open, and the slot outlives the statement.
-        let (oid, place) = unsafe { ((*self.relation).rd_id, &raw mut (*self.local_row).tts_tid) };
+        let (oid, tid) = unsafe { ((*self.relation).rd_id, &raw mut (*self.local_row).tts_tid) };
         let row = format!(
             "tableoid OPERATOR(pg_catalog.=) {} AND ctid OPERATOR(pg_catalog.=) {}",
             parameters.add(pg_sys::OIDOID, Some(oid.into())),
-            parameters.add(pg_sys::TIDOID, Some(place.into())),
+            parameters.add(pg_sys::TIDOID, Some(tid.into())),
         );
-        let only = if ruled.partitioned { "" } else { "ONLY" };
+        let only = if table_rules.partitioned { "" } else { "ONLY" };
         match operation {
             Operation::Delete => format!("DELETE FROM {only} {table} WHERE {row}"),
             _ => format!("UPDATE {only} {table} SET ({columns}) = ROW({values}) WHERE {row}"),

@@ -5,21 +5,21 @@ use std::hash::Hasher;
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::types as conflict_types;
-use pg_ha_replication::conflict::{Kind, Outcome, Plan};
+use pg_ha_replication::conflict::{ChangeKind, Outcome, Plan};
 use pg_ha_replication::protocol::codec::{Column, OldKind, Tuple};
 use pgrx::pg_sys;
 use rustc_hash::FxHasher;
 
 use super::build_tuple::datum_of;
-use super::deferred_triggers::{self, Deferred};
+use super::deferred_triggers::{self, DeferredTriggers};
 use super::lookup::{self, OpenIndex};
-use super::rules::Ruled;
-use super::target::{Key, Target};
-use super::tid_cache::Search;
-use super::{ApplyError, Found, Judge, estate_cache};
-use crate::logical::apply::conflict::parked_rows::{self, Named, Waits};
+use super::rules::RewriteRules;
+use super::target::{LookupKey, Target};
+use super::tid_cache::RowSearch;
+use super::{ApplyError, ConflictResolver, LookupResult, estate_cache};
+use crate::logical::apply::conflict::parked_rows::{self, ParkedRow, RowIdentity};
 use crate::logical::apply::conflict::{commit_ts_cache, row_versions, tombstones};
-use crate::pg::run_as::{Acting, Actor};
+use crate::pg::run_as::{ApplyUser, SavedUserContext};
 use crate::pg::{compat, inval, unguarded};
 use crate::shmem::tombstone_hints;
 
@@ -39,30 +39,30 @@ pub(crate) struct OpenTable {
     /// The lookup index, opened by the first search.
     pub(crate) index: Option<OpenIndex>,
     /// The last index search.
-    pub(crate) search: Search,
+    pub(crate) search: RowSearch,
     pub(super) defaults: Vec<(usize, *mut pg_sys::ExprState)>,
     /// The remote index of a column whose value is missing from `new_row`.
-    pub(super) lacks: Option<usize>,
+    pub(super) missing_column: Option<usize>,
     /// The attribute numbers of the delta columns of `new_row` that are NULL in its newest version but hold a number.
     pub(crate) null_columns: Vec<i16>,
     /// `new_row` includes the counter values of `local_row`.
-    pub(super) counts_on: bool,
+    pub(super) includes_local_counts: bool,
     /// Set if `local_row` holds a parked row.
-    pub(super) waits: Option<Waits>,
+    pub(super) parked: Option<ParkedRow>,
     /// `new_row` was parked instead of written.
-    pub(super) steps_aside: bool,
+    pub(super) was_parked: bool,
     /// The role that changes the rows.
-    actor: Actor,
+    actor: ApplyUser,
     has_triggers: bool,
     /// The deferred triggers, if they are queued separately.
-    pub(super) deferred: Option<Deferred>,
+    pub(super) deferred: Option<DeferredTriggers>,
     /// The rewrite rules; for a partition, those of the table that it was opened through.
-    pub(super) rules: Option<Rc<Ruled>>,
+    pub(super) rules: Option<Rc<RewriteRules>>,
     /// Updates need no prior row lock, because no trigger or generated column needs the row first.
     pub(super) direct_updates: bool,
     pub(super) indexes_open: bool,
     /// The state has its own memory context and can be cached, see `estate_cache.rs`.
-    pub(super) lasts: bool,
+    pub(super) cacheable: bool,
     /// The invalidation generation at which the table was opened.
     pub(crate) generation: u64,
     /// The indexes whose information is cached.
@@ -73,16 +73,16 @@ pub(crate) struct OpenTable {
 
 /// Whether an insert first looks up its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Look {
-    First,
+pub(crate) enum InsertMode {
+    LookupFirst,
     /// Skips the lookup, which saves two index scans. After a unique violation the transaction is retried with lookups.
-    Never,
+    Optimistic,
 }
 
 /// A remote row change.
 #[derive(Clone, Copy)]
 pub(crate) enum RowChange<'t, 'a> {
-    Insert(&'t Tuple<'a>, Look),
+    Insert(&'t Tuple<'a>, InsertMode),
     Update(Option<(OldKind, &'t Tuple<'a>)>, &'t Tuple<'a>),
     Delete(OldKind, &'t Tuple<'a>),
 }
@@ -121,7 +121,7 @@ pub(super) fn is_incomplete(row: &Tuple<'_>) -> bool {
 }
 
 /// The result of an update.
-pub(super) enum Updated {
+pub(super) enum UpdateResult {
     Done(Outcome),
     /// The row is to be inserted, in a partition that has to be found.
     ToInsert(Plan),
@@ -132,7 +132,7 @@ pub(super) enum Updated {
 /// A change of one key.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyChange<'c, 't, 'a> {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ChangeKind,
     /// The search key.
     pub(crate) search: (OldKind, &'c Tuple<'a>),
     /// The new row; None for a delete.
@@ -141,9 +141,9 @@ pub(crate) struct KeyChange<'c, 't, 'a> {
 
 /// To be given back to [`OpenTable::leave`].
 #[must_use]
-pub(super) struct Entered {
+pub(super) struct ChangeScope {
     memory: pg_sys::MemoryContext,
-    acting: Acting,
+    acting: SavedUserContext,
 }
 
 impl OpenTable {
@@ -175,9 +175,9 @@ impl OpenTable {
                 pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             }
             let generation = inval::generation();
-            let lasts = estate_cache::may_be_kept(target, relation);
+            let cacheable = estate_cache::is_cacheable(target, relation);
             let transaction = pg_sys::CurrentMemoryContext;
-            if lasts {
+            if cacheable {
                 pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
             }
             let estate = compat::executor_state(relation);
@@ -188,9 +188,9 @@ impl OpenTable {
             pg_sys::InitResultRelInfo(result, relation, 1, core::ptr::null_mut(), 0);
             fire_as_replica((*result).ri_TrigDesc);
             look_up_trigger_functions(result);
-            let defers = !target.partitioned && deferred_triggers::settle((*result).ri_TrigDesc);
-            let deferred =
-                (defers && target.actor.restricted).then(|| Deferred::take_from((*result).ri_TrigDesc));
+            let defers = !target.partitioned && deferred_triggers::pin_deferral((*result).ri_TrigDesc);
+            let deferred = (defers && target.actor.restricted)
+                .then(|| DeferredTriggers::take_from((*result).ri_TrigDesc));
             if defers {
                 target.actor.may_defer(&target.name)?;
             }
@@ -200,7 +200,7 @@ impl OpenTable {
             let epq: *mut pg_sys::EPQState = pg_sys::palloc0(core::mem::size_of::<pg_sys::EPQState>()).cast();
             compat::eval_plan_qual_init(epq, estate);
             // A cached state must not reference the relation's own tuple descriptor.
-            let desc = if lasts {
+            let desc = if cacheable {
                 pg_sys::CreateTupleDescCopyConstr((*relation).rd_att)
             } else {
                 (*relation).rd_att
@@ -208,7 +208,7 @@ impl OpenTable {
             let virtual_row =
                 || pg_sys::ExecInitExtraTupleSlot(estate, desc, &raw const pg_sys::TTSOpsVirtual);
             let new_row = virtual_row();
-            let search_row = if matches!(target.key, Key::Full) {
+            let search_row = if matches!(target.key, LookupKey::Full) {
                 virtual_row()
             } else {
                 core::ptr::null_mut()
@@ -246,28 +246,28 @@ impl OpenTable {
                 local_row,
                 search_row,
                 index: None,
-                search: Search::default(),
+                search: RowSearch::default(),
                 defaults,
-                lacks: None,
+                missing_column: None,
                 null_columns: Vec::new(),
-                counts_on: false,
-                waits: None,
-                steps_aside: false,
+                includes_local_counts: false,
+                parked: None,
+                was_parked: false,
                 actor: target.actor,
                 has_triggers,
                 deferred,
-                rules: Ruled::of(target, relation),
+                rules: RewriteRules::of(target, relation),
                 direct_updates: !has_triggers
                     && !generates
                     && !target.partitioned
-                    && matches!(target.key, Key::Index { .. }),
+                    && matches!(target.key, LookupKey::Index { .. }),
                 indexes_open: false,
-                lasts,
+                cacheable,
                 generation,
                 indexes: Vec::new(),
                 root: match target.key {
-                    Key::Index { .. } => row_versions::root_of(target.oid),
-                    Key::Full | Key::None => None,
+                    LookupKey::Index { .. } => row_versions::root_of(target.oid),
+                    LookupKey::Full | LookupKey::None => None,
                 },
             })
         }
@@ -275,8 +275,8 @@ impl OpenTable {
 
     /// Closes everything; the lock on the table stays until the end of the transaction.
     pub(crate) fn close(self) {
-        if self.has_waiting() {
-            parked_rows::may_free();
+        if self.has_parked() {
+            parked_rows::mark_may_unpark();
         }
         // SAFETY: each object is closed once, in the order PostgreSQL's own worker does it.
         unsafe {
@@ -301,26 +301,32 @@ impl OpenTable {
         &mut self,
         target: &Target,
         change: &RowChange<'_, '_>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<Outcome, ApplyError> {
         // SAFETY: in a transaction; the snapshot is popped and the per-tuple memory reset before return. On an
         // error both are released by the abort.
         unsafe {
             let entered = self.enter();
             let outcome = match change {
-                RowChange::Insert(new, look) => self.insert(target, Kind::Insert, new, *look, None, judge),
-                RowChange::Update(old, new) => match target.leaves_key(*old, new) {
-                    Some(old) => self.change_key(target, old, new, judge),
+                RowChange::Insert(new, mode) => {
+                    self.insert(target, ChangeKind::Insert, new, *mode, None, resolver)
+                }
+                RowChange::Update(old, new) => match target.changed_key(*old, new) {
+                    Some(old) => self.change_key(target, old, new, resolver),
                     None => {
                         let search = old.unwrap_or((OldKind::Full, new));
-                        match self.update(target, Kind::Update, search, new, None, judge) {
-                            Ok(Updated::Done(outcome)) => Ok(outcome),
-                            Ok(Updated::ToInsert(plan) | Updated::Moves(plan)) => Ok(Outcome::Do(plan)),
+                        match self.update(target, ChangeKind::Update, search, new, None, resolver) {
+                            Ok(UpdateResult::Done(outcome)) => Ok(outcome),
+                            Ok(UpdateResult::ToInsert(plan) | UpdateResult::Moves(plan)) => {
+                                Ok(Outcome::Execute(plan))
+                            }
                             Err(error) => Err(error),
                         }
                     }
                 },
-                RowChange::Delete(kind, old) => self.delete(target, Kind::Delete, (*kind, old), judge),
+                RowChange::Delete(kind, old) => {
+                    self.delete(target, ChangeKind::Delete, (*kind, old), resolver)
+                }
             };
             self.leave(entered);
             outcome
@@ -331,10 +337,10 @@ impl OpenTable {
     ///
     /// # Safety
     /// In a transaction; every call is followed by [`Self::leave`], or by the abort.
-    pub(super) unsafe fn enter(&mut self) -> Entered {
+    pub(super) unsafe fn enter(&mut self) -> ChangeScope {
         self.null_columns.clear();
-        self.waits = None;
-        self.steps_aside = false;
+        self.parked = None;
+        self.was_parked = false;
         // SAFETY: the state lives as long as the open table; plain pointers and numbers cross the guard.
         unsafe {
             let acting = self.actor.begin();
@@ -352,7 +358,7 @@ impl OpenTable {
                 }
                 previous
             });
-            Entered { memory, acting }
+            ChangeScope { memory, acting }
         }
     }
 
@@ -360,12 +366,12 @@ impl OpenTable {
     ///
     /// # Safety
     /// Once after each [`Self::enter`].
-    pub(super) unsafe fn leave(&mut self, entered: Entered) {
+    pub(super) unsafe fn leave(&mut self, entered: ChangeScope) {
         // SAFETY: undoes what `enter` did, in reverse; plain pointers and numbers cross the guard.
         unsafe {
             let (estate, has_triggers) = (self.estate, self.has_triggers);
             let (local_row, new_row) = (self.local_row, self.new_row);
-            let Entered { memory, acting } = entered;
+            let ChangeScope { memory, acting } = entered;
             unguarded::guarded(|| {
                 if has_triggers {
                     unguarded::AfterTriggerEndQuery(estate);
@@ -391,7 +397,7 @@ impl OpenTable {
         kind: OldKind,
         row: &Tuple<'_>,
         lock: bool,
-    ) -> Result<Found, ApplyError> {
+    ) -> Result<LookupResult, ApplyError> {
         // SAFETY: the caller's promise.
         unsafe { self.find_for(target, (kind, row), lock, None) }
     }
@@ -405,42 +411,42 @@ impl OpenTable {
         target: &Target,
         (kind, row): (OldKind, &Tuple<'_>),
         lock: bool,
-        judge: Option<&mut dyn Judge>,
-    ) -> Result<Found, ApplyError> {
-        self.waits = None;
+        resolver: Option<&mut dyn ConflictResolver>,
+    ) -> Result<LookupResult, ApplyError> {
+        self.parked = None;
         // A change of another row generation is always a conflict, and its report needs the exact version.
-        let judge = judge.filter(|_| target.merges.is_empty() || self.deaths(target) == 0);
+        let resolver = resolver.filter(|_| target.merges.is_empty() || self.tombstone_count(target) == 0);
         // SAFETY: called with the row that was found.
         let version = |row| unsafe {
-            match judge {
-                Some(judge) => commit_ts_cache::version_for(row, judge),
+            match resolver {
+                Some(resolver) => commit_ts_cache::version_for(row, resolver),
                 None => lookup::version_of(row),
             }
         };
         // SAFETY: keys are decoded into the per-tuple memory, which outlives the search.
         unsafe {
             let found = match &target.key {
-                Key::Index {
+                LookupKey::Index {
                     oid,
                     columns,
                     scan_keys,
                 } if !target.partitioned => {
                     let keys = core::slice::from_raw_parts_mut(*scan_keys, columns.len());
                     let Some(hash) = set_keys(target, columns, keys, (kind, row))? else {
-                        return Ok(Found::Missing);
+                        return Ok(LookupResult::Missing);
                     };
-                    self.search = Search { hash, buffer: 0 };
+                    self.search = RowSearch { hash, buffer: 0 };
                     let numbers = columns
                         .iter()
                         .map(|position| target.columns[*position].index as i16 + 1);
                     if !lock
-                        && self.search.guess(self.relation, self.local_row)
+                        && self.search.fetch_cached(self.relation, self.local_row)
                         && lookup::has_values(
                             self.local_row,
                             numbers.zip(keys.iter().map(|key| key.sk_argument)),
                         )
                     {
-                        return Ok(Found::Row(version(self.local_row)));
+                        return Ok(LookupResult::Row(version(self.local_row)));
                     }
                     let index = match &mut self.index {
                         Some(index) => index,
@@ -458,43 +464,43 @@ impl OpenTable {
                     self.search.buffer = index.buffer();
                     found
                 }
-                Key::Full => {
+                LookupKey::Full => {
                     self.fill(target, row, self.search_row, false)?;
                     lookup::by_whole_row(self.relation, self.search_row, self.local_row, &target.columns)
                 }
                 _ => return Err(target.no_key()),
             };
             if found {
-                return Ok(Found::Row(version(self.local_row)));
+                return Ok(LookupResult::Row(version(self.local_row)));
             }
-            if self.has_waiting() {
-                return self.find_waiting(target, (kind, row), lock);
+            if self.has_parked() {
+                return self.find_parked(target, (kind, row), lock);
             }
-            Ok(Found::Missing)
+            Ok(LookupResult::Missing)
         }
     }
 
     /// Whether the table may have parked rows.
-    pub(crate) fn has_waiting(&self) -> bool {
+    pub(crate) fn has_parked(&self) -> bool {
         self.root
-            .is_some_and(|root| tombstone_hints::has_waiting(root.to_u32()))
+            .is_some_and(|root| tombstone_hints::has_parked(root.to_u32()))
     }
 
     /// Searches the parked rows for a key that is not in the table.
     ///
     /// # Safety
     /// Within [`Self::find`], with the keys set.
-    unsafe fn find_waiting(
+    unsafe fn find_parked(
         &mut self,
         target: &Target,
         row: (OldKind, &Tuple<'_>),
         lock: bool,
-    ) -> Result<Found, ApplyError> {
+    ) -> Result<LookupResult, ApplyError> {
         let (Some((root, key)), Some(index)) = (row_versions::name_as_owner(target, row)?, &mut self.index)
         else {
-            return Ok(Found::Missing);
+            return Ok(LookupResult::Missing);
         };
-        let name = Named { root, key: &key };
+        let name = RowIdentity { root, key: &key };
         // SAFETY: the caller's promise.
         unsafe {
             for moves in [false, true] {
@@ -504,31 +510,31 @@ impl OpenTable {
                 let found = lookup::by_index(self.relation, index, self.local_row, lock);
                 pg_sys::MemoryContextSwitchTo(previous);
                 if found {
-                    return Ok(Found::Row(lookup::version_of(self.local_row)));
+                    return Ok(LookupResult::Row(lookup::version_of(self.local_row)));
                 }
-                let Some(waits) = parked_rows::load(name, self.relation, self.local_row) else {
-                    return Ok(Found::Missing);
+                let Some(parked) = parked_rows::load(name, self.relation, self.local_row) else {
+                    return Ok(LookupResult::Missing);
                 };
                 if moves {
-                    parked_rows::met();
-                    let stamp = waits.stamp;
-                    self.waits = Some(waits);
-                    return Ok(Found::Row(stamp));
+                    parked_rows::mark_touched();
+                    let commit = parked.commit;
+                    self.parked = Some(parked);
+                    return Ok(LookupResult::Row(commit));
                 }
             }
         }
-        Ok(Found::Missing)
+        Ok(LookupResult::Missing)
     }
 }
 
 impl OpenTable {
     /// A counter that changes when a tombstone is recorded for the table; 0 while there is none.
-    pub(crate) fn deaths(&self, target: &Target) -> u64 {
+    pub(crate) fn tombstone_count(&self, target: &Target) -> u64 {
         self.root.map_or(0, |root| {
-            let whole = tombstone_hints::deaths(target.oid.to_u32());
+            let whole = tombstone_hints::tombstone_count(target.oid.to_u32());
             match root == target.oid {
                 true => whole,
-                false => whole.wrapping_add(tombstone_hints::deaths(root.to_u32())),
+                false => whole.wrapping_add(tombstone_hints::tombstone_count(root.to_u32())),
             }
         })
     }
@@ -537,21 +543,23 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    pub(super) unsafe fn remembered(
+    pub(super) unsafe fn with_tombstones(
         &self,
         target: &Target,
-        found: Found,
+        found: LookupResult,
         search: (OldKind, &Tuple<'_>),
-        judge: &mut dyn Judge,
-    ) -> Result<Found, ApplyError> {
-        if found.stands() && target.merges.is_empty() {
+        resolver: &mut dyn ConflictResolver,
+    ) -> Result<LookupResult, ApplyError> {
+        if found.exists() && target.merges.is_empty() {
             return Ok(found);
         }
         // SAFETY: the caller's promise.
-        let missing = unsafe { self.missing(target, search, judge)? };
+        let missing = unsafe { self.missing(target, search, resolver)? };
         Ok(match (found, missing) {
-            (Found::Row(row), Found::Deleted(dead)) => Found::Reborn(row, dead),
-            (Found::Missing, missing) => missing,
+            (LookupResult::Row(row), LookupResult::Deleted(deleted)) => {
+                LookupResult::Reinserted(row, deleted)
+            }
+            (LookupResult::Missing, missing) => missing,
             (found, _) => found,
         })
     }
@@ -564,19 +572,19 @@ impl OpenTable {
         &self,
         target: &Target,
         search: (OldKind, &Tuple<'_>),
-        judge: &mut dyn Judge,
-    ) -> Result<Found, ApplyError> {
-        let (Some(root), true) = (self.root, self.deaths(target) != 0) else {
-            return Ok(Found::Missing);
+        resolver: &mut dyn ConflictResolver,
+    ) -> Result<LookupResult, ApplyError> {
+        let (Some(root), true) = (self.root, self.tombstone_count(target) != 0) else {
+            return Ok(LookupResult::Missing);
         };
         let Some((_, key)) = row_versions::name_as_owner(target, search)? else {
-            return Ok(Found::Missing);
+            return Ok(LookupResult::Missing);
         };
         // Another stream may be recording a tombstone, whose time is known only after its commit.
-        tombstones::await_deaths(root, &key);
-        let mut newest = |one, other| judge.newest(one, other);
-        let death = tombstones::newest_death(root, target.oid, &key, &mut newest);
-        Ok(death.map_or(Found::Missing, Found::Deleted))
+        tombstones::wait_for_tombstones(root, &key);
+        let mut newest = |one, other| resolver.newest(one, other);
+        let tombstone = tombstones::newest_tombstone(root, target.oid, &key, &mut newest);
+        Ok(tombstone.map_or(LookupResult::Missing, LookupResult::Deleted))
     }
 }
 
@@ -599,12 +607,12 @@ unsafe fn set_keys(
             OldKind::Full => position,
             OldKind::Key => target.key_columns.get(position).copied().unwrap_or(usize::MAX),
         };
-        if let Some(place) = columns.iter().position(|remote| *remote == position) {
+        if let Some(key_idx) = columns.iter().position(|remote| *remote == position) {
             // SAFETY: the caller's promise.
             let Some(datum) = (unsafe { datum_of(target, &target.columns[position], &value) })? else {
                 return Ok(None);
             };
-            keys[place].sk_argument = datum;
+            keys[key_idx].sk_argument = datum;
             hash.write(value.bytes().unwrap_or_default());
             left -= 1;
             if left == 0 {

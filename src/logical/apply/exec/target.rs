@@ -6,15 +6,15 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use pg_ha_replication::origin::dedup::moves_key;
-use pg_ha_replication::origin::sync_progress::Came;
+use pg_ha_replication::origin::sync_progress::SyncProgress;
 use pg_ha_replication::protocol::codec::{self, OldKind, ReplicaIdentity};
 use pgrx::pg_sys;
 
-use super::merge::{self, MergePlace};
+use super::merge::{self, MappedMergeColumn};
 use super::{ApplyError, build_tuple, lookup};
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
 use crate::pg::datum::{self, Plain};
-use crate::pg::run_as::{Acting, Actor, Operation, Rights};
+use crate::pg::run_as::{ApplyUser, Operation, SavedUserContext, TablePrivileges};
 use crate::pg::{compat, encoding, inval};
 
 /// A table as the provider described it.
@@ -46,21 +46,21 @@ pub(crate) struct Target {
     pub(crate) columns: Vec<LocalColumn>,
     /// Local columns (from 0) that the provider does not send and that have, or may get, a default to be computed.
     pub(crate) defaulted: Vec<usize>,
-    pub(crate) key: Key,
+    pub(crate) key: LookupKey,
     /// Which of the remote columns a key row has, in order.
     pub(crate) key_columns: Vec<usize>,
     pub(crate) partitioned: bool,
     /// The changes that a table copy already covers and that will arrive again, for tables without a key.
-    pub(crate) came: Came,
+    pub(crate) sync_progress: SyncProgress,
     /// Whether user triggers or rules fire on the table or its partitions during apply; computed on first use.
     pub(crate) runs_triggers: OnceCell<bool>,
     /// The merge columns.
-    pub(crate) merges: Vec<MergePlace>,
+    pub(crate) merges: Vec<MappedMergeColumn>,
     /// The table's conflict resolvers, which override the setting.
     pub(crate) resolvers: Rc<TableResolvers>,
     /// The role that changes the rows, and its privileges.
-    pub(crate) actor: Actor,
-    rights: Rights,
+    pub(crate) actor: ApplyUser,
+    rights: TablePrivileges,
     /// The remote description, from which the partitions' targets are built.
     remote: Rc<RemoteTable>,
     partitions: RefCell<Partitions>,
@@ -87,11 +87,11 @@ pub(crate) struct LocalColumn {
     pub(crate) receive: Option<*mut pg_sys::FmgrInfo>,
     pub(crate) io_param: pg_sys::Oid,
     /// For a local type that differs: how the provider's built-in type is read and turned into text.
-    pub(super) foreign: Option<Foreign>,
+    pub(super) foreign: Option<RemoteType>,
 }
 
 /// A built-in type of the provider that is not, or not exactly, the local column's.
-pub(super) struct Foreign {
+pub(super) struct RemoteType {
     /// Set if values arrive in plain form.
     pub(crate) plain: Option<Plain>,
     /// Set if values arrive in binary form.
@@ -101,7 +101,7 @@ pub(super) struct Foreign {
 }
 
 /// How rows are found.
-pub(crate) enum Key {
+pub(crate) enum LookupKey {
     /// By a unique index: its oid, the remote index of each of its columns, and as many scan keys (in the target's
     /// memory).
     Index {
@@ -148,8 +148,8 @@ impl RemoteTable {
     }
 
     /// Which of the columns a key row has, in order.
-    pub(crate) fn key_places(&self) -> impl Iterator<Item = usize> {
-        (0..self.columns.len()).filter(|place| self.columns[*place].key)
+    pub(crate) fn key_indexes(&self) -> impl Iterator<Item = usize> {
+        (0..self.columns.len()).filter(|col_idx| self.columns[*col_idx].key)
     }
 }
 
@@ -213,19 +213,19 @@ impl Target {
                 pg_sys::ALLOCSET_SMALL_INITSIZE as usize,
                 pg_sys::ALLOCSET_SMALL_MAXSIZE as usize,
             );
-            let actor = Actor::for_owner(form.relowner);
+            let actor = ApplyUser::for_owner(form.relowner);
             let mut target = Target {
                 memory,
                 oid: (*relation).rd_id,
                 name: name.clone(),
                 columns: Vec::new(),
                 defaulted: Vec::new(),
-                key: Key::None,
+                key: LookupKey::None,
                 key_columns: (0..remote.columns.len())
-                    .filter(|place| remote.columns[*place].key)
+                    .filter(|col_idx| remote.columns[*col_idx].key)
                     .collect(),
                 partitioned,
-                came: Came::default(),
+                sync_progress: SyncProgress::default(),
                 runs_triggers: OnceCell::new(),
                 merges: Vec::new(),
                 resolvers: merge_columns::resolvers_of(relation),
@@ -272,14 +272,14 @@ impl Target {
                 })
                 .collect();
             target.key = key_of(relation, remote, &columns, memory);
-            target.merges = merge::places(
+            target.merges = merge::map_columns(
                 relation,
                 columns.iter().map(|column| (column.index, column.typmod)),
             );
             for merged in &mut target.merges {
                 merged.counted = remote
                     .columns
-                    .get(merged.place())
+                    .get(merged.col_idx())
                     .is_none_or(|column| column.counted);
             }
             target.columns = columns;
@@ -333,13 +333,13 @@ impl Target {
     /// The value does not fit; what PostgreSQL raises comes as a panic.
     pub(crate) fn text_of(
         &self,
-        place: usize,
+        col_idx: usize,
         value: &codec::Column<'_>,
     ) -> Result<Option<String>, ApplyError> {
-        let Some(column) = self.columns.get(place) else {
+        let Some(column) = self.columns.get(col_idx) else {
             return Ok(None);
         };
-        let acting = self.act();
+        let acting = self.switch_user();
         // SAFETY: in a transaction, with a snapshot for functions that want one.
         let text = unsafe {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
@@ -352,12 +352,12 @@ impl Target {
     }
 
     /// The old key if an update changes it; None if the key is unchanged or the table has none.
-    pub(crate) fn leaves_key<'t, 'a>(
+    pub(crate) fn changed_key<'t, 'a>(
         &self,
         old: Option<(OldKind, &'t codec::Tuple<'a>)>,
         new: &codec::Tuple<'a>,
     ) -> Option<(OldKind, &'t codec::Tuple<'a>)> {
-        let Key::Index { columns, .. } = &self.key else {
+        let LookupKey::Index { columns, .. } = &self.key else {
             return None;
         };
         old.filter(|old| moves_key(columns, &self.key_columns, *old, new))
@@ -369,12 +369,12 @@ impl Target {
     }
 
     /// Whether a remote column is a merge column.
-    pub(crate) fn is_merged(&self, place: usize) -> bool {
-        self.merges.iter().any(|merged| merged.place() == place)
+    pub(crate) fn is_merged(&self, col_idx: usize) -> bool {
+        self.merges.iter().any(|merged| merged.col_idx() == col_idx)
     }
 
-    pub(super) fn incomplete(&self, place: usize) -> ApplyError {
-        let column = self.columns.get(place);
+    pub(super) fn incomplete(&self, col_idx: usize) -> ApplyError {
+        let column = self.columns.get(col_idx);
         ApplyError::Incomplete {
             table: self.name.clone(),
             column: column.map_or_else(String::new, |column| column.name.clone()),
@@ -387,7 +387,7 @@ impl Target {
     }
 
     /// Switches to the role that changes the table.
-    pub(crate) fn act(&self) -> Acting {
+    pub(crate) fn switch_user(&self) -> SavedUserContext {
         self.actor.begin()
     }
 
@@ -438,7 +438,7 @@ impl LocalColumn {
                     let (mut output, mut varlena) = (pg_sys::InvalidOid, false);
                     pg_sys::getTypeOutputInfo(remote.type_oid, &mut output, &mut varlena);
                     let receive = binary.then(|| receive_call(memory));
-                    Some(Foreign {
+                    Some(RemoteType {
                         plain,
                         receive: receive.map(|(function, _)| function),
                         io_param: receive.map_or(pg_sys::InvalidOid, |(_, io_param)| io_param),
@@ -521,7 +521,7 @@ unsafe fn key_of(
     remote: &RemoteTable,
     columns: &[LocalColumn],
     memory: pg_sys::MemoryContext,
-) -> Key {
+) -> LookupKey {
     // SAFETY: the relation's own list of indexes, a copy that is freed again.
     unsafe {
         let mut candidates = vec![
@@ -532,7 +532,7 @@ unsafe fn key_of(
         if !remote.full_identity {
             let list = pg_sys::RelationGetIndexList(relation);
             let count = if list.is_null() { 0 } else { (*list).length };
-            candidates.extend((0..count).map(|place| pg_sys::list_nth_oid(list, place)));
+            candidates.extend((0..count).map(|position| pg_sys::list_nth_oid(list, position)));
             pg_sys::list_free(list);
         }
         candidates.retain(|oid| *oid != pg_sys::InvalidOid);
@@ -540,9 +540,9 @@ unsafe fn key_of(
             .into_iter()
             .find_map(|oid| key_by_index(oid, remote, columns, memory));
         found.unwrap_or(if remote.full_identity {
-            Key::Full
+            LookupKey::Full
         } else {
-            Key::None
+            LookupKey::None
         })
     }
 }
@@ -554,7 +554,7 @@ unsafe fn key_by_index(
     remote: &RemoteTable,
     columns: &[LocalColumn],
     memory: pg_sys::MemoryContext,
-) -> Option<Key> {
+) -> Option<LookupKey> {
     // SAFETY: index metadata is read while the index is open; operators come from its own operator families.
     unsafe {
         let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
@@ -577,20 +577,20 @@ unsafe fn key_by_index(
             pg_sys::palloc0(count.max(1) * core::mem::size_of::<pg_sys::ScanKeyData>()).cast();
         let usable =
             usable && lookup::equality_keys(index, core::slice::from_raw_parts_mut(scan_keys, count));
-        let places: Vec<usize> = attributes
+        let col_idxs: Vec<usize> = attributes
             .iter()
             .map_while(|attribute| {
                 columns
                     .iter()
                     .position(|column| column.index + 1 == *attribute as usize)
-                    .filter(|place| remote.full_identity || remote.columns[*place].key)
+                    .filter(|col_idx| remote.full_identity || remote.columns[*col_idx].key)
             })
             .collect();
         pg_sys::MemoryContextSwitchTo(previous);
         pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
-        (usable && places.len() == count).then_some(Key::Index {
+        (usable && col_idxs.len() == count).then_some(LookupKey::Index {
             oid,
-            columns: places,
+            columns: col_idxs,
             scan_keys,
         })
     }

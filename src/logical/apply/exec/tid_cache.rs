@@ -12,32 +12,32 @@ use pgrx::pg_sys;
 use crate::pg::{compat, unguarded};
 
 /// The number of entries for all tables together: few enough to stay in the processor's cache.
-const PLACES: usize = 1024;
+const CACHE_SIZE: usize = 1024;
 
 #[derive(Clone, Copy)]
-struct Place {
-    search: Search,
+struct TidEntry {
+    search: RowSearch,
     row: pg_sys::ItemPointerData,
 }
 
 thread_local! {
-    static KNOWN: [Cell<Option<Place>>; PLACES] = const { [const { Cell::new(None) }; PLACES] };
+    static CACHE: [Cell<Option<TidEntry>>; CACHE_SIZE] = const { [const { Cell::new(None) }; CACHE_SIZE] };
 }
 
 /// The search for one row.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Search {
+pub(crate) struct RowSearch {
     /// The hash of the table and the key.
     pub(super) hash: u32,
     /// The buffer in which the row was found; 0 if unknown.
     pub(crate) buffer: pg_sys::Buffer,
 }
 
-impl Search {
+impl RowSearch {
     /// Records the new TID of the row that was found.
     pub(super) fn moved_to(self, row: pg_sys::ItemPointerData) {
-        let place = (self.buffer > 0).then_some(Place { search: self, row });
-        KNOWN.with(|known| known[self.hash as usize % PLACES].set(place));
+        let entry = (self.buffer > 0).then_some(TidEntry { search: self, row });
+        CACHE.with(|known| known[self.hash as usize % CACHE_SIZE].set(entry));
     }
 
     /// Fetches the tuple at the cached TID into `row`, if it is live and has no in-progress writer. The caller must
@@ -45,16 +45,16 @@ impl Search {
     ///
     /// # Safety
     /// In a transaction; the relation is open and locked, and `row` a slot of it.
-    pub(super) unsafe fn guess(
+    pub(super) unsafe fn fetch_cached(
         &mut self,
         relation: pg_sys::Relation,
         row: *mut pg_sys::TupleTableSlot,
     ) -> bool {
-        let known = KNOWN.with(|known| known[self.hash as usize % PLACES].get());
-        let Some(mut place) = known.filter(|place| place.search.hash == self.hash) else {
+        let known = CACHE.with(|known| known[self.hash as usize % CACHE_SIZE].get());
+        let Some(mut entry) = known.filter(|entry| entry.search.hash == self.hash) else {
             return false;
         };
-        let (buffer, block) = (place.search.buffer, place.row.ip_blkid);
+        let (buffer, block) = (entry.search.buffer, entry.row.ip_blkid);
         let block = u32::from(block.bi_hi) << 16 | u32::from(block.bi_lo);
         let mut dirty = pg_sys::SnapshotData {
             snapshot_type: pg_sys::SnapshotType::SNAPSHOT_DIRTY,
@@ -64,7 +64,7 @@ impl Search {
         // place on it.
         unsafe {
             if (*(*relation).rd_rel).relam != pg_sys::HEAP_TABLE_AM_OID
-                || !compat::pin_if_there(relation, block, buffer)
+                || !compat::pin_recent_buffer(relation, block, buffer)
             {
                 return false;
             }
@@ -73,7 +73,7 @@ impl Search {
                 unguarded::heap_page_prune_opt(relation, buffer);
                 unguarded::ReleaseBuffer(buffer);
             });
-            if !pg_sys::table_tuple_fetch_row_version(relation, &mut place.row, &mut dirty, row) {
+            if !pg_sys::table_tuple_fetch_row_version(relation, &mut entry.row, &mut dirty, row) {
                 return false;
             }
             pg_sys::ExecMaterializeSlot(row);

@@ -13,7 +13,7 @@ use super::partition::inheritors;
 use super::target::Target;
 use crate::logical::apply::conflict::tombstones;
 use crate::pg::compat;
-use crate::pg::run_as::{Actor, Operation};
+use crate::pg::run_as::{ApplyUser, Operation};
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -48,7 +48,7 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         let lock = pg_sys::AccessExclusiveLock as i32;
         let mut wanted: Vec<pg_sys::Oid> = Vec::new();
-        let mut met = HashSet::new();
+        let mut visited = HashSet::new();
         for table in tables {
             // A partitioned table means all that is below it.
             let below = if table.partitioned {
@@ -57,13 +57,13 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
                 vec![table.oid]
             };
             for oid in below {
-                if met.insert(oid) {
+                if visited.insert(oid) {
                     wanted.push(oid);
                 }
             }
         }
         for (actor, oids) in groups(wanted, lock) {
-            let acting = actor.map(Actor::begin);
+            let acting = actor.map(ApplyUser::begin);
             command(&oids, restart_sequences, lock);
             if let Some(acting) = acting {
                 acting.end();
@@ -85,13 +85,13 @@ pub(crate) fn lock_to_truncate(table: &Target) {
 }
 
 /// Records a TRUNCATE tombstone for a table and its partitions, if older changes may still arrive.
-pub(crate) fn remember_truncated(table: &Target) {
-    if !tombstone_hints::wants_remote() && table.merges.is_empty() {
+pub(crate) fn record_truncated(table: &Target) {
+    if !tombstone_hints::records_remote() && table.merges.is_empty() {
         return;
     }
     with_partitions(table)
         .into_iter()
-        .for_each(tombstones::remember_truncate);
+        .for_each(tombstones::record_truncate);
 }
 
 /// A table and its partitions.
@@ -108,7 +108,10 @@ pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
 ///
 /// # Safety
 /// In a transaction.
-unsafe fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<Actor>, Vec<pg_sys::Oid>)> {
+unsafe fn groups(
+    oids: Vec<pg_sys::Oid>,
+    lock: pg_sys::LOCKMODE,
+) -> Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> {
     if compat::TRUNCATES_AS_OWNER {
         return vec![(None, oids)];
     }
@@ -118,7 +121,7 @@ unsafe fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<
         let mut fires = false;
         for oid in &oids {
             let relation = pg_sys::table_open(*oid, lock);
-            owned.push((Actor::for_owner((*(*relation).rd_rel).relowner), *oid));
+            owned.push((ApplyUser::for_owner((*(*relation).rd_rel).relowner), *oid));
             let triggers = (*relation).trigdesc;
             fires |= !triggers.is_null()
                 && ((*triggers).trig_truncate_before_statement || (*triggers).trig_truncate_after_statement);
@@ -127,7 +130,7 @@ unsafe fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<
         if !fires {
             return vec![(None, oids)];
         }
-        let mut groups: Vec<(Option<Actor>, Vec<pg_sys::Oid>)> = Vec::new();
+        let mut groups: Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> = Vec::new();
         for (actor, oid) in owned {
             match groups.iter_mut().find(|(other, _)| *other == Some(actor)) {
                 Some((_, members)) => members.push(oid),
@@ -165,7 +168,7 @@ unsafe fn command(oids: &[pg_sys::Oid], restart_sequences: bool, lock: pg_sys::L
             logged,
             pg_sys::DropBehavior::DROP_RESTRICT,
             restart_sequences,
-            Actor::switches(),
+            ApplyUser::switches(),
         );
         for relation in opened {
             pg_sys::table_close(relation, pg_sys::NoLock as i32);

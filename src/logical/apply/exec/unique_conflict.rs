@@ -11,9 +11,9 @@ use pg_ha_replication::conflict::{Placement, RowVersion};
 use pgrx::pg_sys;
 
 use super::table::{KeyChange, OpenTable, per_tuple_context};
-use super::target::{Key, Target};
-use super::{ApplyError, Judge, Stamp, lookup};
-use crate::logical::apply::conflict::parked_rows::{self, Named};
+use super::target::{LookupKey, Target};
+use super::{ApplyError, CommitInfo, ConflictResolver, lookup};
+use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
 use crate::logical::apply::conflict::tombstones;
 use crate::pg::{compat, origin};
@@ -29,21 +29,21 @@ unsafe extern "C-unwind" {
 }
 
 thread_local! {
-    static LOOKS: Cell<bool> = const { Cell::new(false) };
+    static PRECHECK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Sets whether this process searches for conflicting rows before each write.
-pub(crate) fn look(looks: bool) {
-    LOOKS.set(looks);
+pub(crate) fn set_precheck(enabled: bool) {
+    PRECHECK.set(enabled);
 }
 
 /// Returns the setting of [`set_precheck`].
-pub(crate) fn looks() -> bool {
-    LOOKS.get()
+pub(crate) fn precheck_enabled() -> bool {
+    PRECHECK.get()
 }
 
 /// A row that holds a unique value of the new row.
-pub(crate) struct Rival {
+pub(crate) struct ConflictingRow {
     pub(crate) version: RowVersion,
     /// Its key's digest.
     pub(crate) key: KeyDigest,
@@ -52,9 +52,9 @@ pub(crate) struct Rival {
 }
 
 /// A conflicting row, locked in a slot of its own.
-struct Held {
+struct LockedRow {
     slot: *mut pg_sys::TupleTableSlot,
-    stamp: Stamp,
+    commit: CommitInfo,
     writer: pg_sys::TransactionId,
 }
 
@@ -67,52 +67,53 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`].
-    pub(super) unsafe fn may_stand(
+    pub(super) unsafe fn resolve_unique_conflicts(
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
         version: Option<RowVersion>,
         replaces: bool,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<bool, ApplyError> {
-        let (Some(version), true) = (version, looks() || self.waits.is_some()) else {
+        let (Some(version), true) = (version, precheck_enabled() || self.parked.is_some()) else {
             return Ok(true);
         };
         // SAFETY: the caller's promise; slots are dropped once they are done with.
         unsafe {
-            let own = (replaces && self.waits.is_none()).then(|| (*self.local_row).tts_tid);
-            let Some((rivals, held)) = self.hold_rivals(target, own, judge) else {
+            let own = (replaces && self.parked.is_none()).then(|| (*self.local_row).tts_tid);
+            let Some((conflicting, locked)) = self.lock_conflicts(target, own, resolver) else {
                 return Ok(true);
             };
             let Some((root, key)) = row_versions::name_of_slot(target.oid, self.new_row) else {
                 return Ok(true);
             };
-            let (placement, conflict) = judge.place(change.kind, (version, &key.exact), &rivals);
-            let newest = rivals
+            let (placement, conflict) =
+                resolver.resolve_unique(change.kind, (version, &key.exact), &conflicting);
+            let newest = conflicting
                 .iter()
-                .zip(&held)
-                .max_by_key(|(rival, _)| pg_ha_replication::conflict::ranked(rival.version));
-            if let (Some(conflict), Some((_, held))) = (conflict, newest) {
-                self.tell_rival(target, conflict, held.slot, change, judge);
+                .zip(&locked)
+                .max_by_key(|(other, _)| pg_ha_replication::conflict::rank_version(other.version));
+            if let (Some(conflict), Some((_, locked))) = (conflict, newest) {
+                self.report_unique_conflict(target, conflict, locked.slot, change, resolver);
             }
             match placement {
-                Placement::Stands => {
-                    for (rival, held) in rivals.iter().zip(&held) {
-                        let nulls = row_versions::noted_nulls(held.slot);
-                        let name = Named {
+                Placement::InTable => {
+                    for (other, locked) in conflicting.iter().zip(&locked) {
+                        let nulls = row_versions::recorded_nulls(locked.slot);
+                        let name = RowIdentity {
                             root,
-                            key: &rival.key,
+                            key: &other.key,
                         };
                         let relation = self.relation;
-                        parked_rows::set_aside(
+                        parked_rows::park(
                             name,
                             relation,
-                            held.slot,
-                            rival.version,
+                            locked.slot,
+                            other.version,
                             nulls,
                             vec![key.exact.clone()],
                         );
-                        let local = core::mem::replace(&mut self.local_row, held.slot);
+                        let local = core::mem::replace(&mut self.local_row, locked.slot);
                         // The delete is not replicated: each node reaches the same result by itself.
                         origin::unsent(|| self.delete_locked_row());
                         self.local_row = local;
@@ -120,50 +121,57 @@ impl OpenTable {
                     pg_sys::CommandCounterIncrement();
                     (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
                 }
-                Placement::Waits => self.waits_for(target, (root, &key), version, (&rivals, &held), judge),
+                Placement::Parked => {
+                    self.park_new_row(target, (root, &key), version, (&conflicting, &locked), resolver)
+                }
             }
-            for held in held {
-                pg_sys::ExecDropSingleTupleTableSlot(held.slot);
+            for locked in locked {
+                pg_sys::ExecDropSingleTupleTableSlot(locked.slot);
             }
-            self.steps_aside = placement == Placement::Waits;
-            Ok(!self.steps_aside)
+            self.was_parked = placement == Placement::Parked;
+            Ok(!self.was_parked)
         }
     }
 
     /// # Safety
     /// As [`Self::resolve_unique_conflicts`].
-    unsafe fn waits_for(
+    unsafe fn park_new_row(
         &self,
         target: &Target,
         (root, key): (pg_sys::Oid, &KeyDigest),
         version: RowVersion,
-        (rivals, held): (&[Rival], &[Held]),
-        judge: &dyn Judge,
+        (conflicting, locked): (&[ConflictingRow], &[LockedRow]),
+        resolver: &dyn ConflictResolver,
     ) {
         // SAFETY: the caller's promise.
         unsafe {
-            for (rival, held) in rivals.iter().zip(held) {
+            for (other, locked) in conflicting.iter().zip(locked) {
                 // The server may discard the commit timestamp, and the row would then count as newer than it is.
-                if let (Stamp::Transaction { .. }, RowVersion::Known(known)) = (held.stamp, rival.version) {
+                if let (CommitInfo::Transaction { .. }, RowVersion::Known(known)) =
+                    (locked.commit, other.version)
+                {
                     let node = Some(known.origin.get());
                     let time = known.timestamp.0;
                     let name = (root, target.oid);
-                    tombstones::note_version_of(
+                    tombstones::record_version_of(
                         name,
-                        &rival.key.exact,
+                        &other.key.exact,
                         (time, node),
                         Vec::new(),
-                        held.writer,
+                        locked.writer,
                     );
                 }
             }
-            let mut keys: Vec<Vec<u8>> = rivals.iter().map(|rival| rival.key.exact.clone()).collect();
+            let mut keys: Vec<Vec<u8>> = conflicting.iter().map(|other| other.key.exact.clone()).collect();
             keys.sort_unstable();
-            let as_before = self.waits.as_ref().is_some_and(|waits| waits.rivals == keys);
-            if !(judge.returns() && as_before) {
+            let as_before = self
+                .parked
+                .as_ref()
+                .is_some_and(|parked| parked.blocking_keys == keys);
+            if !(resolver.is_unparking() && as_before) {
                 let nulls = self.null_columns.clone();
-                parked_rows::set_aside(
-                    Named { root, key },
+                parked_rows::park(
+                    RowIdentity { root, key },
                     self.relation,
                     self.new_row,
                     version,
@@ -178,47 +186,47 @@ impl OpenTable {
     ///
     /// # Safety
     /// As [`Self::resolve_unique_conflicts`].
-    unsafe fn hold_rivals(
+    unsafe fn lock_conflicts(
         &mut self,
         target: &Target,
         own: Option<pg_sys::ItemPointerData>,
-        judge: &mut dyn Judge,
-    ) -> Option<(Vec<Rival>, Vec<Held>)> {
+        resolver: &mut dyn ConflictResolver,
+    ) -> Option<(Vec<ConflictingRow>, Vec<LockedRow>)> {
         // SAFETY: the caller's promise; each slot is of this table.
         unsafe {
             for _ in 0..TRIES {
-                let places = self.rivals(target, own);
-                if places.is_empty() {
+                let tids = self.find_conflicts(target, own);
+                if tids.is_empty() {
                     return None;
                 }
                 parked_rows::lock(self.root?, true);
-                let (mut rivals, mut held) = (Vec::new(), Vec::new());
-                for place in &places {
+                let (mut conflicting, mut locked) = (Vec::new(), Vec::new());
+                for tid in &tids {
                     let slot = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
-                    (*slot).tts_tid = *place;
-                    let stands = lookup::lock(self.relation, slot);
-                    let stamp = stands.then(|| lookup::version_of(slot));
-                    let name = stamp.and_then(|_| row_versions::name_of_slot(target.oid, slot));
-                    let (Some(stamp), Some((_, key))) = (stamp, name) else {
+                    (*slot).tts_tid = *tid;
+                    let exists = lookup::lock(self.relation, slot);
+                    let commit = exists.then(|| lookup::version_of(slot));
+                    let name = commit.and_then(|_| row_versions::name_of_slot(target.oid, slot));
+                    let (Some(commit), Some((_, key))) = (commit, name) else {
                         pg_sys::ExecDropSingleTupleTableSlot(slot);
                         break;
                     };
-                    rivals.push(Rival {
-                        version: judge.version_of(stamp),
+                    conflicting.push(ConflictingRow {
+                        version: resolver.version_of(commit),
                         key,
-                        own: matches!(stamp, Stamp::Own),
+                        own: matches!(commit, CommitInfo::Own),
                     });
-                    held.push(Held {
+                    locked.push(LockedRow {
                         slot,
-                        stamp,
+                        commit,
                         writer: lookup::writer_of(slot),
                     });
                 }
-                if held.len() == places.len() {
-                    return Some((rivals, held));
+                if locked.len() == tids.len() {
+                    return Some((conflicting, locked));
                 }
-                for held in held {
-                    pg_sys::ExecDropSingleTupleTableSlot(held.slot);
+                for locked in locked {
+                    pg_sys::ExecDropSingleTupleTableSlot(locked.slot);
                 }
             }
             None
@@ -229,14 +237,14 @@ impl OpenTable {
     ///
     /// # Safety
     /// As [`Self::resolve_unique_conflicts`].
-    unsafe fn rivals(
+    unsafe fn find_conflicts(
         &mut self,
         target: &Target,
         own: Option<pg_sys::ItemPointerData>,
     ) -> Vec<pg_sys::ItemPointerData> {
         let key_index = match target.key {
-            Key::Index { oid, .. } => oid,
-            Key::Full | Key::None => pg_sys::InvalidOid,
+            LookupKey::Index { oid, .. } => oid,
+            LookupKey::Full | LookupKey::None => pg_sys::InvalidOid,
         };
         let mut found = Vec::new();
         // SAFETY: the arrays are those that ExecOpenIndices made.
@@ -250,15 +258,15 @@ impl OpenTable {
                     ExecComputeStoredGenerated(result, estate, row, insert);
                 });
             }
-            for place in 0..usize::try_from((*result).ri_NumIndices).unwrap_or(0) {
-                let index = *(*result).ri_IndexRelationDescs.add(place);
-                let info = *(*result).ri_IndexRelationInfo.add(place);
+            for position in 0..usize::try_from((*result).ri_NumIndices).unwrap_or(0) {
+                let index = *(*result).ri_IndexRelationDescs.add(position);
+                let info = *(*result).ri_IndexRelationInfo.add(position);
                 if index.is_null() || (*index).rd_id == key_index {
                     continue;
                 }
                 let form = &*(*index).rd_index;
                 if (form.indisunique || form.indisexclusion) && (*info).ii_ReadyForInserts {
-                    self.rivals_by(index, info, own, &mut found);
+                    self.conflicts_in_index(index, info, own, &mut found);
                 }
             }
         }
@@ -267,14 +275,14 @@ impl OpenTable {
 
     /// # Safety
     /// As [`Self::resolve_unique_conflicts`]; the index is a unique or exclusion index of the table.
-    unsafe fn rivals_by(
+    unsafe fn conflicts_in_index(
         &self,
         index: pg_sys::Relation,
         info: *mut pg_sys::IndexInfo,
         own: Option<pg_sys::ItemPointerData>,
         found: &mut Vec<pg_sys::ItemPointerData>,
     ) {
-        const MOST: usize = pg_sys::INDEX_MAX_KEYS as usize;
+        const MAX_KEYS: usize = pg_sys::INDEX_MAX_KEYS as usize;
         // SAFETY: what is kept with the index lives as long as the executor's state; the server's own way to look for such
         // rows (check_exclusion_or_unique_constraint).
         unsafe {
@@ -297,7 +305,7 @@ impl OpenTable {
                     return;
                 }
             }
-            let (mut values, mut nulls) = ([pg_sys::Datum::from(0); MOST], [false; MOST]);
+            let (mut values, mut nulls) = ([pg_sys::Datum::from(0); MAX_KEYS], [false; MAX_KEYS]);
             pg_sys::FormIndexDatum(info, row, estate, values.as_mut_ptr(), nulls.as_mut_ptr());
             let count = (*info).ii_NumIndexKeyAttrs as usize;
             if nulls.iter().take(count).any(|null| *null) && !(*info).ii_NullsNotDistinct {
@@ -308,48 +316,46 @@ impl OpenTable {
             } else {
                 ((*info).ii_UniqueProcs, (*info).ii_UniqueStrats)
             };
-            let mut keys: [pg_sys::ScanKeyData; MOST] = core::mem::zeroed();
-            for place in 0..count {
-                let flags = match nulls[place] {
+            let mut keys: [pg_sys::ScanKeyData; MAX_KEYS] = core::mem::zeroed();
+            for position in 0..count {
+                let flags = match nulls[position] {
                     true => pg_sys::SK_ISNULL | pg_sys::SK_SEARCHNULL,
                     false => 0,
                 };
                 pg_sys::ScanKeyEntryInitialize(
-                    &mut keys[place],
+                    &mut keys[position],
                     flags as i32,
-                    place as i16 + 1,
-                    *strategies.add(place),
+                    position as i16 + 1,
+                    *strategies.add(position),
                     pg_sys::InvalidOid,
-                    *(*index).rd_indcollation.add(place),
-                    *functions.add(place),
-                    values[place],
+                    *(*index).rd_indcollation.add(position),
+                    *functions.add(position),
+                    values[position],
                 );
             }
             let slot = pg_sys::table_slot_create(self.relation, core::ptr::null_mut());
             let is_same = || {
                 (*context).ecxt_scantuple = slot;
-                let (mut theirs, mut null) = ([pg_sys::Datum::from(0); MOST], [false; MOST]);
+                let (mut theirs, mut null) = ([pg_sys::Datum::from(0); MAX_KEYS], [false; MAX_KEYS]);
                 pg_sys::FormIndexDatum(info, slot, estate, theirs.as_mut_ptr(), null.as_mut_ptr());
                 (*context).ecxt_scantuple = row;
-                (0..count).all(|place| {
-                    if null[place] || nulls[place] {
-                        return null[place] == nulls[place];
+                (0..count).all(|position| {
+                    if null[position] || nulls[position] {
+                        return null[position] == nulls[position];
                     }
-                    let collation = *(*index).rd_indcollation.add(place);
-                    let (theirs, ours) = (theirs[place], values[place]);
-                    pg_sys::OidFunctionCall2Coll(*functions.add(place), collation, theirs, ours).value() as u8
+                    let collation = *(*index).rd_indcollation.add(position);
+                    let (theirs, ours) = (theirs[position], values[position]);
+                    pg_sys::OidFunctionCall2Coll(*functions.add(position), collation, theirs, ours).value()
+                        as u8
                         != 0
                 })
             };
             let before = found.len();
             while let Some(busy) = self.scan(index, &mut keys[..count], slot, |slot, recheck| {
-                let place = (*slot).tts_tid;
-                let known = own
-                    .iter()
-                    .chain(found.iter())
-                    .any(|other| same_place(*other, place));
+                let tid = (*slot).tts_tid;
+                let known = own.iter().chain(found.iter()).any(|other| same_tid(*other, tid));
                 if !known && (!recheck || is_same()) {
-                    found.push(place);
+                    found.push(tid);
                     return true;
                 }
                 false
@@ -387,9 +393,11 @@ impl OpenTable {
             while busy.is_none()
                 && pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
             {
-                let at_it = [(*snapshot).xmin, (*snapshot).xmax];
+                let writers = [(*snapshot).xmin, (*snapshot).xmax];
                 if matters(slot, (*scan).xs_recheck) {
-                    busy = at_it.into_iter().find(|xid| *xid != pg_sys::InvalidTransactionId);
+                    busy = writers
+                        .into_iter()
+                        .find(|xid| *xid != pg_sys::InvalidTransactionId);
                 }
             }
             pg_sys::index_endscan(scan);
@@ -398,7 +406,7 @@ impl OpenTable {
     }
 }
 
-fn same_place(one: pg_sys::ItemPointerData, other: pg_sys::ItemPointerData) -> bool {
+fn same_tid(one: pg_sys::ItemPointerData, other: pg_sys::ItemPointerData) -> bool {
     (one.ip_blkid.bi_hi, one.ip_blkid.bi_lo, one.ip_posid)
         == (other.ip_blkid.bi_hi, other.ip_blkid.bi_lo, other.ip_posid)
 }

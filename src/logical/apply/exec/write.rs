@@ -5,12 +5,12 @@ use pg_ha_replication::conflict::RowVersion;
 use pg_ha_replication::conflict::types::Operation;
 use pgrx::pg_sys;
 
-use super::deferred_triggers::Queued;
-use super::partition::tuple_map::Routed;
+use super::deferred_triggers::QueuedEvent;
+use super::partition::tuple_map::RoutedRow;
 use super::table::{KeyChange, OpenTable};
 use super::target::Target;
-use super::{ApplyError, Judge};
-use crate::logical::apply::conflict::parked_rows::{self, Named};
+use super::{ApplyError, ConflictResolver};
+use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
 use crate::pg::{compat, origin, unguarded};
 
 impl OpenTable {
@@ -19,15 +19,15 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; `new_row` holds a row.
-    unsafe fn insert_after(&mut self, note: impl FnOnce(&mut Self)) {
+    unsafe fn insert_after(&mut self, log_pre_image: impl FnOnce(&mut Self)) {
         // SAFETY: the slots belong to the open table.
         unsafe {
             self.by_rules(Operation::Insert, |table| {
-                note(table);
+                log_pre_image(table);
                 table.open_indexes();
                 let (result, estate, row) = (table.result, table.estate, table.new_row);
                 unguarded::guarded(|| unguarded::ExecSimpleRelationInsert(result, estate, row));
-                table.queue_deferred(Queued::Insert);
+                table.queue_deferred(QueuedEvent::Insert);
             });
         }
     }
@@ -36,22 +36,22 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; `new_row` holds a row, with this version.
-    pub(super) unsafe fn put(
+    pub(super) unsafe fn insert_or_park(
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
         version: Option<RowVersion>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let stands = self.may_stand(target, change, version, false, judge)?;
-            if stands && self.null_columns.is_empty() {
-                self.insert_after(|table| table.relay_note(target, false, judge));
+            let in_table = self.resolve_unique_conflicts(target, change, version, false, resolver)?;
+            if in_table && self.null_columns.is_empty() {
+                self.insert_after(|table| table.relay_pre_image(target, false, resolver));
                 return Ok(());
             }
-            self.relay_row(target, false, judge);
-            if stands {
+            self.relay_row(target, false, resolver);
+            if in_table {
                 origin::unsent(|| self.insert_after(|_| ()));
             }
         }
@@ -62,18 +62,18 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`] of that table.
-    pub(super) unsafe fn put_routed(
+    pub(super) unsafe fn insert_routed(
         &mut self,
         target: &Target,
         change: KeyChange<'_, '_, '_>,
         version: Option<RowVersion>,
-        routed: &Routed<'_>,
-        judge: &mut dyn Judge,
+        routed: &RoutedRow<'_>,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: the slots belong to the open tables.
         unsafe {
-            routed.give(self.new_row);
-            self.put(target, change, version, judge)
+            routed.copy_to_partition(self.new_row);
+            self.insert_or_park(target, change, version, resolver)
         }
     }
 
@@ -86,21 +86,21 @@ impl OpenTable {
         target: &Target,
         change: KeyChange<'_, '_, '_>,
         version: Option<RowVersion>,
-        judge: &mut dyn Judge,
+        resolver: &mut dyn ConflictResolver,
     ) -> Result<(), ApplyError> {
         // SAFETY: the slots belong to the open table.
         unsafe {
-            let (stands, waited) = (
-                self.may_stand(target, change, version, true, judge)?,
-                self.waits.is_some(),
+            let (in_table, was_parked) = (
+                self.resolve_unique_conflicts(target, change, version, true, resolver)?,
+                self.parked.is_some(),
             );
-            if stands && !waited && self.null_columns.is_empty() {
-                self.update_after(|table| table.relay_note(target, true, judge));
+            if in_table && !was_parked && self.null_columns.is_empty() {
+                self.update_after(|table| table.relay_pre_image(target, true, resolver));
                 return Ok(());
             }
             // Each node determines parked rows and counter values by itself.
-            self.relay_row(target, true, judge);
-            origin::unsent(|| match (stands, waited) {
+            self.relay_row(target, true, resolver);
+            origin::unsent(|| match (in_table, was_parked) {
                 (true, false) => self.update_after(|_| ()),
                 (true, true) => {
                     self.remove();
@@ -120,10 +120,10 @@ impl OpenTable {
     pub(crate) unsafe fn remove(&mut self) {
         // SAFETY: the slots belong to the open table.
         unsafe {
-            match (self.waits.take(), self.root) {
+            match (self.parked.take(), self.root) {
                 (Some(waits), Some(root)) => {
                     self.relay_delete(self.local_row);
-                    parked_rows::forget(Named {
+                    parked_rows::delete(RowIdentity {
                         root,
                         key: &waits.key,
                     });
@@ -137,15 +137,15 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; `local_row` holds a locked row, `new_row` what it becomes.
-    unsafe fn update_after(&mut self, note: impl FnOnce(&mut Self)) {
+    unsafe fn update_after(&mut self, log_pre_image: impl FnOnce(&mut Self)) {
         // SAFETY: the slots belong to the open table.
         unsafe {
             self.by_rules(Operation::Update, |table| {
-                note(table);
+                log_pre_image(table);
                 table.open_indexes();
                 let (old, new) = (table.local_row, table.new_row);
                 pg_sys::ExecSimpleRelationUpdate(table.result, table.estate, table.epq, old, new);
-                table.queue_deferred(Queued::Update);
+                table.queue_deferred(QueuedEvent::Update);
             });
         }
     }
@@ -158,7 +158,7 @@ impl OpenTable {
             self.by_rules(Operation::Delete, |table| {
                 table.open_indexes();
                 pg_sys::ExecSimpleRelationDelete(table.result, table.estate, table.epq, table.local_row);
-                table.queue_deferred(Queued::Delete);
+                table.queue_deferred(QueuedEvent::Delete);
             });
         }
     }
@@ -170,10 +170,10 @@ impl OpenTable {
     ///
     /// # Safety
     /// Within [`Self::apply`]; `local_row` holds a row, `new_row` what it becomes.
-    pub(super) unsafe fn update_row(&mut self, target: &Target, judge: &dyn Judge) -> bool {
+    pub(super) unsafe fn update_row(&mut self, target: &Target, resolver: &dyn ConflictResolver) -> bool {
         // SAFETY: the relation is open and the slots belong to it.
         unsafe {
-            self.relay_note(target, true, judge);
+            self.relay_pre_image(target, true, resolver);
             pg_sys::CheckCmdReplicaIdentity(self.relation, pg_sys::CmdType::CMD_UPDATE);
             if !(*(*self.relation).rd_att).constr.is_null() {
                 pg_sys::ExecConstraints(self.result, self.new_row, self.estate);

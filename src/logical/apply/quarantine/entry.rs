@@ -1,13 +1,13 @@
 //! The metadata of a quarantined change: digests of its tables and rows, and the columns that `ha.exceptions` shows.
 
 use pg_ha_replication::apply::quarantine;
-use pg_ha_replication::origin::dedup::Shape;
+use pg_ha_replication::origin::dedup::TableShape;
 use pg_ha_replication::protocol::codec::{Message, OldKind, Tuple};
 
 use super::TRUNCATE;
-use super::json::{self, Part};
+use super::json::{self, ShownColumns};
 use crate::guc;
-use crate::logical::apply::error::Failure;
+use crate::logical::apply::error::ApplierError;
 use crate::logical::apply::relation_map::Tables;
 use crate::logical::catalog::exceptions::NewChange;
 use crate::pg::bgworker;
@@ -44,7 +44,7 @@ fn rows_of<'r, 'a>(message: &'r Message<'a>) -> Rows<'r, 'a> {
     }
 }
 
-pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched, Failure> {
+pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched, ApplierError> {
     let shapes = relations(message)
         .into_iter()
         .map(|relation| tables.shape(relation))
@@ -52,18 +52,18 @@ pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched,
     let (old, new) = rows_of(message);
     let rows = match (message, shapes.as_slice()) {
         (Message::Truncate(_), _) => Vec::new(),
-        (_, [shape]) => quarantine::rows(shape, old, new),
+        (_, [shape]) => quarantine::row_digests(shape, old, new),
         _ => Vec::new(),
     };
     let mut digests: Vec<u64> = shapes.iter().map(|shape| shape.table()).collect();
     if let Message::Truncate(truncate) = message {
         // A TRUNCATE names the partition, while its row changes name an ancestor.
         for relation in truncate.relations.iter() {
-            let above = tables.above(relation)?;
+            let above = tables.ancestors(relation)?;
             digests.extend(
                 above
                     .iter()
-                    .map(|(schema, name)| Shape::new(schema, name, []).table()),
+                    .map(|(schema, name)| TableShape::new(schema, name, []).table()),
             );
         }
     }
@@ -74,7 +74,11 @@ pub(super) fn touched(tables: &Tables, message: &Message<'_>) -> Result<Touched,
 }
 
 /// The columns of a change that `ha.exceptions` shows.
-pub(super) fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> Result<NewChange, Failure> {
+pub(super) fn shown(
+    tables: &Tables,
+    message: &Message<'_>,
+    contents: bool,
+) -> Result<NewChange, ApplierError> {
     let operation = match message {
         Message::Insert(_) => "INSERT",
         Message::Update(_) => "UPDATE",
@@ -116,12 +120,12 @@ pub(super) fn shown(tables: &Tables, message: &Message<'_>, contents: bool) -> R
         }
         json::is_accepted(&text).then_some(text)
     };
-    shown.row = new.and_then(|new| write("row", Part::Row, new));
+    shown.row = new.and_then(|new| write("row", ShownColumns::Row, new));
     shown.old_key = match (message, old, new) {
-        (_, Some((OldKind::Full, old)), _) => write("old_key", Part::Row, old),
-        (_, Some((OldKind::Key, old)), _) => write("old_key", Part::Key, old),
+        (_, Some((OldKind::Full, old)), _) => write("old_key", ShownColumns::Row, old),
+        (_, Some((OldKind::Key, old)), _) => write("old_key", ShownColumns::Key, old),
         // The key did not change.
-        (Message::Update(_), None, Some(new)) => write("old_key", Part::KeyOfRow, new),
+        (Message::Update(_), None, Some(new)) => write("old_key", ShownColumns::KeyOfRow, new),
         _ => None,
     };
     if !omitted.is_empty() {

@@ -69,7 +69,7 @@ impl Writer {
 pub(crate) fn each<E: From<Error>>(
     subscription_id: i32,
     transaction_id: i64,
-    mut show: impl FnMut(&[u8]) -> Result<(), E>,
+    mut visit: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let path = path(subscription_id, transaction_id);
     let damaged = |reason: String| Error::Damaged {
@@ -92,12 +92,12 @@ pub(crate) fn each<E: From<Error>>(
         sealed.resize(wanted, 0);
         file.read_exact(&mut sealed).map_err(Error::io("read", &path))?;
         let frame = record::unseal(&sealed).map_err(|reason| damaged(reason.to_string()))?;
-        show(frame)?;
+        visit(frame)?;
     }
 }
 
 /// Removes a file that nothing refers to any more.
-pub(crate) fn forget(subscription_id: i32, transaction_id: i64) -> Result<(), Error> {
+pub(crate) fn remove_file(subscription_id: i32, transaction_id: i64) -> Result<(), Error> {
     remove(&path(subscription_id, transaction_id))
 }
 

@@ -14,7 +14,7 @@ pub(crate) type Omitted = Vec<(String, &'static str)>;
 
 /// The columns that a tuple has, and those that are shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum ShownColumns {
     /// All of a whole row.
     Row,
     /// The key of a whole row.
@@ -25,11 +25,16 @@ pub(crate) enum Part {
 
 /// A row by the names of the provider's columns, as a JSON object in the server's encoding; with the columns that it
 /// lacks. In a transaction with an active snapshot.
-pub(crate) fn row(table: &RemoteTable, part: Part, row: &Tuple<'_>, limit: usize) -> (Vec<u8>, Omitted) {
-    let has = |column: &&RemoteColumn| part != Part::Key || column.key;
+pub(crate) fn row(
+    table: &RemoteTable,
+    part: ShownColumns,
+    row: &Tuple<'_>,
+    limit: usize,
+) -> (Vec<u8>, Omitted) {
+    let has = |column: &&RemoteColumn| part != ShownColumns::Key || column.key;
     let (mut text, mut omitted) = (vec![b'{'], Omitted::new());
     for (column, value) in table.columns.iter().filter(has).zip(row.columns()) {
-        if part == Part::KeyOfRow && !column.key {
+        if part == ShownColumns::KeyOfRow && !column.key {
             continue;
         }
         let start = text.len();
@@ -71,7 +76,7 @@ fn append(column: &RemoteColumn, value: Value<'_>, text: &mut Vec<u8>) -> Result
         unsafe {
             let datum = match value {
                 Value::Plain(_) => Plain::of(column.type_oid).and_then(|plain| plain.decode(bytes)),
-                _ => received(column.type_oid, bytes),
+                _ => receive_binary(column.type_oid, bytes),
             };
             append_value(column.type_oid, datum.ok_or(UNREADABLE)?, text);
         }
@@ -94,7 +99,7 @@ fn append(column: &RemoteColumn, value: Value<'_>, text: &mut Vec<u8>) -> Result
 ///
 /// # Safety
 /// In a transaction.
-unsafe fn received(type_oid: pg_sys::Oid, bytes: &[u8]) -> Option<pg_sys::Datum> {
+unsafe fn receive_binary(type_oid: pg_sys::Oid, bytes: &[u8]) -> Option<pg_sys::Datum> {
     if type_oid.to_u32() >= pg_sys::FirstNormalObjectId {
         return None;
     }

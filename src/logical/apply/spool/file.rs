@@ -60,18 +60,18 @@ impl SpoolFile {
     }
 
     /// Reads the frame at `offset` and advances it to the next one; false at the end.
-    pub(crate) fn read(&self, place: &mut u64, frame: &mut Vec<u8>) -> Result<bool, Error> {
+    pub(crate) fn read(&self, offset: &mut u64, frame: &mut Vec<u8>) -> Result<bool, Error> {
         let mut length = [0; 4];
-        match self.file.read_exact_at(&mut length, *place) {
+        match self.file.read_exact_at(&mut length, *offset) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
             Err(error) => return Err(Error::io("read", &self.path)(error)),
         }
         frame.resize(u32::from_le_bytes(length) as usize, 0);
         self.file
-            .read_exact_at(frame, *place + length.len() as u64)
+            .read_exact_at(frame, *offset + length.len() as u64)
             .map_err(Error::io("read", &self.path))?;
-        *place += (length.len() + frame.len()) as u64;
+        *offset += (length.len() + frame.len()) as u64;
         Ok(true)
     }
 }

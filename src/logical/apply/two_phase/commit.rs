@@ -22,7 +22,7 @@ pub(crate) fn gid_prefix(subscription_id: i32) -> String {
 
 /// # Safety
 /// The session has set up `origin`.
-unsafe fn stamp(origin: Origin, origin_lsn: u64, timestamp: i64) {
+unsafe fn set_session_origin(origin: Origin, origin_lsn: u64, timestamp: i64) {
     // SAFETY: the caller's promise; the variables are what the records take (replication/origin.h).
     unsafe {
         pg_sys::replorigin_session_origin = origin.0;
@@ -43,10 +43,10 @@ pub(crate) fn prepare(origin: Origin, origin_lsn: u64, timestamp: i64, gid: &str
     unsafe {
         pg_sys::BeginTransactionBlock();
         pg_sys::CommitTransactionCommand();
-        stamp(origin, origin_lsn, timestamp);
+        set_session_origin(origin, origin_lsn, timestamp);
         pg_sys::PrepareTransactionBlock(gid.as_ptr());
         pg_sys::CommitTransactionCommand();
-        Origin::stamp_nothing();
+        Origin::clear_session_origin();
     }
 }
 
@@ -66,9 +66,9 @@ pub(crate) fn finish(origin: Origin, origin_lsn: u64, timestamp: i64, gid: &str,
     unsafe {
         pg_sys::SetCurrentStatementStartTimestamp();
         pg_sys::StartTransactionCommand();
-        stamp(origin, origin_lsn, timestamp);
+        set_session_origin(origin, origin_lsn, timestamp);
         pg_sys::ffi::pg_guard_ffi_boundary(|| FinishPreparedTransaction(gid.as_ptr(), commits));
-        Origin::stamp_nothing();
+        Origin::clear_session_origin();
         pg_sys::CommitTransactionCommand();
     }
 }

@@ -5,19 +5,19 @@
 use std::collections::{HashMap, HashSet};
 
 use pg_ha_replication::conflict::Death;
-use pg_ha_replication::protocol::codec::{Note, NoteKind};
+use pg_ha_replication::protocol::codec::{PreImageKind, PreImageMessage};
 use pgrx::pg_sys;
 
+use super::encode_or_raise;
 use super::tuple::write_value;
-use super::written;
 use crate::logical::catalog::merge_columns::from_raw;
 use crate::logical::output::relation::Published;
 use crate::logical::output::session::{Change, Session};
 use crate::pg::compat;
 
 /// A [`PreImageMessage`] that owns its values.
-pub(super) struct Kept {
-    kind: NoteKind,
+pub(super) struct OwnedPreImage {
+    kind: PreImageKind,
     /// An applier wrote it. It is sent even if empty, since a forwarded update without a pre-image is rejected.
     relayed: bool,
     after: Option<Death>,
@@ -27,21 +27,21 @@ pub(super) struct Kept {
 /// Pending pre-images by transaction and table. Streamed transactions interleave, and a pre-image and its change may be
 /// in different chunks.
 #[derive(Default)]
-pub(super) struct Notes {
-    kept: HashMap<(u32, u32), Kept>,
+pub(super) struct PendingPreImages {
+    pending: HashMap<(u32, u32), OwnedPreImage>,
     /// By transaction: the subtransaction whose deletes stand for a TRUNCATE that was sent, and of which tables.
-    emptying: HashMap<u32, (u32, HashSet<u32>)>,
+    truncates: HashMap<u32, (u32, HashSet<u32>)>,
 }
 
-impl Notes {
-    pub(super) fn keep(&mut self, xid: u32, note: Note<'_>, relayed: bool) {
-        let old = note.old.into_iter();
-        self.kept.insert(
-            (xid, note.relation),
-            Kept {
-                kind: note.kind,
+impl PendingPreImages {
+    pub(super) fn store(&mut self, xid: u32, pre_image: PreImageMessage<'_>, relayed: bool) {
+        let old = pre_image.old.into_iter();
+        self.pending.insert(
+            (xid, pre_image.relation),
+            OwnedPreImage {
+                kind: pre_image.kind,
                 relayed,
-                after: note.after,
+                after: pre_image.after,
                 old: old
                     .map(|(column, value)| (column, value.map(<[u8]>::to_vec)))
                     .collect(),
@@ -52,50 +52,50 @@ impl Notes {
     /// Takes the pre-image for the table's next change. A pre-image of another kind belongs to a row that was never
     /// written, and is discarded.
     #[inline]
-    pub(super) fn take(&mut self, xid: u32, relation: u32, change: Change) -> Option<Kept> {
-        if self.kept.is_empty() {
+    pub(super) fn take(&mut self, xid: u32, relation: u32, change: Change) -> Option<OwnedPreImage> {
+        if self.pending.is_empty() {
             return None;
         }
-        let note = self.kept.remove(&(xid, relation))?;
-        let fits = match note.kind {
-            NoteKind::Insert => change == Change::Insert,
-            NoteKind::Update => change == Change::Update,
+        let pre_image = self.pending.remove(&(xid, relation))?;
+        let fits = match pre_image.kind {
+            PreImageKind::Insert => change == Change::Insert,
+            PreImageKind::Update => change == Change::Update,
         };
-        fits.then_some(note)
+        fits.then_some(pre_image)
     }
 
     /// Discards the state of a transaction that has ended or was aborted.
-    pub(super) fn forget(&mut self, xid: u32) {
+    pub(super) fn reset(&mut self, xid: u32) {
         self.rolled_back(xid, xid);
     }
 
     /// Discards the state of an aborted subtransaction. A pre-image directly precedes its change, so any pending one
     /// belongs to that subtransaction.
     pub(super) fn rolled_back(&mut self, xid: u32, subtransaction: u32) {
-        if !self.kept.is_empty() {
-            self.kept.retain(|(of, _), _| *of != xid);
+        if !self.pending.is_empty() {
+            self.pending.retain(|(of, _), _| *of != xid);
         }
         if self
-            .emptying
+            .truncates
             .get(&xid)
             .is_some_and(|(of, _)| subtransaction == *of || subtransaction == xid)
         {
-            self.end_emptying(xid);
+            self.end_truncate(xid);
         }
     }
 
-    pub(super) fn begin_emptying(&mut self, xid: u32, subtransaction: u32, relations: Vec<u32>) {
-        self.emptying
+    pub(super) fn begin_truncate(&mut self, xid: u32, subtransaction: u32, relations: Vec<u32>) {
+        self.truncates
             .insert(xid, (subtransaction, relations.into_iter().collect()));
     }
 
-    pub(super) fn end_emptying(&mut self, xid: u32) {
-        self.emptying.remove(&xid);
+    pub(super) fn end_truncate(&mut self, xid: u32) {
+        self.truncates.remove(&xid);
     }
 
     /// Whether a delete from this table stands for a TRUNCATE that was sent.
-    pub(super) fn is_emptying(&self, xid: u32, relation: u32) -> bool {
-        self.emptying
+    pub(super) fn is_truncating(&self, xid: u32, relation: u32) -> bool {
+        self.truncates
             .get(&xid)
             .is_some_and(|(_, relations)| relations.contains(&relation))
     }
@@ -109,19 +109,19 @@ pub(super) unsafe fn write(
     session: &mut Session,
     published: &mut Published,
     desc: pg_sys::TupleDesc,
-    note: &Kept,
+    pre_image: &OwnedPreImage,
     with_old: bool,
 ) {
-    let with_old = with_old && !note.old.is_empty();
-    if !with_old && note.after.is_none() && !note.relayed {
+    let with_old = with_old && !pre_image.old.is_empty();
+    if !with_old && pre_image.after.is_none() && !pre_image.relayed {
         return;
     }
-    written(session.start_prior(published, note.after, with_old));
+    encode_or_raise(session.start_pre_image(published, pre_image.after, with_old));
     let convert = session.converts_text();
     let out = session.encoder();
     for column in published.columns.iter().filter(|_| with_old) {
         let number = column.index as u16 + 1;
-        match note.old.iter().find(|(of, _)| *of == number) {
+        match pre_image.old.iter().find(|(of, _)| *of == number) {
             None => out.unchanged(),
             Some((_, None)) => out.null(),
             Some((_, Some(bytes))) => {
@@ -137,5 +137,5 @@ pub(super) unsafe fn write(
             }
         }
     }
-    written(session.finish_prior());
+    encode_or_raise(session.finish_pre_image());
 }

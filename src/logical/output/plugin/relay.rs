@@ -5,7 +5,7 @@ use pg_ha_replication::conflict::types::Operation;
 use pg_ha_replication::protocol::codec::{Relay, Truncate};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
-use super::{plugin, row_change, truncated, written};
+use super::{encode_or_raise, plugin, row_change, truncated};
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::output::session::Change;
 use crate::pg::error::Report;
@@ -16,7 +16,7 @@ pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, co
     // SAFETY: the caller's promise. Rows were formed by the table's definition as of this place in the WAL.
     unsafe {
         match Relay::read(content).unwrap_or_else(|fault| unreadable(&fault.to_string())) {
-            Relay::Note(note) => plugin(ctx).notes.keep(xid, note, true),
+            Relay::PreImage(pre_image) => plugin(ctx).pre_images.store(xid, pre_image, true),
             Relay::Row {
                 operation,
                 relation,
@@ -32,7 +32,7 @@ pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, co
                 row_change(ctx, xid, relation, kind, (row(old, memory), row(new, memory)));
                 pg_sys::RelationClose(relation);
             }
-            Relay::Emptying {
+            Relay::TruncateBegin {
                 subtransaction,
                 partial,
                 relations,
@@ -42,15 +42,18 @@ pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, co
                 opened
                     .into_iter()
                     .for_each(|relation| pg_sys::RelationClose(relation));
-                plugin(ctx).notes.begin_emptying(xid, subtransaction, relations);
+                plugin(ctx)
+                    .pre_images
+                    .begin_truncate(xid, subtransaction, relations);
             }
-            Relay::Emptied => plugin(ctx).notes.end_emptying(xid),
+            Relay::TruncateEnd => plugin(ctx).pre_images.end_truncate(xid),
             Relay::Retried { position } => {
-                written(
-                    plugin(ctx)
-                        .session
-                        .message(true, 0, RETRIED_MESSAGE, &position.to_le_bytes()),
-                );
+                encode_or_raise(plugin(ctx).session.message(
+                    true,
+                    0,
+                    RETRIED_MESSAGE,
+                    &position.to_le_bytes(),
+                ));
             }
         }
     }

@@ -6,7 +6,8 @@ use pgrx::pg_sys;
 use pgrx::prelude::*;
 
 use super::{
-    Origin, change, message, origin_of_message, plugin, send, send_waiting, transaction, truncate, written,
+    Origin, change, encode_or_raise, message, origin_of_message, plugin, send, send_buffered, transaction,
+    truncate,
 };
 
 pub(super) fn register(callbacks: &mut pg_sys::OutputPluginCallbacks) {
@@ -27,9 +28,9 @@ unsafe extern "C-unwind" fn stream_start(
     // SAFETY: a live context and transaction; origins are looked up under the historic snapshot that is set up here.
     unsafe {
         let plugin = plugin(ctx);
-        written(plugin.session.greet());
-        send_waiting(ctx, plugin);
-        plugin.session.learn_origins(|origin| Origin(origin).name());
+        encode_or_raise(plugin.session.write_hello());
+        send_buffered(ctx, plugin);
+        plugin.session.resolve_origins(|origin| Origin(origin).name());
         plugin.session.start_chunk((*txn).xid.into());
     }
 }
@@ -61,8 +62,10 @@ unsafe extern "C-unwind" fn stream_abort(
         } else {
             (*txn).toptxn
         };
-        plugin.notes.rolled_back((*top).xid.into(), (*txn).xid.into());
-        if written(plugin.session.stream_abort((*top).xid.into(), (*txn).xid.into())) {
+        plugin
+            .pre_images
+            .rolled_back((*top).xid.into(), (*txn).xid.into());
+        if encode_or_raise(plugin.session.stream_abort((*top).xid.into(), (*txn).xid.into())) {
             send(ctx, &mut plugin.session, true);
         }
     }
@@ -77,9 +80,9 @@ unsafe extern "C-unwind" fn stream_commit(
     // SAFETY: a live context in which a write is allowed; there is no snapshot, so that no name can be looked up.
     unsafe {
         let plugin = plugin(ctx);
-        plugin.notes.forget((*txn).xid.into());
-        plugin.session.learn_origins(|_| None);
-        let sent = written(plugin.session.stream_commit(&transaction(txn)));
+        plugin.pre_images.reset((*txn).xid.into());
+        plugin.session.resolve_origins(|_| None);
+        let sent = encode_or_raise(plugin.session.stream_commit(&transaction(txn)));
         pg_sys::OutputPluginUpdateProgress(ctx, !sent);
         if sent {
             send(ctx, &mut plugin.session, true);

@@ -7,7 +7,7 @@ use core::ffi::{CStr, c_char};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
-use super::{Origin, Report, plugin, send, send_waiting, transaction, written};
+use super::{Origin, Report, encode_or_raise, plugin, send, send_buffered, transaction};
 use crate::logical::catalog::messages::GID_PREFIX;
 use crate::logical::output::session::Session;
 
@@ -25,7 +25,7 @@ pub(super) fn register(callbacks: &mut pg_sys::OutputPluginCallbacks) {
 ///
 /// # Safety
 /// In the startup callback of a session that streams from a slot.
-pub(super) unsafe fn agree(ctx: *mut pg_sys::LogicalDecodingContext, wanted: bool) {
+pub(super) unsafe fn configure(ctx: *mut pg_sys::LogicalDecodingContext, wanted: bool) {
     // SAFETY: the caller's promise; the slot is this process's.
     unsafe {
         if wanted {
@@ -93,9 +93,9 @@ unsafe extern "C-unwind" fn begin_prepare(
     // SAFETY: a live context and transaction; origins are looked up under the historic snapshot that is set up here.
     unsafe {
         let plugin = plugin(ctx);
-        written(plugin.session.greet());
-        send_waiting(ctx, plugin);
-        plugin.session.learn_origins(|origin| Origin(origin).name());
+        encode_or_raise(plugin.session.write_hello());
+        send_buffered(ctx, plugin);
+        plugin.session.resolve_origins(|origin| Origin(origin).name());
         plugin.session.start_chunk((*txn).xid.into());
         if !is_sent(&plugin.session, txn) {
             plugin.session.withhold_chunk();
@@ -113,15 +113,15 @@ unsafe extern "C-unwind" fn prepare(
     // SAFETY: a live context in which a write is allowed.
     unsafe {
         let plugin = plugin(ctx);
-        plugin.notes.forget((*txn).xid.into());
+        plugin.pre_images.reset((*txn).xid.into());
         plugin.session.stop_chunk();
         if !is_sent(&plugin.session, txn) {
             return;
         }
-        written(plugin.session.greet());
-        send_waiting(ctx, plugin);
-        plugin.session.learn_origins(|_| None);
-        written(plugin.session.prepare(&gid(txn), &transaction(txn)));
+        encode_or_raise(plugin.session.write_hello());
+        send_buffered(ctx, plugin);
+        plugin.session.resolve_origins(|_| None);
+        encode_or_raise(plugin.session.prepare(&gid(txn), &transaction(txn)));
         pg_sys::OutputPluginUpdateProgress(ctx, false);
         send(ctx, &mut plugin.session, true);
     }
@@ -139,10 +139,10 @@ unsafe extern "C-unwind" fn commit_prepared(
         if !is_sent(&plugin.session, txn) {
             return;
         }
-        written(plugin.session.greet());
-        send_waiting(ctx, plugin);
-        plugin.session.learn_origins(|_| None);
-        written(plugin.session.commit_prepared(&gid(txn), &transaction(txn)));
+        encode_or_raise(plugin.session.write_hello());
+        send_buffered(ctx, plugin);
+        plugin.session.resolve_origins(|_| None);
+        encode_or_raise(plugin.session.commit_prepared(&gid(txn), &transaction(txn)));
         pg_sys::OutputPluginUpdateProgress(ctx, false);
         send(ctx, &mut plugin.session, true);
     }
@@ -161,9 +161,9 @@ unsafe extern "C-unwind" fn rollback_prepared(
         if !is_sent(&plugin.session, txn) {
             return;
         }
-        written(plugin.session.greet());
-        send_waiting(ctx, plugin);
-        written(plugin.session.rollback_prepared(&gid(txn), &transaction(txn)));
+        encode_or_raise(plugin.session.write_hello());
+        send_buffered(ctx, plugin);
+        encode_or_raise(plugin.session.rollback_prepared(&gid(txn), &transaction(txn)));
         pg_sys::OutputPluginUpdateProgress(ctx, false);
         send(ctx, &mut plugin.session, true);
     }

@@ -135,7 +135,7 @@ impl Session {
 
     /// The chunk is complete.
     pub(crate) fn stop_chunk(&mut self) {
-        self.take_back_unfinished();
+        self.discard_unfinished();
         self.streams.chunk = None;
     }
 
@@ -184,12 +184,12 @@ impl Session {
     /// A transaction has committed; true if there is something to send.
     pub(crate) fn stream_commit(&mut self, transaction: &Transaction) -> Result<bool, EncodeError> {
         let Some(stream) = self.streams.open.remove(&transaction.xid) else {
-            self.saw_applied(transaction);
+            self.record_if_remote(transaction);
             return Ok(false);
         };
         if transaction.origin != 0 && stream.origin == 0 {
             // Its changes looked like the local node's own, and its commit says that they are not.
-            self.saw_applied(transaction);
+            self.record_if_remote(transaction);
             let xid = transaction.xid;
             self.encoder.stream_abort(codec::StreamAbort { xid })?;
             return Ok(true);
@@ -212,9 +212,9 @@ impl Session {
     }
 
     /// Records the progress of a remote transaction that is not sent.
-    fn saw_applied(&mut self, transaction: &Transaction) {
+    fn record_if_remote(&mut self, transaction: &Transaction) {
         if transaction.origin != 0 {
-            self.saw_commit(transaction);
+            self.record_commit(transaction);
         }
     }
 
@@ -269,7 +269,7 @@ impl Session {
     }
 
     /// Writes the hello message, if not yet sent. It needs its own frame before frames of streamed transactions.
-    pub(crate) fn greet(&mut self) -> Result<(), EncodeError> {
+    pub(crate) fn write_hello(&mut self) -> Result<(), EncodeError> {
         self.ensure_hello()
     }
 }

@@ -63,7 +63,7 @@ pub(crate) fn switch_segment() -> Result<(), String> {
     // SAFETY: what the checkpointer does for archive_timeout; needs no transaction, and raises during recovery.
     let switched = bgworker::catch(|| unsafe { pg_sys::RequestXLogSwitch(false) });
     switched.map(drop).map_err(|caught| {
-        wal::let_go();
+        wal::release_after_error();
         caught.describe()
     })
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::conflict::types::LocalRow;
-use crate::conflict::{self, Knowledge, Outcome, RowVersion, Rules, Standing, Write};
+use crate::conflict::{self, CausalKnowledge, LocalRowState, Outcome, RowVersion, TableRules, WriteAction};
 use crate::protocol::codec::{Decoder, Encoder, Message};
 
 fn version(timestamp: i64, origin: u32) -> Version {
@@ -15,12 +15,12 @@ fn version(timestamp: i64, origin: u32) -> Version {
     }
 }
 
-fn change(digest: u64, keyed: bool, operation: Operation) -> Change {
-    Change {
+fn change(digest: u64, keyed: bool, operation: Operation) -> ChangeDigest {
+    ChangeDigest {
         digest,
         relation: 1,
         keyed,
-        kind: Kind::Row(operation),
+        kind: DigestKind::Row(operation),
     }
 }
 
@@ -36,7 +36,7 @@ fn inserted(columns: &[(&str, bool, &[u8])]) -> u64 {
     let Ok(Some(Message::Insert(insert))) = decoder.next() else {
         panic!("no insert")
     };
-    let shape = Shape::new("public", "t", columns.iter().map(|(name, key, _)| (*name, *key)));
+    let shape = TableShape::new("public", "t", columns.iter().map(|(name, key, _)| (*name, *key)));
     shape.row(Operation::Insert, None, Some(&insert.new))
 }
 
@@ -67,74 +67,90 @@ fn a_change_is_known_by_its_key() {
 }
 
 #[test]
-fn the_first_time_everything_is_applied_and_noted() {
-    let mut arrival = Arrival::first();
-    assert_eq!(arrival.meet(change(7, true, Operation::Insert)), Verdict::Apply);
-    assert_eq!(arrival.meet(change(7, true, Operation::Insert)), Verdict::Apply);
-    assert_eq!(arrival.applied(), [7, 7]);
+fn first_delivery_is_applied_and_recorded() {
+    let mut state = DedupState::first();
+    assert_eq!(
+        state.check_duplicate(change(7, true, Operation::Insert)),
+        DedupAction::Apply
+    );
+    assert_eq!(
+        state.check_duplicate(change(7, true, Operation::Insert)),
+        DedupAction::Apply
+    );
+    assert_eq!(state.applied(), [7, 7]);
 }
 
 #[test]
-fn what_was_noted_is_left_out_as_often_as_it_was() {
-    let mut arrival = Arrival::late([7, 7]);
+fn each_recorded_digest_skips_one_change() {
+    let mut state = DedupState::late([7, 7]);
     let update = change(7, false, Operation::Update);
-    assert_eq!(arrival.meet(update), Verdict::Skip);
-    assert_eq!(arrival.meet(update), Verdict::Skip);
-    assert_eq!(arrival.meet(update), Verdict::Late);
-    assert_eq!(arrival.applied(), [7]);
+    assert_eq!(state.check_duplicate(update), DedupAction::Skip);
+    assert_eq!(state.check_duplicate(update), DedupAction::Skip);
+    assert_eq!(state.check_duplicate(update), DedupAction::Late);
+    assert_eq!(state.applied(), [7]);
 }
 
 #[test]
-fn what_follows_a_gap_is_made_good() {
+fn changes_after_a_gap_are_reapplied() {
     // A path without deletes delivered only the insert; this one deletes first and inserts again.
-    let mut arrival = Arrival::late([2]);
-    assert_eq!(arrival.meet(change(1, true, Operation::Delete)), Verdict::Late);
-    assert_eq!(arrival.meet(change(2, true, Operation::Insert)), Verdict::Again);
-    assert_eq!(arrival.applied(), [1]);
+    let mut state = DedupState::late([2]);
+    assert_eq!(
+        state.check_duplicate(change(1, true, Operation::Delete)),
+        DedupAction::Late
+    );
+    assert_eq!(
+        state.check_duplicate(change(2, true, Operation::Insert)),
+        DedupAction::Reapply
+    );
+    assert_eq!(state.applied(), [1]);
 }
 
 #[test]
-fn only_later_changes_of_the_same_origin_overtake() {
+fn only_later_changes_of_the_same_origin_supersede() {
     let here = |timestamp, origin| {
-        Local::Present(LocalRow {
+        LocalLookup::Present(LocalRow {
             version: version(timestamp, origin),
         })
     };
     let remote = version(10, 5);
-    assert!(overtaken(Verdict::Late, remote, here(11, 5)));
+    assert!(is_superseded(DedupAction::Late, remote, here(11, 5)));
     assert!(
-        !overtaken(Verdict::Late, remote, here(10, 5)),
+        !is_superseded(DedupAction::Late, remote, here(10, 5)),
         "the same transaction"
     );
-    assert!(!overtaken(Verdict::Late, remote, here(9, 5)));
+    assert!(!is_superseded(DedupAction::Late, remote, here(9, 5)));
     assert!(
-        !overtaken(Verdict::Late, remote, here(11, 6)),
+        !is_superseded(DedupAction::Late, remote, here(11, 6)),
         "a conflict, to be judged as any"
     );
     assert!(
-        !overtaken(Verdict::Apply, remote, here(11, 5)),
+        !is_superseded(DedupAction::Apply, remote, here(11, 5)),
         "a clock stepped back"
     );
     assert!(
-        overtaken(Verdict::Remains, remote, here(10, 5)),
+        is_superseded(DedupAction::RecheckDelete, remote, here(10, 5)),
         "it wrote the row after its delete"
     );
-    assert!(!overtaken(Verdict::Remains, remote, here(9, 5)));
-    assert!(!overtaken(Verdict::Late, remote, Local::Missing));
-    assert!(!overtaken(Verdict::Late, remote, Local::SameTransaction));
+    assert!(!is_superseded(DedupAction::RecheckDelete, remote, here(9, 5)));
+    assert!(!is_superseded(DedupAction::Late, remote, LocalLookup::Missing));
+    assert!(!is_superseded(
+        DedupAction::Late,
+        remote,
+        LocalLookup::SameTransaction
+    ));
 }
 
 /// One origin knows all of its own.
-const KNOWN: Knowledge = Knowledge {
+const KNOWN: CausalKnowledge = CausalKnowledge {
     saw_row: true,
-    saw_death: true,
+    saw_tombstone: true,
     row_saw: true,
-    death_saw: true,
+    tombstone_saw: true,
     complete: true,
     certain: true,
-    acknowledged: PgTimestamp::BEGIN,
-    forgotten: PgTimestamp::BEGIN,
-    left_out: PgTimestamp::BEGIN,
+    cluster_watermark: PgTimestamp::BEGIN,
+    force_pruned: PgTimestamp::BEGIN,
+    skipped_until: PgTimestamp::BEGIN,
 };
 
 /// A change to one of a few rows of a keyed table: the new value, or none to delete it.
@@ -144,19 +160,19 @@ type Step = (u8, Option<u8>);
 type Table = BTreeMap<u8, (u8, i64)>;
 
 /// When each row was deleted last.
-type Deaths = BTreeMap<u8, i64>;
+type Tombstones = BTreeMap<u8, i64>;
 
 /// Applies one path's delivery of a transaction; returns how many rows it wrote.
-fn bring(
-    (table, deaths): (&mut Table, &mut Deaths),
-    noted: &mut BTreeMap<i64, Vec<u64>>,
+fn deliver(
+    (table, tombstones): (&mut Table, &mut Tombstones),
+    recorded: &mut BTreeMap<i64, Vec<u64>>,
     late: bool,
     at: i64,
     steps: &[(u8, Step)],
 ) -> usize {
-    let mut arrival = match late {
-        true => Arrival::late(noted.get(&at).cloned().unwrap_or_default()),
-        false => Arrival::first(),
+    let mut state = match late {
+        true => DedupState::late(recorded.get(&at).cloned().unwrap_or_default()),
+        false => DedupState::first(),
     };
     let mut written = 0;
     for (kind, (row, value)) in steps {
@@ -166,61 +182,62 @@ fn bring(
             _ => Operation::Update,
         };
         let digest = u64::from(*row) << 8 | operation as u64;
-        let verdict = arrival.meet(change(digest, true, operation));
-        if verdict == Verdict::Skip {
+        let action = state.check_duplicate(change(digest, true, operation));
+        if action == DedupAction::Skip {
             continue;
         }
         let remote = version(at, 5);
         let local = match table.get(row) {
-            None => Local::Missing,
-            Some((_, time)) => Local::Present(LocalRow {
+            None => LocalLookup::Missing,
+            Some((_, time)) => LocalLookup::Present(LocalRow {
                 version: version(*time, 5),
             }),
         };
-        if overtaken(verdict, remote, local) {
+        if is_superseded(action, remote, local) {
             continue;
         }
-        let change = conflict::Change {
+        let change = conflict::RemoteChange {
             kind: match operation {
-                Operation::Insert => conflict::Kind::Insert,
-                Operation::Update => conflict::Kind::Update,
-                Operation::Delete => conflict::Kind::Delete,
+                Operation::Insert => conflict::ChangeKind::Insert,
+                Operation::Update => conflict::ChangeKind::Update,
+                Operation::Delete => conflict::ChangeKind::Delete,
             },
             version: remote,
             row_version: RowVersion::Known(remote),
             step: 0,
             after: None,
-            settled: PgTimestamp::BEGIN,
+            applied_watermark: PgTimestamp::BEGIN,
             incomplete: false,
         };
-        let standing = Standing {
+        let local_state = LocalRowState {
             row: table
                 .get(row)
                 .map(|(_, time)| RowVersion::Known(version(*time, 5))),
-            death: deaths.get(row).map(|time| conflict::Death {
+            tombstone: tombstones.get(row).map(|time| conflict::Death {
                 version: version(*time, 5),
                 step: 0,
             }),
         };
-        let Outcome::Do(plan) = conflict::resolve(&change, &standing, &Rules::default(), &KNOWN) else {
-            panic!("{change:?} on {standing:?}");
+        let Outcome::Execute(plan) = conflict::resolve(&change, &local_state, &TableRules::default(), &KNOWN)
+        else {
+            panic!("{change:?} on {local_state:?}");
         };
         match plan.write {
-            Write::Nothing => {}
-            Write::Delete => {
+            WriteAction::Nothing => {}
+            WriteAction::Delete => {
                 table.remove(row);
                 written += 1;
             }
-            Write::Insert | Write::Update => {
+            WriteAction::Insert | WriteAction::Update => {
                 table.insert(*row, (value.unwrap_or_default(), at));
                 written += 1;
             }
         }
-        if let Some(death) = plan.death {
-            deaths.insert(*row, death.version.timestamp.0);
+        if let Some(tombstone) = plan.tombstone {
+            tombstones.insert(*row, tombstone.version.timestamp.0);
         }
     }
-    noted.entry(at).or_default().extend(arrival.applied());
+    recorded.entry(at).or_default().extend(state.applied());
     written
 }
 
@@ -260,26 +277,26 @@ proptest! {
     /// Two paths, one of which delivers only some rows (as a filter by key does), in any interleaving: the table ends
     /// up as at the origin, and if both deliver everything, each change is written once.
     #[test]
-    fn two_ways_make_one_history(raw in steps(), choices in prop::collection::vec(any::<bool>(), 30), rows in 0..5u8) {
+    fn two_paths_make_one_history(raw in steps(), choices in prop::collection::vec(any::<bool>(), 30), rows in 0..5u8) {
         let (transactions, wanted) = history(&raw);
         let narrow: Vec<Vec<(u8, Step)>> = transactions
             .iter()
             .map(|steps| steps.iter().filter(|(_, (row, _))| *row < rows).copied().collect())
             .collect();
-        let (mut table, mut deaths) = (Table::new(), Deaths::new());
-        let (mut noted, mut written) = (BTreeMap::new(), 0);
+        let (mut table, mut tombstones) = (Table::new(), Tombstones::new());
+        let (mut recorded, mut written) = (BTreeMap::new(), 0);
         let mut next = [0usize, 0];
         let mut choices = choices.into_iter().cycle();
         while next.iter().any(|next| *next < transactions.len()) {
-            let mut way = usize::from(choices.next().unwrap_or_default());
-            if next[way] == transactions.len() {
-                way = 1 - way;
+            let mut path = usize::from(choices.next().unwrap_or_default());
+            if next[path] == transactions.len() {
+                path = 1 - path;
             }
-            let at = next[way] as i64 + 1;
-            let late = next[1 - way] > next[way];
-            let brought = if way == 0 { &transactions } else { &narrow };
-            written += bring((&mut table, &mut deaths), &mut noted, late, at, &brought[next[way]]);
-            next[way] += 1;
+            let at = next[path] as i64 + 1;
+            let late = next[1 - path] > next[path];
+            let delivered = if path == 0 { &transactions } else { &narrow };
+            written += deliver((&mut table, &mut tombstones), &mut recorded, late, at, &delivered[next[path]]);
+            next[path] += 1;
         }
         prop_assert_eq!(&table, &wanted);
         if rows >= 4 {
@@ -289,13 +306,16 @@ proptest! {
 }
 
 #[test]
-fn a_count_that_one_way_left_out_is_not_taken_for_one_of_the_next_life() {
+fn omitted_delta_is_not_confused_with_the_next_generation() {
     // UPDATE, DELETE, INSERT of one key; the forwarder knew that the first generation had ended.
-    let mut forwarded = Arrival::first();
+    let mut forwarded = DedupState::first();
     for deletes in [true, false] {
-        assert_eq!(forwarded.meet_merged(1, 42, deletes), Verdict::Apply);
+        assert_eq!(forwarded.check_merged(1, 42, deletes), DedupAction::Apply);
     }
-    let mut direct = Arrival::late(forwarded.applied().iter().copied());
-    let verdicts = [false, true, false].map(|deletes| direct.meet_merged(7, 42, deletes));
-    assert_eq!(verdicts, [Verdict::Late, Verdict::Skip, Verdict::Skip]);
+    let mut direct = DedupState::late(forwarded.applied().iter().copied());
+    let verdicts = [false, true, false].map(|deletes| direct.check_merged(7, 42, deletes));
+    assert_eq!(
+        verdicts,
+        [DedupAction::Late, DedupAction::Skip, DedupAction::Skip]
+    );
 }

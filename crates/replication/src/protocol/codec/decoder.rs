@@ -2,7 +2,7 @@
 
 use pg_ha_model::PgTimestamp;
 
-use super::error::{CodecError, Fault};
+use super::error::{CodecError, DecodeFault};
 use super::list::List;
 use super::message::{
     Begin, Commit, CommitPrepared, Delete, Hello, Insert, Logical, Message, OldKind, Prepare, Prior,
@@ -70,11 +70,11 @@ impl<'a> Decoder<'a> {
         Ok(None)
     }
 
-    fn header(&mut self) -> Result<(u8, &'a [u8]), Fault> {
+    fn header(&mut self) -> Result<(u8, &'a [u8]), DecodeFault> {
         let tag = self.reader.u8()?;
         let length = self.reader.u32()? as usize;
         if length > MAX_BODY_BYTES {
-            return Err(Fault::BodyTooLong { length });
+            return Err(DecodeFault::BodyTooLong { length });
         }
         Ok((tag, self.reader.take(length)?))
     }
@@ -103,7 +103,7 @@ fn kind(tag: u8) -> &'static str {
     }
 }
 
-fn decode_body(tag: u8, body: &[u8]) -> Result<Message<'_>, Fault> {
+fn decode_body(tag: u8, body: &[u8]) -> Result<Message<'_>, DecodeFault> {
     let mut reader = Reader::new(body);
     let r = &mut reader;
     let message = match tag {
@@ -159,15 +159,15 @@ fn decode_body(tag: u8, body: &[u8]) -> Result<Message<'_>, Fault> {
             xid: r.u32()?,
             end_lsn: r.lsn()?,
         }),
-        tag => return Err(Fault::UnknownTag { tag }),
+        tag => return Err(DecodeFault::UnknownTag { tag }),
     };
     match reader.rest().len() {
         0 => Ok(message),
-        count => Err(Fault::LeftOver { count }),
+        count => Err(DecodeFault::LeftOver { count }),
     }
 }
 
-fn hello<'a>(r: &mut Reader<'a>) -> Result<Hello<'a>, Fault> {
+fn hello<'a>(r: &mut Reader<'a>) -> Result<Hello<'a>, DecodeFault> {
     Ok(Hello {
         protocol: r.u16()?,
         server_version_num: r.u32()?,
@@ -180,7 +180,7 @@ fn hello<'a>(r: &mut Reader<'a>) -> Result<Hello<'a>, Fault> {
     })
 }
 
-fn begin<'a>(r: &mut Reader<'a>) -> Result<Begin<'a>, Fault> {
+fn begin<'a>(r: &mut Reader<'a>) -> Result<Begin<'a>, DecodeFault> {
     Ok(Begin {
         xid: r.u32()?,
         commit_lsn: r.lsn()?,
@@ -194,10 +194,10 @@ fn begin<'a>(r: &mut Reader<'a>) -> Result<Begin<'a>, Fault> {
     })
 }
 
-fn relation<'a>(r: &mut Reader<'a>) -> Result<Relation<'a>, Fault> {
+fn relation<'a>(r: &mut Reader<'a>) -> Result<Relation<'a>, DecodeFault> {
     let id = r.u32()?;
     let identity = r.u8()?;
-    let replica_identity = ReplicaIdentity::from_byte(identity).ok_or(Fault::UnknownCode {
+    let replica_identity = ReplicaIdentity::from_byte(identity).ok_or(DecodeFault::UnknownCode {
         field: "replica identity",
         found: identity,
     })?;
@@ -209,18 +209,18 @@ fn relation<'a>(r: &mut Reader<'a>) -> Result<Relation<'a>, Fault> {
         columns: List::read(r)?,
     };
     match relation.columns.len() {
-        found if found > usize::from(MAX_COLUMNS) => Err(Fault::TooManyColumns { found: found as u32 }),
+        found if found > usize::from(MAX_COLUMNS) => Err(DecodeFault::TooManyColumns { found: found as u32 }),
         _ => Ok(relation),
     }
 }
 
-fn old_row<'a>(r: &mut Reader<'a>) -> Result<Option<(OldKind, Tuple<'a>)>, Fault> {
+fn old_row<'a>(r: &mut Reader<'a>) -> Result<Option<(OldKind, Tuple<'a>)>, DecodeFault> {
     let kind = match r.u8()? {
         0 => return Ok(None),
         1 => OldKind::Key,
         2 => OldKind::Full,
         found => {
-            return Err(Fault::UnknownCode {
+            return Err(DecodeFault::UnknownCode {
                 field: "old row kind",
                 found,
             });
@@ -229,19 +229,19 @@ fn old_row<'a>(r: &mut Reader<'a>) -> Result<Option<(OldKind, Tuple<'a>)>, Fault
     Ok(Some((kind, Tuple::read(r)?)))
 }
 
-fn delete<'a>(r: &mut Reader<'a>) -> Result<Delete<'a>, Fault> {
+fn delete<'a>(r: &mut Reader<'a>) -> Result<Delete<'a>, DecodeFault> {
     let relation = r.u32()?;
-    let old = old_row(r)?.ok_or(Fault::UnknownCode {
+    let old = old_row(r)?.ok_or(DecodeFault::UnknownCode {
         field: "old row kind",
         found: 0,
     })?;
     Ok(Delete { relation, old })
 }
 
-fn prior<'a>(r: &mut Reader<'a>) -> Result<Prior<'a>, Fault> {
+fn prior<'a>(r: &mut Reader<'a>) -> Result<Prior<'a>, DecodeFault> {
     Ok(Prior {
         relation: r.u32()?,
-        after: match told(r, "delete flag")? {
+        after: match read_flag(r, "delete flag")? {
             true => Some(Death {
                 version: Version {
                     timestamp: PgTimestamp(r.i64()?),
@@ -251,24 +251,24 @@ fn prior<'a>(r: &mut Reader<'a>) -> Result<Prior<'a>, Fault> {
             }),
             false => None,
         },
-        old: match told(r, "old values flag")? {
+        old: match read_flag(r, "old values flag")? {
             true => Some(Tuple::read(r)?),
             false => None,
         },
     })
 }
 
-fn told(r: &mut Reader<'_>, field: &'static str) -> Result<bool, Fault> {
+fn read_flag(r: &mut Reader<'_>, field: &'static str) -> Result<bool, DecodeFault> {
     match r.u8()? {
         0 => Ok(false),
         1 => Ok(true),
-        found => Err(Fault::UnknownCode { field, found }),
+        found => Err(DecodeFault::UnknownCode { field, found }),
     }
 }
 
-fn logical<'a>(r: &mut Reader<'a>) -> Result<Logical<'a>, Fault> {
+fn logical<'a>(r: &mut Reader<'a>) -> Result<Logical<'a>, DecodeFault> {
     Ok(Logical {
-        transactional: told(r, "transactional flag")?,
+        transactional: read_flag(r, "transactional flag")?,
         lsn: r.lsn()?,
         prefix: r.string()?,
         content: r.bytes()?,

@@ -32,12 +32,12 @@ use crate::conflict::Death;
 #[derive(Debug, Default)]
 pub struct Encoder {
     frame: Vec<u8>,
-    open: Open,
+    open: OpenMessage,
 }
 
 /// The message being written.
 #[derive(Debug, Clone, Copy, Default)]
-struct Open {
+struct OpenMessage {
     stage: Stage,
     /// Where it begins in the frame.
     start: usize,
@@ -59,7 +59,7 @@ enum Stage {
 #[derive(Debug, Clone, Copy)]
 pub struct Mark {
     len: usize,
-    open: Open,
+    open: OpenMessage,
 }
 
 impl Encoder {
@@ -71,7 +71,7 @@ impl Encoder {
     /// Empties the frame and keeps its memory.
     pub fn clear(&mut self) {
         self.frame.clear();
-        self.open = Open::default();
+        self.open = OpenMessage::default();
     }
 
     /// Gives memory back that the frame holds above `bytes`, after an exceptionally large row.
@@ -324,7 +324,7 @@ impl Encoder {
     /// Goes on to an update's new row of `columns` columns: they follow, then [`Self::finish_message`].
     pub fn start_new_tuple(&mut self, columns: u16) {
         if self.open.stage != Stage::BeforeNewTuple || self.open.columns_left != 0 {
-            return self.blame(EncodeError::ColumnCount);
+            return self.set_error(EncodeError::ColumnCount);
         }
         self.open.stage = Stage::LastTuple;
         self.start_tuple(columns);
@@ -455,7 +455,7 @@ impl Encoder {
             self.frame.truncate(self.open.start);
             wrong = Some(EncodeError::Unfinished);
         }
-        self.open = Open {
+        self.open = OpenMessage {
             stage,
             start: self.frame.len(),
             columns_left: 0,
@@ -467,7 +467,7 @@ impl Encoder {
 
     fn start_tuple(&mut self, columns: u16) {
         if columns > MAX_COLUMNS {
-            return self.blame(EncodeError::TooManyColumns {
+            return self.set_error(EncodeError::TooManyColumns {
                 found: usize::from(columns),
             });
         }
@@ -483,7 +483,7 @@ impl Encoder {
                 true
             }
             None => {
-                self.blame(EncodeError::ColumnCount);
+                self.set_error(EncodeError::ColumnCount);
                 false
             }
         }
@@ -502,7 +502,7 @@ impl Encoder {
             return;
         }
         if bytes.len() > MAX_BODY_BYTES {
-            return self.blame(EncodeError::BodyTooLong);
+            return self.set_error(EncodeError::BodyTooLong);
         }
         self.frame.push(state);
         put_varint(&mut self.frame, bytes.len() as u32);
@@ -511,7 +511,7 @@ impl Encoder {
 
     /// Stores the first error, for `finish_message`.
     #[cold]
-    fn blame(&mut self, wrong: EncodeError) {
+    fn set_error(&mut self, wrong: EncodeError) {
         self.open.wrong.get_or_insert(wrong);
     }
 

@@ -10,7 +10,7 @@ use super::{MAX_BODY_BYTES, MAX_COLUMNS};
 #[error("change stream: {fault} in {message} at byte {offset} of the frame")]
 pub struct CodecError {
     /// The defect.
-    pub fault: Fault,
+    pub fault: DecodeFault,
     /// The kind of message, e.g. `Insert`.
     pub message: &'static str,
     /// Where that message begins in the frame, in bytes.
@@ -19,7 +19,7 @@ pub struct CodecError {
 
 /// A defect in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Fault {
+pub enum DecodeFault {
     /// A length or count reaches beyond the end.
     #[error("unexpected end")]
     UnexpectedEnd,

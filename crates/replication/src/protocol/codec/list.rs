@@ -4,14 +4,14 @@ use std::fmt;
 
 use pg_ha_model::{NodeId, PgTimestamp};
 
-use super::error::{EncodeError, Fault};
+use super::error::{DecodeFault, EncodeError};
 use super::message::Seen;
 use super::wire::{Reader, put_count};
 
 /// An item of a [`List`]: a relation id, node, version vector entry or relation column.
 pub trait ListItem<'a>: Copy + PartialEq + fmt::Debug {
     #[doc(hidden)]
-    fn read(reader: &mut Reader<'a>) -> Result<Self, Fault>;
+    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeFault>;
     #[doc(hidden)]
     fn write(&self, out: &mut Vec<u8>) -> Result<(), EncodeError>;
 }
@@ -69,7 +69,7 @@ impl<'a, T: ListItem<'a>> List<'a, T> {
         }
     }
 
-    pub(super) fn read(reader: &mut Reader<'a>) -> Result<List<'a, T>, Fault> {
+    pub(super) fn read(reader: &mut Reader<'a>) -> Result<List<'a, T>, DecodeFault> {
         let count = reader.varint()? as usize;
         let start = reader.rest();
         for _ in 0..count {
@@ -146,7 +146,7 @@ impl<'a, T: ListItem<'a>> Iterator for ListIter<'a, T> {
 impl<'a, T: ListItem<'a>> ExactSizeIterator for ListIter<'a, T> {}
 
 impl<'a> ListItem<'a> for u32 {
-    fn read(reader: &mut Reader<'a>) -> Result<u32, Fault> {
+    fn read(reader: &mut Reader<'a>) -> Result<u32, DecodeFault> {
         reader.u32()
     }
 
@@ -157,7 +157,7 @@ impl<'a> ListItem<'a> for u32 {
 }
 
 impl<'a> ListItem<'a> for NodeId {
-    fn read(reader: &mut Reader<'a>) -> Result<NodeId, Fault> {
+    fn read(reader: &mut Reader<'a>) -> Result<NodeId, DecodeFault> {
         reader.node_id()
     }
 
@@ -168,7 +168,7 @@ impl<'a> ListItem<'a> for NodeId {
 }
 
 impl<'a> ListItem<'a> for Seen {
-    fn read(reader: &mut Reader<'a>) -> Result<Seen, Fault> {
+    fn read(reader: &mut Reader<'a>) -> Result<Seen, DecodeFault> {
         Ok(Seen {
             origin: reader.node_id()?,
             lsn: reader.lsn()?,

@@ -2,7 +2,7 @@
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 
-use super::error::{EncodeError, Fault};
+use super::error::{DecodeFault, EncodeError};
 use super::list::{List, ListItem};
 use super::tuple::Tuple;
 use super::wire::{Reader, put_string};
@@ -231,7 +231,7 @@ impl RelationColumn<'_> {
 }
 
 impl<'a> ListItem<'a> for RelationColumn<'a> {
-    fn read(reader: &mut Reader<'a>) -> Result<RelationColumn<'a>, Fault> {
+    fn read(reader: &mut Reader<'a>) -> Result<RelationColumn<'a>, DecodeFault> {
         Ok(RelationColumn {
             flags: reader.u8()?,
             type_oid: reader.u32()?,

@@ -82,14 +82,14 @@ mod wire;
 
 pub use decoder::Decoder;
 pub use encoder::{Encoder, Mark};
-pub use error::{CodecError, EncodeError, Fault};
+pub use error::{CodecError, DecodeFault, EncodeError};
 pub use list::{List, ListItem, ListIter};
 pub use message::{
     Begin, Commit, CommitPrepared, Delete, Hello, Insert, Logical, Message, OldKind, Prepare, Prior,
     Relation, RelationColumn, ReplicaIdentity, RollbackPrepared, Seen, StreamAbort, StreamAbortSub,
     StreamCommit, StreamStart, Truncate, Update,
 };
-pub use note::{Note, NoteKind};
+pub use note::{PreImageKind, PreImageMessage};
 pub use relay::Relay;
 pub use tuple::{Column, Columns, Tuple};
 

@@ -10,14 +10,14 @@
 
 use pg_ha_model::PgTimestamp;
 
-use super::error::{EncodeError, Fault};
+use super::error::{DecodeFault, EncodeError};
 use super::wire::{Reader, put_bytes, put_count};
 use crate::conflict::Death;
 use crate::conflict::types::Version;
 
 /// Which change follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoteKind {
+pub enum PreImageKind {
     /// An insert.
     Insert,
     /// An update.
@@ -26,10 +26,10 @@ pub enum NoteKind {
 
 /// A pre-image, borrowed from the WAL message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Note<'a> {
+pub struct PreImageMessage<'a> {
     /// Which change follows. If a different change follows, the pre-image is ignored: the row was not written after
     /// all.
-    pub kind: NoteKind,
+    pub kind: PreImageKind,
     /// The table that has the row, by oid.
     pub relation: u32,
     /// The newest delete of the row's key that is known.
@@ -39,12 +39,12 @@ pub struct Note<'a> {
     pub old: Vec<(u16, Option<&'a [u8]>)>,
 }
 
-impl<'a> Note<'a> {
+impl<'a> PreImageMessage<'a> {
     /// Appends it.
     pub fn write(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         out.push(match self.kind {
-            NoteKind::Insert => b'I',
-            NoteKind::Update => b'U',
+            PreImageKind::Insert => b'I',
+            PreImageKind::Update => b'U',
         });
         out.extend_from_slice(&self.relation.to_le_bytes());
         out.push(u8::from(self.after.is_some()));
@@ -65,14 +65,14 @@ impl<'a> Note<'a> {
     }
 
     /// Reads a whole message.
-    pub fn read(content: &'a [u8]) -> Result<Note<'a>, Fault> {
+    pub fn read(content: &'a [u8]) -> Result<PreImageMessage<'a>, DecodeFault> {
         let mut reader = Reader::new(content);
         let r = &mut reader;
         let kind = match r.u8()? {
-            b'I' => NoteKind::Insert,
-            b'U' => NoteKind::Update,
+            b'I' => PreImageKind::Insert,
+            b'U' => PreImageKind::Update,
             found => {
-                return Err(Fault::UnknownCode {
+                return Err(DecodeFault::UnknownCode {
                     field: "pre-image kind",
                     found,
                 });
@@ -97,22 +97,22 @@ impl<'a> Note<'a> {
             old.push((column, if null { None } else { Some(r.bytes()?) }));
         }
         match reader.rest().len() {
-            0 => Ok(Note {
+            0 => Ok(PreImageMessage {
                 kind,
                 relation,
                 after,
                 old,
             }),
-            count => Err(Fault::LeftOver { count }),
+            count => Err(DecodeFault::LeftOver { count }),
         }
     }
 }
 
-fn flag(r: &mut Reader<'_>) -> Result<bool, Fault> {
+fn flag(r: &mut Reader<'_>) -> Result<bool, DecodeFault> {
     match r.u8()? {
         0 => Ok(false),
         1 => Ok(true),
-        found => Err(Fault::UnknownCode {
+        found => Err(DecodeFault::UnknownCode {
             field: "pre-image flag",
             found,
         }),
@@ -126,9 +126,9 @@ mod tests {
 
     use super::*;
 
-    fn deaths() -> impl Strategy<Value = Option<Death>> {
-        prop::option::of((any::<i64>(), 1..=1023u32, any::<u32>())).prop_map(|death| {
-            death.map(|(timestamp, origin, step)| Death {
+    fn tombstones() -> impl Strategy<Value = Option<Death>> {
+        prop::option::of((any::<i64>(), 1..=1023u32, any::<u32>())).prop_map(|tombstone| {
+            tombstone.map(|(timestamp, origin, step)| Death {
                 version: Version {
                     timestamp: PgTimestamp(timestamp),
                     origin: NodeId::new(origin).unwrap(),
@@ -142,29 +142,29 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn a_note_comes_back(
+        fn message_round_trips(
             insert in any::<bool>(),
             relation in any::<u32>(),
-            after in deaths(),
+            after in tombstones(),
             old in prop::collection::vec(
                 (any::<u16>(), prop::option::of(prop::collection::vec(any::<u8>(), 0..200))), 0..5),
             cut in any::<prop::sample::Index>(),
         ) {
-            let note = Note {
-                kind: if insert { NoteKind::Insert } else { NoteKind::Update },
+            let message = PreImageMessage {
+                kind: if insert { PreImageKind::Insert } else { PreImageKind::Update },
                 relation,
                 after,
                 old: old.iter().map(|(column, value)| (*column, value.as_deref())).collect(),
             };
             let mut bytes = Vec::new();
-            note.write(&mut bytes).unwrap();
-            prop_assert_eq!(Note::read(&bytes), Ok(note));
-            prop_assert!(Note::read(&bytes[..cut.index(bytes.len())]).is_err());
+            message.write(&mut bytes).unwrap();
+            prop_assert_eq!(PreImageMessage::read(&bytes), Ok(message));
+            prop_assert!(PreImageMessage::read(&bytes[..cut.index(bytes.len())]).is_err());
         }
 
         #[test]
-        fn any_bytes_are_judged(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = Note::read(&bytes);
+        fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+            let _ = PreImageMessage::read(&bytes);
         }
     }
 }

@@ -6,8 +6,8 @@
 //! relations u32; `E` nothing; `R` position u64. Numbers are little-endian. Rows are as the server has them in memory,
 //! without values out of line.
 
-use super::Note;
-use super::error::{EncodeError, Fault};
+use super::PreImageMessage;
+use super::error::{DecodeFault, EncodeError};
 use super::wire::{Reader, put_bytes, put_count};
 use crate::conflict::types::Operation;
 
@@ -15,7 +15,7 @@ use crate::conflict::types::Operation;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Relay<'a> {
     /// The pre-image of the next change to its table, like one that a trigger writes.
-    Note(Note<'a>),
+    PreImage(PreImageMessage<'a>),
     /// A change that is not written to its table: a delete that found no row, or a parked row.
     Row {
         /// What it does.
@@ -28,7 +28,7 @@ pub enum Relay<'a> {
         new: &'a [u8],
     },
     /// A TRUNCATE that is executed row by row: it replaces the following deletes from these tables.
-    Emptying {
+    TruncateBegin {
         /// The subtransaction that does it, or the transaction.
         subtransaction: u32,
         /// Rows that are newer stay.
@@ -37,7 +37,7 @@ pub enum Relay<'a> {
         relations: Vec<u32>,
     },
     /// The end of these deletes.
-    Emptied,
+    TruncateEnd,
     /// The transaction was quarantined here, and is out of its origin's order.
     Retried {
         /// Where it ends at its origin; the position that it commits with may have been raised.
@@ -50,9 +50,9 @@ impl<'a> Relay<'a> {
     pub fn write(&self, origin: u16, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         out.extend_from_slice(&origin.to_le_bytes());
         match self {
-            Relay::Note(note) => {
+            Relay::PreImage(pre_image) => {
                 out.push(b'N');
-                note.write(out)?;
+                pre_image.write(out)?;
             }
             Relay::Row {
                 operation,
@@ -69,7 +69,7 @@ impl<'a> Relay<'a> {
                 put_bytes(out, old)?;
                 put_bytes(out, new)?;
             }
-            Relay::Emptying {
+            Relay::TruncateBegin {
                 subtransaction,
                 partial,
                 relations,
@@ -80,7 +80,7 @@ impl<'a> Relay<'a> {
                 put_count(out, relations.len())?;
                 out.extend(relations.iter().flat_map(|relation| relation.to_le_bytes()));
             }
-            Relay::Emptied => out.push(b'E'),
+            Relay::TruncateEnd => out.push(b'E'),
             Relay::Retried { position } => {
                 out.push(b'R');
                 out.extend_from_slice(&position.to_le_bytes());
@@ -95,9 +95,9 @@ impl<'a> Relay<'a> {
     }
 
     /// Reads a whole message.
-    pub fn read(content: &'a [u8]) -> Result<Relay<'a>, Fault> {
+    pub fn read(content: &'a [u8]) -> Result<Relay<'a>, DecodeFault> {
         let mut reader = Reader::new(content);
-        let row = |operation, reader: &mut Reader<'a>| -> Result<_, Fault> {
+        let row = |operation, reader: &mut Reader<'a>| -> Result<_, DecodeFault> {
             Ok(Relay::Row {
                 operation,
                 relation: reader.u32()?,
@@ -107,23 +107,23 @@ impl<'a> Relay<'a> {
         };
         reader.u16()?;
         let relay = match reader.u8()? {
-            b'N' => return Note::read(reader.rest()).map(Relay::Note),
+            b'N' => return PreImageMessage::read(reader.rest()).map(Relay::PreImage),
             b'I' => row(Operation::Insert, &mut reader)?,
             b'U' => row(Operation::Update, &mut reader)?,
             b'D' => row(Operation::Delete, &mut reader)?,
-            b'T' => Relay::Emptying {
+            b'T' => Relay::TruncateBegin {
                 subtransaction: reader.u32()?,
                 partial: reader.u8()? != 0,
                 relations: (0..reader.varint()?)
                     .map(|_| reader.u32())
                     .collect::<Result<_, _>>()?,
             },
-            b'E' => Relay::Emptied,
+            b'E' => Relay::TruncateEnd,
             b'R' => Relay::Retried {
                 position: reader.u64()?,
             },
             found => {
-                return Err(Fault::UnknownCode {
+                return Err(DecodeFault::UnknownCode {
                     field: "relay kind",
                     found,
                 });
@@ -131,7 +131,7 @@ impl<'a> Relay<'a> {
         };
         match reader.rest().len() {
             0 => Ok(relay),
-            count => Err(Fault::LeftOver { count }),
+            count => Err(DecodeFault::LeftOver { count }),
         }
     }
 }
@@ -139,33 +139,33 @@ impl<'a> Relay<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::codec::NoteKind;
+    use crate::protocol::codec::PreImageKind;
 
     #[test]
-    fn each_kind_comes_back_and_no_part_of_it_does() {
+    fn each_kind_round_trips_and_prefixes_are_rejected() {
         let row = |operation, old, new| Relay::Row {
             operation,
             relation: 16384,
             old,
             new,
         };
-        let note = Note {
-            kind: NoteKind::Update,
+        let pre_image = PreImageMessage {
+            kind: PreImageKind::Update,
             relation: 7,
             after: None,
             old: vec![(2, None)],
         };
         for relay in [
-            Relay::Note(note),
+            Relay::PreImage(pre_image),
             row(Operation::Insert, b"", b"new"),
             row(Operation::Update, b"old", b"new"),
             row(Operation::Delete, b"old", b""),
-            Relay::Emptying {
+            Relay::TruncateBegin {
                 subtransaction: 9,
                 partial: true,
                 relations: vec![1, u32::MAX],
             },
-            Relay::Emptied,
+            Relay::TruncateEnd,
             Relay::Retried { position: 1 << 40 },
         ] {
             let mut bytes = Vec::new();

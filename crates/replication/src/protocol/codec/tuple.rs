@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::MAX_COLUMNS;
-use super::error::Fault;
+use super::error::DecodeFault;
 use super::wire::Reader;
 
 /// The codes of the column states.
@@ -40,14 +40,14 @@ impl<'a> Column<'a> {
     }
 
     #[inline]
-    fn read(reader: &mut Reader<'a>) -> Result<Column<'a>, Fault> {
+    fn read(reader: &mut Reader<'a>) -> Result<Column<'a>, DecodeFault> {
         match reader.u8()? {
             state::NULL => Ok(Column::Null),
             state::UNCHANGED => Ok(Column::Unchanged),
             state::PLAIN => reader.bytes().map(Column::Plain),
             state::BINARY => reader.bytes().map(Column::Binary),
             state::TEXT => reader.bytes().map(Column::Text),
-            found => Err(Fault::UnknownCode {
+            found => Err(DecodeFault::UnknownCode {
                 field: "column state",
                 found,
             }),
@@ -82,10 +82,10 @@ impl<'a> Tuple<'a> {
         self.bytes.len()
     }
 
-    pub(super) fn read(reader: &mut Reader<'a>) -> Result<Tuple<'a>, Fault> {
+    pub(super) fn read(reader: &mut Reader<'a>) -> Result<Tuple<'a>, DecodeFault> {
         let count = reader.u16()?;
         if count > MAX_COLUMNS {
-            return Err(Fault::TooManyColumns {
+            return Err(DecodeFault::TooManyColumns {
                 found: u32::from(count),
             });
         }

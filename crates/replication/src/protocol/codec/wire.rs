@@ -3,7 +3,7 @@
 use pg_ha_model::{Lsn, NodeId};
 
 use super::MAX_BODY_BYTES;
-use super::error::{EncodeError, Fault};
+use super::error::{DecodeFault, EncodeError};
 
 /// Reads a body from its beginning; never beyond its end, never allocating.
 #[derive(Clone)]
@@ -20,55 +20,61 @@ impl<'a> Reader<'a> {
         self.rest
     }
 
-    fn chunk<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
-        let (chunk, rest) = self.rest.split_first_chunk::<N>().ok_or(Fault::UnexpectedEnd)?;
+    fn chunk<const N: usize>(&mut self) -> Result<[u8; N], DecodeFault> {
+        let (chunk, rest) = self
+            .rest
+            .split_first_chunk::<N>()
+            .ok_or(DecodeFault::UnexpectedEnd)?;
         self.rest = rest;
         Ok(*chunk)
     }
 
-    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8], Fault> {
-        let (taken, rest) = self.rest.split_at_checked(length).ok_or(Fault::UnexpectedEnd)?;
+    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeFault> {
+        let (taken, rest) = self
+            .rest
+            .split_at_checked(length)
+            .ok_or(DecodeFault::UnexpectedEnd)?;
         self.rest = rest;
         Ok(taken)
     }
 
     #[inline]
-    pub(super) fn u8(&mut self) -> Result<u8, Fault> {
-        let (&byte, rest) = self.rest.split_first().ok_or(Fault::UnexpectedEnd)?;
+    pub(super) fn u8(&mut self) -> Result<u8, DecodeFault> {
+        let (&byte, rest) = self.rest.split_first().ok_or(DecodeFault::UnexpectedEnd)?;
         self.rest = rest;
         Ok(byte)
     }
 
-    pub(super) fn u16(&mut self) -> Result<u16, Fault> {
+    pub(super) fn u16(&mut self) -> Result<u16, DecodeFault> {
         self.chunk().map(u16::from_le_bytes)
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, Fault> {
+    pub(super) fn u32(&mut self) -> Result<u32, DecodeFault> {
         self.chunk().map(u32::from_le_bytes)
     }
 
-    pub(super) fn i32(&mut self) -> Result<i32, Fault> {
+    pub(super) fn i32(&mut self) -> Result<i32, DecodeFault> {
         self.chunk().map(i32::from_le_bytes)
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, Fault> {
+    pub(super) fn u64(&mut self) -> Result<u64, DecodeFault> {
         self.chunk().map(u64::from_le_bytes)
     }
 
-    pub(super) fn i64(&mut self) -> Result<i64, Fault> {
+    pub(super) fn i64(&mut self) -> Result<i64, DecodeFault> {
         self.chunk().map(i64::from_le_bytes)
     }
 
-    pub(super) fn lsn(&mut self) -> Result<Lsn, Fault> {
+    pub(super) fn lsn(&mut self) -> Result<Lsn, DecodeFault> {
         self.u64().map(Lsn)
     }
 
-    pub(super) fn node_id(&mut self) -> Result<NodeId, Fault> {
+    pub(super) fn node_id(&mut self) -> Result<NodeId, DecodeFault> {
         Ok(NodeId::new(u32::from(self.u16()?))?)
     }
 
     #[inline]
-    pub(super) fn varint(&mut self) -> Result<u32, Fault> {
+    pub(super) fn varint(&mut self) -> Result<u32, DecodeFault> {
         let first = self.u8()?;
         if first < 0x80 {
             return Ok(u32::from(first));
@@ -76,7 +82,7 @@ impl<'a> Reader<'a> {
         self.long_varint(first)
     }
 
-    fn long_varint(&mut self, first: u8) -> Result<u32, Fault> {
+    fn long_varint(&mut self, first: u8) -> Result<u32, DecodeFault> {
         let mut value = u64::from(first & 0x7F);
         for shift in [7, 14, 21, 28] {
             let byte = self.u8()?;
@@ -87,20 +93,20 @@ impl<'a> Reader<'a> {
                 return u32::try_from(value)
                     .ok()
                     .filter(|_| shortest)
-                    .ok_or(Fault::Varint);
+                    .ok_or(DecodeFault::Varint);
             }
         }
-        Err(Fault::Varint)
+        Err(DecodeFault::Varint)
     }
 
     #[inline]
-    pub(super) fn bytes(&mut self) -> Result<&'a [u8], Fault> {
+    pub(super) fn bytes(&mut self) -> Result<&'a [u8], DecodeFault> {
         let length = self.varint()?;
         self.take(length as usize)
     }
 
-    pub(super) fn string(&mut self) -> Result<&'a str, Fault> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| Fault::NotUtf8)
+    pub(super) fn string(&mut self) -> Result<&'a str, DecodeFault> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| DecodeFault::NotUtf8)
     }
 }
 
@@ -145,9 +151,9 @@ mod tests {
             &[0xFF; 6],
             &[0x80, 0x80, 0x80, 0x80, 0x10],
         ] {
-            assert_eq!(Reader::new(wrong).varint(), Err(Fault::Varint), "{wrong:?}");
+            assert_eq!(Reader::new(wrong).varint(), Err(DecodeFault::Varint), "{wrong:?}");
         }
-        assert_eq!(Reader::new(&[0x80]).varint(), Err(Fault::UnexpectedEnd));
+        assert_eq!(Reader::new(&[0x80]).varint(), Err(DecodeFault::UnexpectedEnd));
         assert_eq!(
             Reader::new(&[0xFF, 0xFF, 0xFF, 0xFF, 0x0F]).varint(),
             Ok(u32::MAX)

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use testkit::cleanup::{self, Guard, Resource};
 
 use super::network::CLIENT;
-use super::standing::{self, MEMBERS, Site, Standing};
+use super::standing::{self, MEMBERS, ManagedGroup, Site};
 use crate::instance::free_port;
 use crate::process::{self, ServerUser};
 use crate::writer;
@@ -89,7 +89,7 @@ impl AutoFailover {
                     .args(["--name", &member.name, "--monitor"])
                     .arg(format!("postgres://autoctl_node@{host}:{port}/pg_auto_failover"));
             }
-            process::answer(&mut create)
+            process::trimmed_output(&mut create)
                 .with_context(|| format!("pg_auto_failover's {} cannot be made", member.name))?;
             let rules = member.data.join("pg_hba.conf");
             let text = fs::read_to_string(&rules)?;
@@ -100,7 +100,7 @@ impl AutoFailover {
             member.run()?;
             member.wait_until_it_answers(site)?;
             if number == 1 {
-                standing::ask(site, (&address, port), "postgres", writer::TABLE)?;
+                standing::query(site, (&address, port), "postgres", writer::TABLE)?;
             }
             members.push(member);
         }
@@ -141,7 +141,7 @@ impl Member {
         let deadline = Instant::now() + Duration::from_secs(90);
         let host = (self.host.0.as_str(), self.host.1);
         // The first one is primary; a monitor has a database of its own.
-        while let Err(error) = standing::ask(site, host, "postgres", "SELECT 1") {
+        while let Err(error) = standing::query(site, host, "postgres", "SELECT 1") {
             if Instant::now() > deadline {
                 bail!(
                     "pg_auto_failover's {} does not answer: {error:#}\n{}",
@@ -155,7 +155,7 @@ impl Member {
     }
 }
 
-impl Standing for AutoFailover {
+impl ManagedGroup for AutoFailover {
     fn hosts(&self) -> Vec<(String, u16)> {
         self.members
             .iter()
@@ -190,7 +190,7 @@ impl Standing for AutoFailover {
 
     fn switch_over(&self, _from: usize, to: usize) -> Result<()> {
         let target = self.member(to).context("no such member")?;
-        process::answer(
+        process::trimmed_output(
             target
                 .command()
                 .args(["perform", "promotion", "--pgdata"])
@@ -207,7 +207,7 @@ impl Standing for AutoFailover {
             "SELECT count(*) = {MEMBERS} FROM pgautofailover.node \
              WHERE goalstate = reportedstate AND reportedstate IN ('primary', 'secondary')"
         );
-        let answer = process::answer(
+        let answer = process::trimmed_output(
             self.client
                 .command(&self.psql)
                 .args(["-X", "-q", "-A", "-t", "-d", &dsn, "-c", &question]),

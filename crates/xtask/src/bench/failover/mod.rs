@@ -22,14 +22,14 @@ use crate::server::{self, Prefix, Server};
 use crate::writer::pause_after;
 use crate::{layout, prerequisites};
 use network::Network;
-use standing::{Care, MEMBERS, Scene, Site, Standing};
+use standing::{HaManager, MEMBERS, ManagedGroup, Site, Testbed};
 
 /// So many rounds of the others are one piece of work, with a group of its own.
-const PIECE: usize = 5;
+const ROUNDS_PER_JOB: usize = 5;
 /// After so long a member, or the group, does not come back by itself.
 const LIMIT: Duration = Duration::from_secs(180);
 /// The old primary must stream for this long to count as rejoined.
-const LASTING: Duration = Duration::from_secs(1);
+const STABLE_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -63,7 +63,7 @@ impl Fault {
     }
 
     /// The fault's name in `PG_HA_FAULTS`.
-    fn word(self) -> &'static str {
+    fn keyword(self) -> &'static str {
         match self {
             Self::Postmaster => "postmaster",
             Self::Everything => "everything",
@@ -87,7 +87,7 @@ struct Outcome {
 
 struct Line {
     fault: Fault,
-    care: Care,
+    manager: HaManager,
     outcomes: Vec<Outcome>,
 }
 
@@ -100,12 +100,12 @@ pub(super) fn run(
     rounds: usize,
     jobs: usize,
 ) -> Result<Section> {
-    let cares = chosen(only)?;
+    let managers = chosen(only)?;
     let major = server.major.to_string();
-    if cares.contains(&Care::Patroni) {
+    if managers.contains(&HaManager::Patroni) {
         prerequisites::install(&patroni::PACKAGES)?;
     }
-    if cares.contains(&Care::AutoFailover) {
+    if managers.contains(&HaManager::AutoFailover) {
         prerequisites::install(&auto_failover::packages(&major))?;
     }
     let networks = user.ids().is_some();
@@ -129,16 +129,16 @@ pub(super) fn run(
         .collect::<Result<Vec<Site>>>()?;
     let mut lines = Vec::new();
     for fault in faults()? {
-        for &care in &cares {
+        for &manager in &managers {
             let possible = match fault {
-                Fault::EverythingAlone => care == Care::PgHa,
+                Fault::EverythingAlone => manager == HaManager::PgHa,
                 Fault::Partition => networks,
                 _ => true,
             };
             if possible {
                 lines.push(Line {
                     fault,
-                    care,
+                    manager,
                     outcomes: Vec::new(),
                 });
             }
@@ -147,10 +147,10 @@ pub(super) fn run(
     // Short outages depend on the machine's load, so they are measured alone. The others mostly wait for timeouts.
     let (quick, slow): (Vec<_>, Vec<_>) = lines
         .iter_mut()
-        .partition(|line| line.care == Care::PgHa || line.fault == Fault::Switchover);
+        .partition(|line| line.manager == HaManager::PgHa || line.fault == Fault::Switchover);
     side_by_side(&sites, slow, rounds)?;
     for line in quick {
-        line.outcomes = measure(&sites[0], line.care, line.fault, rounds)?;
+        line.outcomes = measure(&sites[0], line.manager, line.fault, rounds)?;
     }
     let header = [
         "",
@@ -193,33 +193,33 @@ fn faults() -> Result<Vec<Fault>> {
     };
     words
         .split(',')
-        .map(|word| {
+        .map(|keyword| {
             Fault::ALL
                 .into_iter()
-                .find(|fault| fault.word() == word)
+                .find(|fault| fault.keyword() == keyword)
                 .with_context(|| {
                     format!(
-                        "no fault {word:?}; there are {}",
-                        Fault::ALL.map(Fault::word).join(", ")
+                        "no fault {keyword:?}; there are {}",
+                        Fault::ALL.map(Fault::keyword).join(", ")
                     )
                 })
         })
         .collect()
 }
 
-fn chosen(only: Option<&str>) -> Result<Vec<Care>> {
+fn chosen(only: Option<&str>) -> Result<Vec<HaManager>> {
     let Some(only) = only else {
-        return Ok(Care::ALL.to_vec());
+        return Ok(HaManager::ALL.to_vec());
     };
     only.split(',')
         .map(|name| {
-            Care::ALL
+            HaManager::ALL
                 .into_iter()
-                .find(|care| care.name() == name)
+                .find(|manager| manager.name() == name)
                 .with_context(|| {
                     format!(
                         "failover knows {}, not {name:?}",
-                        Care::ALL.map(Care::name).join(", ")
+                        HaManager::ALL.map(HaManager::name).join(", ")
                     )
                 })
         })
@@ -246,7 +246,7 @@ fn table(lines: &[Line]) -> Vec<Vec<String>> {
             let lost: usize = line.outcomes.iter().map(|outcome| outcome.lost).sum();
             vec![
                 line.fault.name().to_owned(),
-                line.care.name().to_owned(),
+                line.manager.name().to_owned(),
                 seconds(median(gaps())),
                 seconds(gaps().fold(0.0, f64::max)),
                 seconds(median(backs())),
@@ -261,13 +261,18 @@ fn table(lines: &[Line]) -> Vec<Vec<String>> {
 /// Measures the lines piece by piece, on all sites at once.
 fn side_by_side(sites: &[Site], mut lines: Vec<&mut Line>, rounds: usize) -> Result<()> {
     let pieces: Vec<(usize, usize)> = (0..rounds)
-        .step_by(PIECE)
-        .flat_map(|done| (0..lines.len()).map(move |line| (line, PIECE.min(rounds - done))))
+        .step_by(ROUNDS_PER_JOB)
+        .flat_map(|done| (0..lines.len()).map(move |line| (line, ROUNDS_PER_JOB.min(rounds - done))))
         .collect();
     let next = AtomicUsize::new(0);
     let work = |site| -> Result<Vec<(usize, Vec<Outcome>)>> {
         std::iter::from_fn(|| pieces.get(next.fetch_add(1, Ordering::Relaxed)))
-            .map(|&(line, rounds)| Ok((line, measure(site, lines[line].care, lines[line].fault, rounds)?)))
+            .map(|&(line, rounds)| {
+                Ok((
+                    line,
+                    measure(site, lines[line].manager, lines[line].fault, rounds)?,
+                ))
+            })
             .collect::<Result<_>>()
             // No table comes of it any more: the others begin nothing new.
             .inspect_err(|_| next.store(pieces.len(), Ordering::Relaxed))
@@ -289,31 +294,33 @@ fn side_by_side(sites: &[Site], mut lines: Vec<&mut Line>, rounds: usize) -> Res
     Ok(())
 }
 
-fn measure(site: &Site, care: Care, fault: Fault, rounds: usize) -> Result<Vec<Outcome>> {
+fn measure(site: &Site, manager: HaManager, fault: Fault, rounds: usize) -> Result<Vec<Outcome>> {
     let mut outcomes = Vec::new();
     while outcomes.len() < rounds {
-        let mut step = Step::begin(&format!("starting a group of {}", care.name()));
-        let directory = site.directory.join(format!("{}-{}", care.name(), fault.word()));
-        let scene = start(site, care, &directory)?;
+        let mut step = Step::begin(&format!("starting a group of {}", manager.name()));
+        let directory = site
+            .directory
+            .join(format!("{}-{}", manager.name(), fault.keyword()));
+        let testbed = start(site, manager, &directory)?;
         step.progress("waiting until all standbys stream");
-        let ready = scene.wait_until_ready(LIMIT);
-        let mut primary = ready.map_err(|error| with_logs(error, &directory, care))?;
+        let ready = testbed.wait_until_ready(LIMIT);
+        let mut primary = ready.map_err(|error| with_logs(error, &directory, manager))?;
         step.erase();
         if fault == Fault::EverythingAlone {
-            scene.group.commit_alone(primary)?;
+            testbed.group.commit_alone(primary)?;
         }
         let changes = if fault == Fault::Switchover {
             usize::MAX
         } else {
-            care.changes()
+            manager.changes()
         };
         for _ in 0..changes.min(rounds - outcomes.len()) {
-            let outcome = round(&scene, fault, primary, outcomes.len())
-                .map_err(|error| with_logs(error, &directory, care))?;
+            let outcome = round(&testbed, fault, primary, outcomes.len())
+                .map_err(|error| with_logs(error, &directory, manager))?;
             say!(
                 "{}, {}: no writes for {:.2} s, streams again after {}, {} rows lost",
                 fault.name(),
-                care.name(),
+                manager.name(),
                 outcome.gap,
                 outcome
                     .back
@@ -326,15 +333,17 @@ fn measure(site: &Site, care: Care, fault: Fault, rounds: usize) -> Result<Vec<O
                 break;
             }
             if outcomes.len() < rounds {
-                match scene.wait_until_ready(LIMIT) {
+                match testbed.wait_until_ready(LIMIT) {
                     Ok(next) => primary = next,
-                    Err(error) if care == Care::PgHa => return Err(with_logs(error, &directory, care)),
+                    Err(error) if manager == HaManager::PgHa => {
+                        return Err(with_logs(error, &directory, manager));
+                    }
                     // We cannot fix this failure, and it should not discard the rounds that are already measured.
                     Err(error) => {
                         say!(
                             "{}, {}: {error:#}; a new group goes on",
                             fault.name(),
-                            care.name()
+                            manager.name()
                         );
                         break;
                     }
@@ -342,38 +351,38 @@ fn measure(site: &Site, care: Care, fault: Fault, rounds: usize) -> Result<Vec<O
             }
         }
         if std::env::var_os("PG_HA_KEEP_LOGS").is_some() {
-            keep_logs(&directory, care)?;
+            keep_logs(&directory, manager)?;
         }
-        drop(scene);
+        drop(testbed);
         let _ = std::fs::remove_dir_all(&directory);
     }
     Ok(outcomes)
 }
 
-fn start<'a>(site: &'a Site, care: Care, directory: &Path) -> Result<Scene<'a>> {
+fn start<'a>(site: &'a Site, manager: HaManager, directory: &Path) -> Result<Testbed<'a>> {
     std::fs::create_dir_all(directory)?;
     if let Some((uid, gid)) = site.user.ids() {
         std::os::unix::fs::chown(directory, Some(uid), Some(gid))?;
     }
-    let group: Result<Box<dyn Standing>> = match care {
-        Care::PgHa => ours::Ours::start(site, directory).map(|group| Box::new(group) as _),
-        Care::Patroni => patroni::Patroni::start(site, directory).map(|group| Box::new(group) as _),
-        Care::AutoFailover => {
+    let group: Result<Box<dyn ManagedGroup>> = match manager {
+        HaManager::PgHa => ours::Ours::start(site, directory).map(|group| Box::new(group) as _),
+        HaManager::Patroni => patroni::Patroni::start(site, directory).map(|group| Box::new(group) as _),
+        HaManager::AutoFailover => {
             auto_failover::AutoFailover::start(site, directory).map(|group| Box::new(group) as _)
         }
     };
-    Ok(Scene {
+    Ok(Testbed {
         site,
-        group: group.map_err(|error| with_logs(error, directory, care))?,
+        group: group.map_err(|error| with_logs(error, directory, manager))?,
     })
 }
 
 /// One change of primary under a client.
-fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<Outcome> {
+fn round(testbed: &Testbed<'_>, fault: Fault, old: usize, number: usize) -> Result<Outcome> {
     let mut step = Step::begin("a client writes");
-    let writer = scene.start_writer(number as i64 * 10_000_000 + 1);
+    let writer = testbed.start_writer(number as i64 * 10_000_000 + 1);
     wait(&mut step, "200 rows", || Ok(writer.acknowledged() >= 200))?;
-    let before = scene.postmaster(old);
+    let before = testbed.postmaster(old);
     let target = (old + 1 + number % (MEMBERS - 1)) % MEMBERS;
     writer.take_longest_gap();
     let struck = Instant::now();
@@ -385,16 +394,16 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
         }
         Fault::Everything | Fault::EverythingAlone => {
             // Stop all processes before killing any, so that no agent reacts to the exit of its server.
-            let killed: Vec<u32> = scene
+            let killed: Vec<u32> = testbed
                 .freeze(old)
                 .into_iter()
                 .flat_map(process::kill_tree)
                 .collect();
             process::wait_until_gone(&killed)?;
         }
-        Fault::Freeze => drop(scene.freeze(old)),
-        Fault::Partition => network(scene)?.connect(old, false)?,
-        Fault::Switchover => scene.group.switch_over(old, target)?,
+        Fault::Freeze => drop(testbed.freeze(old)),
+        Fault::Partition => network(testbed)?.connect(old, false)?,
+        Fault::Switchover => testbed.group.switch_over(old, target)?,
     }
     // Wait until a new primary, or the restarted old one, has written twenty consecutive rows.
     let mut from = writer.acknowledged();
@@ -408,8 +417,8 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
         }
         let unreachable = matches!(fault, Fault::Freeze | Fault::Partition);
         let taken = (0..MEMBERS).any(|member| {
-            let other = member != old || (!unreachable && scene.postmaster(old) != before);
-            other && scene.accepts_writes(member)
+            let other = member != old || (!unreachable && testbed.postmaster(old) != before);
+            other && testbed.accepts_writes(member)
         });
         Ok(taken)
     });
@@ -425,7 +434,7 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
     let primary = (0..MEMBERS)
         .find(|member| {
             (*member != old || !matches!(fault, Fault::Freeze | Fault::Partition))
-                && scene.accepts_writes(*member)
+                && testbed.accepts_writes(*member)
         })
         .context("the new primary is gone again")?;
     let raised = if fault == Fault::Switchover {
@@ -434,17 +443,17 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
         Instant::now()
     };
     match fault {
-        Fault::Postmaster | Fault::Everything | Fault::EverythingAlone => scene.group.revive(old)?,
-        Fault::Freeze => scene.roots(old).into_iter().rev().for_each(process::thaw_tree),
-        Fault::Partition => network(scene)?.connect(old, true)?,
+        Fault::Postmaster | Fault::Everything | Fault::EverythingAlone => testbed.group.revive(old)?,
+        Fault::Freeze => testbed.roots(old).into_iter().rev().for_each(process::thaw_tree),
+        Fault::Partition => network(testbed)?.connect(old, true)?,
         Fault::Switchover => {}
     }
     let deadline = raised + LIMIT;
     let mut streams: Option<Instant> = None;
     // It may stream for a moment before it finds that it has to be rewound first.
-    while streams.is_none_or(|since| since.elapsed() < LASTING) && Instant::now() < deadline {
+    while streams.is_none_or(|since| since.elapsed() < STABLE_TIME) && Instant::now() < deadline {
         step.progress("waiting until the old primary streams");
-        if scene.all_stream(primary) {
+        if testbed.all_stream(primary) {
             streams.get_or_insert_with(Instant::now);
         } else {
             streams = None;
@@ -455,10 +464,10 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
     let acknowledged = writer.stop();
     // It may have been replaced once more.
     let primary = (0..MEMBERS)
-        .find(|member| scene.accepts_writes(*member))
+        .find(|member| testbed.accepts_writes(*member))
         .unwrap_or(primary);
-    let there: usize = scene
-        .ask(primary, &crate::writer::count(&acknowledged))?
+    let there: usize = testbed
+        .query(primary, &crate::writer::count(&acknowledged))?
         .parse()
         .context("the count of rows is no number")?;
     step.erase();
@@ -469,8 +478,12 @@ fn round(scene: &Scene<'_>, fault: Fault, old: usize, number: usize) -> Result<O
     })
 }
 
-fn network<'a>(scene: &'a Scene<'_>) -> Result<&'a Network> {
-    scene.site.network.as_ref().context("there is no network to cut")
+fn network<'a>(testbed: &'a Testbed<'_>) -> Result<&'a Network> {
+    testbed
+        .site
+        .network
+        .as_ref()
+        .context("there is no network to cut")
 }
 
 fn wait(step: &mut Step, what: &str, mut reached: impl FnMut() -> Result<bool>) -> Result<()> {
@@ -486,7 +499,7 @@ fn wait(step: &mut Step, what: &str, mut reached: impl FnMut() -> Result<bool>) 
 }
 
 /// Copies what servers and their keepers have said out of a directory that is about to be removed.
-fn keep_logs(directory: &Path, care: Care) -> Result<PathBuf> {
+fn keep_logs(directory: &Path, manager: HaManager) -> Result<PathBuf> {
     let kept = layout::target(Some("logs"));
     std::fs::create_dir_all(&kept)?;
     for entry in std::fs::read_dir(directory)?.flatten() {
@@ -496,18 +509,18 @@ fn keep_logs(directory: &Path, care: Care) -> Result<PathBuf> {
         {
             std::fs::copy(
                 &path,
-                kept.join(format!("{}-{}", care.name(), name.to_string_lossy())),
+                kept.join(format!("{}-{}", manager.name(), name.to_string_lossy())),
             )?;
         }
     }
     Ok(kept)
 }
 
-fn with_logs(error: anyhow::Error, directory: &Path, care: Care) -> anyhow::Error {
-    match keep_logs(directory, care) {
+fn with_logs(error: anyhow::Error, directory: &Path, manager: HaManager) -> anyhow::Error {
+    match keep_logs(directory, manager) {
         Ok(kept) => error.context(format!(
             "{} failed; its logs are in {}",
-            care.name(),
+            manager.name(),
             kept.display()
         )),
         Err(_) => error,
@@ -519,11 +532,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_never_comes_back_is_told() {
+    fn a_member_that_never_rejoins_is_reported() {
         let outcome = |gap, back, lost| Outcome { gap, back, lost };
         let lines = [Line {
             fault: Fault::Freeze,
-            care: Care::Patroni,
+            manager: HaManager::Patroni,
             outcomes: vec![
                 outcome(1.0, Some(3.0), 0),
                 outcome(2.0, Some(4.0), 7),

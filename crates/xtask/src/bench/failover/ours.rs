@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result};
 
-use super::standing::{MEMBERS, Site, Standing};
-use crate::group::{Group, Place};
+use super::standing::{MEMBERS, ManagedGroup, Site};
+use crate::group::{Group, MemberLocation};
 use crate::writer;
 
 const FIRST_PORT: u16 = 7800;
@@ -19,8 +19,8 @@ pub(super) struct Ours {
 
 impl Ours {
     pub(super) fn start(site: &Site, directory: &Path) -> Result<Self> {
-        let places: Vec<Place> = (0..MEMBERS)
-            .map(|member| Place {
+        let places: Vec<MemberLocation> = (0..MEMBERS)
+            .map(|member| MemberLocation {
                 user: site.member(member),
                 address: site.network.as_ref().map(|_| site.address(member)),
             })
@@ -42,7 +42,7 @@ impl Ours {
     }
 }
 
-impl Standing for Ours {
+impl ManagedGroup for Ours {
     fn hosts(&self) -> Vec<(String, u16)> {
         self.group.hosts()
     }
@@ -81,7 +81,7 @@ impl Standing for Ours {
         if self.alone.load(Ordering::Relaxed) {
             return Ok(true);
         }
-        Ok(self.group.is_whole())
+        Ok(self.group.is_complete())
     }
 
     fn commit_alone(&self, primary: usize) -> Result<()> {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use testkit::cleanup::{self, Guard, Resource};
 
 use super::network::CLIENT;
-use super::standing::{self, MEMBERS, Site, Standing};
+use super::standing::{self, MEMBERS, ManagedGroup, Site};
 use crate::instance::free_port;
 use crate::process::{self, ServerUser};
 use crate::writer;
@@ -118,7 +118,7 @@ impl Member {
     fn create_table(&self, site: &Site) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(90);
         let host = (self.host.0.as_str(), self.host.1);
-        while let Err(error) = standing::ask(site, host, "postgres", writer::TABLE) {
+        while let Err(error) = standing::query(site, host, "postgres", writer::TABLE) {
             if Instant::now() > deadline {
                 bail!(
                     "Patroni's first member does not become primary: {error:#}\n{}",
@@ -131,7 +131,7 @@ impl Member {
     }
 }
 
-impl Standing for Patroni {
+impl ManagedGroup for Patroni {
     fn hosts(&self) -> Vec<(String, u16)> {
         self.members.iter().map(|member| member.host.clone()).collect()
     }
@@ -166,7 +166,7 @@ impl Standing for Patroni {
     fn switch_over(&self, from: usize, to: usize) -> Result<()> {
         let (from, to) = (self.members.get(from), self.members.get(to));
         let (from, to) = from.zip(to).context("no such member")?;
-        process::answer(
+        process::trimmed_output(
             from.user
                 .command("patronictl")
                 .env("LC_ALL", "C.UTF-8")

@@ -14,14 +14,14 @@ use crate::writer::{self, Writer};
 pub(super) const MEMBERS: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Care {
+pub(super) enum HaManager {
     PgHa,
     Patroni,
     AutoFailover,
 }
 
-impl Care {
-    pub(super) const ALL: [Care; 3] = [Care::PgHa, Care::Patroni, Care::AutoFailover];
+impl HaManager {
+    pub(super) const ALL: [HaManager; 3] = [HaManager::PgHa, HaManager::Patroni, HaManager::AutoFailover];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -83,7 +83,7 @@ impl Site {
 }
 
 /// A running group.
-pub(super) trait Standing {
+pub(super) trait ManagedGroup {
     /// Host and port of each member, in their order.
     fn hosts(&self) -> Vec<(String, u16)>;
     fn database(&self) -> &str;
@@ -102,12 +102,12 @@ pub(super) trait Standing {
 }
 
 /// A group, and a client's view of it.
-pub(super) struct Scene<'a> {
+pub(super) struct Testbed<'a> {
     pub(super) site: &'a Site,
-    pub(super) group: Box<dyn Standing>,
+    pub(super) group: Box<dyn ManagedGroup>,
 }
 
-impl Scene<'_> {
+impl Testbed<'_> {
     pub(super) fn postmaster(&self, member: usize) -> Option<u32> {
         testkit::server::postmaster(self.group.data(member))
     }
@@ -130,14 +130,14 @@ impl Scene<'_> {
         roots
     }
 
-    pub(super) fn ask(&self, member: usize, sql: &str) -> Result<String> {
+    pub(super) fn query(&self, member: usize, sql: &str) -> Result<String> {
         let hosts = self.group.hosts();
         let (host, port) = hosts.get(member).context("no such member")?;
-        ask(self.site, (host, *port), self.group.database(), sql)
+        query(self.site, (host, *port), self.group.database(), sql)
     }
 
     pub(super) fn accepts_writes(&self, member: usize) -> bool {
-        self.ask(member, "SHOW transaction_read_only")
+        self.query(member, "SHOW transaction_read_only")
             .is_ok_and(|answer| answer == "off")
     }
 
@@ -148,7 +148,7 @@ impl Scene<'_> {
              WHERE state = 'streaming' AND application_name NOT LIKE 'pg_basebackup%'",
             MEMBERS - 1
         );
-        self.ask(primary, &question).is_ok_and(|answer| answer == "t")
+        self.query(primary, &question).is_ok_and(|answer| answer == "t")
     }
 
     /// Until one is primary, all others stream, and the next change could come.
@@ -180,9 +180,9 @@ impl Scene<'_> {
 }
 
 /// Runs one query on one server from the client's network. Times out after five seconds.
-pub(super) fn ask(site: &Site, (host, port): (&str, u16), database: &str, sql: &str) -> Result<String> {
+pub(super) fn query(site: &Site, (host, port): (&str, u16), database: &str, sql: &str) -> Result<String> {
     let dsn = format!("host={host} port={port} dbname={database} user=postgres connect_timeout=2");
-    process::answer(
+    process::trimmed_output(
         site.client()
             .command("timeout")
             .arg("5")

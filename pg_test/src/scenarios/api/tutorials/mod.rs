@@ -15,7 +15,7 @@ use postgres::{Config, NoTls, SimpleQueryMessage};
 use self::page::{Action, Table};
 use self::shell::Shell;
 use crate::harness::node::free_port;
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -93,7 +93,7 @@ fn perform(action: &Action, shell: &mut Shell, ports: &BTreeMap<&str, u16>) -> R
             continue;
         };
         // The pages tell the reader to repeat a query until it shows the stated result.
-        wait::until(&format!("{server} shows {expected:?}"), PATIENCE, || {
+        wait::until(&format!("{server} shows {expected:?}"), TIMEOUT, || {
             let found = query(port, statements)?;
             Ok(Probe::when(found == *expected, format!("{found:?}")))
         })?;

@@ -7,12 +7,12 @@ use crate::harness::sql;
 
 /// Describes each node's state of the rows that are not on all nodes.
 pub(super) fn differences(cluster: &Cluster) -> String {
-    let mut told = String::new();
+    let mut text = String::new();
     // Else each of the many questions would wait for its time-out.
     let locked = "BEGIN; SET LOCAL lock_timeout = '5s'; LOCK t, counters, pairs IN ACCESS SHARE MODE; COMMIT";
     for node in &cluster.nodes {
         if let Err(error) = node.exec(&cluster.database, locked)
-            && sql::refusal(&error).is_some_and(|refusal| refusal.sqlstate == "55P03")
+            && sql::server_error(&error).is_some_and(|server_error| server_error.sqlstate == "55P03")
         {
             return format!("rows cannot be compared: {error:#}\n");
         }
@@ -20,7 +20,7 @@ pub(super) fn differences(cluster: &Cluster) -> String {
     for node in &cluster.nodes {
         let question = "SELECT relation, operation, remote_origin, message FROM ha.exceptions WHERE state = 'pending' ORDER BY exception_id LIMIT 5";
         let waiting = node.rows(&cluster.database, question).unwrap_or_default();
-        let _ = writeln!(told, "in quarantine on {}: {}", node.name, sql::show(&waiting));
+        let _ = writeln!(text, "in quarantine on {}: {}", node.name, sql::show(&waiting));
     }
     for (table, key) in [
         ("t", "id::text"),
@@ -91,10 +91,10 @@ pub(super) fn differences(cluster: &Cluster) -> String {
                         Ok(rows) => sql::show(&rows),
                         Err(error) => format!("{error:#}"),
                     };
-                    let _ = writeln!(told, "{table} {wanted} on {}: {rows}", node.name);
+                    let _ = writeln!(text, "{table} {wanted} on {}: {rows}", node.name);
                 }
             }
         }
     }
-    told
+    text
 }

@@ -7,14 +7,14 @@ use anyhow::{Result, anyhow, bail, ensure};
 
 use super::sites::Sites;
 use super::work::{ALL, work};
-use super::{ALL_WAYS, PATIENTLY, Setup, Ways};
+use super::{ALL_PATHS, Setup, TOLERATE_SKEW, Topology};
 use crate::faults::Direction;
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::sql::{self, Session};
-use crate::harness::wait::{self, PATIENCE, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
-use crate::scenarios::support::alike_in_the_end;
+use crate::scenarios::support::wait_converged;
 
 /// The fault injected into the victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,15 +35,15 @@ enum Fault {
     SwitchesOver,
 }
 
-const OF_THE_NETWORK: [Fault; 3] = [Fault::Cut, Fault::NotHeard, Fault::Isolated];
-const OF_A_SERVER: [Fault; 5] = [
+const NETWORK_FAULTS: [Fault; 3] = [Fault::Cut, Fault::NotHeard, Fault::Isolated];
+const SERVER_FAULTS: [Fault; 5] = [
     Fault::None,
     Fault::Dies,
     Fault::Dies,
     Fault::Restarts,
     Fault::LosesWorkers,
 ];
-const OF_A_GROUP: [Fault; 3] = [Fault::FailsOver, Fault::FailsOver, Fault::SwitchesOver];
+const GROUP_FAULTS: [Fault; 3] = [Fault::FailsOver, Fault::FailsOver, Fault::SwitchesOver];
 
 /// Follows the advice in the error message: of two paths to a node, one comes directly from the writer.
 const DISCARD_DOUBTFUL: &str = "SELECT ha.exception_discard(exception_id) FROM ha.exceptions \
@@ -70,7 +70,7 @@ pub(super) struct Round {
     /// The site that resynchronizes a table, and the call.
     copy: Option<(usize, String)>,
     /// Descriptions of the round's other events.
-    besides: Vec<String>,
+    extras: Vec<String>,
     /// For each session its site.
     sessions: Vec<(usize, Vec<Step>)>,
 }
@@ -88,7 +88,7 @@ impl fmt::Display for Round {
             out,
             "n{victim}: {fault:?} (the other is n{other}), the clock of n2 is off by {offset} s"
         )?;
-        self.besides.iter().try_for_each(|what| write!(out, ", {what}"))
+        self.extras.iter().try_for_each(|what| write!(out, ", {what}"))
     }
 }
 
@@ -101,7 +101,7 @@ fn pick<T: Copy>(stage: &Stage, from: &[T]) -> Result<T> {
 
 impl Round {
     pub(super) fn draw(stage: &Stage, setup: Setup, number: usize) -> Result<Round> {
-        let sites: Vec<usize> = (1..=setup.ways.sites()).collect();
+        let sites: Vec<usize> = (1..=setup.topology.sites()).collect();
         if setup.joins && number == 0 {
             return Ok(Round::joining(stage, setup));
         }
@@ -111,12 +111,12 @@ impl Round {
             pick(stage, &sites)?
         };
         let faults = if setup.standbys && victim == 1 {
-            OF_A_GROUP.to_vec()
+            GROUP_FAULTS.to_vec()
         } else if setup.copies {
             // A copy blocks writers while it waits for its provider, so a network fault would never be repaired.
-            OF_A_SERVER.to_vec()
+            SERVER_FAULTS.to_vec()
         } else {
-            [OF_THE_NETWORK.as_slice(), &OF_A_SERVER].concat()
+            [NETWORK_FAULTS.as_slice(), &SERVER_FAULTS].concat()
         };
         // A copy takes longer than other rounds.
         let length = if setup.copies { 5 } else { 1 };
@@ -135,7 +135,7 @@ impl Round {
             offset: pick(stage, &[0.0, 0.3, -0.3, 1.5, -3600.0])?,
             freeze: stage.random(0..2) == 0,
             copy: None,
-            besides: Vec::new(),
+            extras: Vec::new(),
             sessions,
         };
         let moments: &[usize] = match round.fault {
@@ -145,21 +145,21 @@ impl Round {
         for percent in moments {
             round.insert(victim, *percent, Step::Fault);
         }
-        if setup.refusals {
+        if setup.rejections {
             round.refuse(stage, pick(stage, &sites)?);
         }
         if setup.copies {
-            let mut links = setup.ways.links();
+            let mut links = setup.topology.links();
             // A copy is not forwarded, so the node in the middle makes none.
-            links.retain(|(from, _)| matches!(setup.ways, Ways::Mesh(_)) || *from == 2);
+            links.retain(|(from, _)| matches!(setup.topology, Topology::Mesh(_)) || *from == 2);
             let ((from, to), table) = (pick(stage, &links)?, ALL[number % ALL.len()]);
             let call = format!(
                 "SELECT ha.sub_resync_table('{}', '{table}')",
                 Cluster::subscription_between(from, to)
             );
-            round.insert(to, 0, Step::Sql(format!("{PATIENTLY}; {call}")));
+            round.insert(to, 0, Step::Sql(format!("{TOLERATE_SKEW}; {call}")));
             round.copy = Some((to, call));
-            round.besides.push(format!("n{to} copies {table} from n{from}"));
+            round.extras.push(format!("n{to} copies {table} from n{from}"));
         }
         Ok(round)
     }
@@ -167,7 +167,7 @@ impl Round {
     /// The last site joins, and writes from then on. The first site, which it copies from, may receive nothing from the
     /// second until then.
     fn joining(stage: &Stage, setup: Setup) -> Round {
-        let new = setup.ways.sites();
+        let new = setup.topology.sites();
         let mut sessions: Vec<(usize, Vec<Step>)> = (1..=new)
             .map(|site| {
                 // Joining takes long.
@@ -188,7 +188,7 @@ impl Round {
             offset: 0.0,
             freeze: false,
             copy: None,
-            besides: vec![format!("n{new} joins")],
+            extras: vec![format!("n{new} joins")],
             sessions,
         }
     }
@@ -199,44 +199,44 @@ impl Round {
         let ends = |step: &Step| matches!(step, Step::Sql(sql) if sql.contains(" PREPARED "));
         let from = steps.len() * percent / 100;
         let is_fault = matches!(step, Step::Fault);
-        let place = from
+        let position = from
             + steps[from..]
                 .iter()
                 .take_while(|step| !is_fault && ends(step))
                 .count();
-        steps.insert(place, step);
+        steps.insert(position, step);
     }
 
     fn refuse(&mut self, stage: &Stage, site: usize) {
         let key = stage.random(1..4);
         self.insert(site, 0, Step::Sql(format!("INSERT INTO refused VALUES ({key})")));
-        self.besides.push(format!("n{site} refuses key {key}"));
+        self.extras.push(format!("n{site} refuses key {key}"));
         if stage.random(0..2) == 0 {
             self.insert(site, 70, Step::Sql("SELECT ha.exception_retry()".to_owned()));
             self.insert(site, 60, Step::Sql("DELETE FROM refused".to_owned()));
-            self.besides.push("and retries while all write".to_owned());
+            self.extras.push("and retries while all write".to_owned());
         }
     }
 
     pub(super) fn play(&self, sites: &Sites) -> Result<()> {
-        let warnings = self.hasty_copies(sites)?;
+        let warnings = self.copies_without_wait(sites)?;
         self.write_everywhere(sites)?;
-        self.mend(sites)?;
+        self.repair(sites)?;
         if let Some((site, call)) = &self.copy
-            && self.hasty_copies(sites)? > warnings
+            && self.copies_without_wait(sites)? > warnings
         {
             // Follow the advice in that warning.
             sites
                 .primary(*site)?
-                .exec(&sites.cluster.database, &format!("{PATIENTLY}; {call}"))?;
-            self.settle(sites)?;
+                .exec(&sites.cluster.database, &format!("{TOLERATE_SKEW}; {call}"))?;
+            self.drain_quarantine(sites)?;
         }
-        alike_in_the_end(&sites.cluster, &ALL)?;
+        wait_converged(&sites.cluster, &ALL)?;
         for node in sites.primaries()? {
-            let set_aside = node.number(&sites.cluster.database, "SELECT count(*) FROM ha.exceptions")?;
+            let quarantined = node.number(&sites.cluster.database, "SELECT count(*) FROM ha.exceptions")?;
             ensure!(
-                self.setup.refusals || set_aside == 0,
-                "{set_aside} changes were quarantined on {}",
+                self.setup.rejections || quarantined == 0,
+                "{quarantined} changes were quarantined on {}",
                 node.name
             );
         }
@@ -244,7 +244,7 @@ impl Round {
     }
 
     /// How often the site that copies has done so without waiting any longer for its provider.
-    fn hasty_copies(&self, sites: &Sites) -> Result<i64> {
+    fn copies_without_wait(&self, sites: &Sites) -> Result<i64> {
         let Some((site, _)) = &self.copy else { return Ok(0) };
         let warnings = "SELECT count(*) FROM ha.events WHERE kind = 'table_resync' AND severity = 'warning'";
         let members = sites.region(*site)?.nodes()?;
@@ -279,7 +279,7 @@ impl Round {
         sites.clock.set(0.0)?;
         if self.freeze {
             let mut session = sites.primary(self.other)?.session(&sites.cluster.database)?;
-            session.exec(PATIENTLY)?;
+            session.exec(TOLERATE_SKEW)?;
             session.exec("VACUUM FREEZE t")?;
         }
         Ok(())
@@ -287,7 +287,7 @@ impl Round {
 
     fn write(&self, sites: &Sites, site: usize, steps: &[Step]) -> Result<()> {
         let connect = || -> Result<Session> {
-            wait::until(&format!("n{site} accepts a session"), PATIENCE * 2, || {
+            wait::until(&format!("n{site} accepts a session"), TIMEOUT * 2, || {
                 Ok(Probe::Ready(
                     sites.primary(site)?.session(&sites.cluster.database)?,
                 ))
@@ -309,16 +309,16 @@ impl Round {
                 }
             };
             let Err(error) = session.exec(sql) else { continue };
-            match sql::refusal(&error)
+            match sql::server_error(&error)
                 .as_ref()
-                .map(|refusal| refusal.sqlstate.as_str())
+                .map(|server_error| server_error.sqlstate.as_str())
             {
                 // A key that is taken, a clock that is behind, a row that an applier keeps while it asks a node that is cut
                 // off, a prepared transaction that is not there or that its session did not get to end.
                 Some("23505" | "55000" | "40P01" | "40001" | "57014" | "55P03" | "42704" | "42710") => {
                     session
                         .exec("ROLLBACK")
-                        .or_else(|_| connect().map(|anew| session = anew))?;
+                        .or_else(|_| connect().map(|reconnected| session = reconnected))?;
                 }
                 // Another session has ended the server; a primary has no lease for a moment.
                 None | Some("57P01" | "57P02" | "57P03" | "25006")
@@ -348,7 +348,7 @@ impl Round {
             Fault::Restarts => node.restart()?,
             Fault::FailsOver => {
                 node.kill_server()?;
-                region.primary_but(Some(node))?;
+                region.primary_except(Some(node))?;
                 node.start()?;
             }
             Fault::SwitchesOver => {
@@ -356,14 +356,14 @@ impl Round {
                 let standby = members.iter().find(|member| member.number != node.number);
                 let standby = standby.ok_or_else(|| anyhow!("{} has no standby", node.name))?;
                 group::switch_over(&sites.cluster.database, node, standby)?;
-                region.primary_but(Some(node))?;
+                region.primary_except(Some(node))?;
             }
         }
         Ok(true)
     }
 
     /// Takes away whatever keeps changes from arriving, and waits for them.
-    fn mend(&self, sites: &Sites) -> Result<()> {
+    fn repair(&self, sites: &Sites) -> Result<()> {
         let database = &sites.cluster.database;
         for node in sites.primaries()? {
             // Their sessions went with their server.
@@ -371,20 +371,20 @@ impl Round {
                 "SELECT format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts WHERE gid LIKE 'it %'";
             for end in node.rows(database, left)?.into_iter().flatten().flatten() {
                 let mut session = node.session(database)?;
-                session.exec(PATIENTLY)?;
+                session.exec(TOLERATE_SKEW)?;
                 session.exec(&end)?;
             }
         }
-        if self.setup.refusals {
-            sites.everywhere(&format!("{PATIENTLY}; DELETE FROM refused"))?;
+        if self.setup.rejections {
+            sites.everywhere(&format!("{TOLERATE_SKEW}; DELETE FROM refused"))?;
         }
-        self.settle(sites)
+        self.drain_quarantine(sites)
     }
 
     /// Copies wait for their provider's quarantined transactions, retries wait for copies, and retried changes are
     /// forwarded.
-    fn settle(&self, sites: &Sites) -> Result<()> {
-        if self.setup.refusals {
+    fn drain_quarantine(&self, sites: &Sites) -> Result<()> {
+        if self.setup.rejections {
             let pending = "SELECT (SELECT count(*) FROM ha.exceptions WHERE state = 'pending') \
                                 + (SELECT count(*) FROM ha.sub_show_status() WHERE status <> 'replicating')";
             let open = || -> Result<i64> {
@@ -394,21 +394,21 @@ impl Round {
                     .map(|node| node.number(&sites.cluster.database, pending))
                     .sum()
             };
-            return wait::until("all quarantined changes are applied", PATIENCE, || {
+            return wait::until("all quarantined changes are applied", TIMEOUT, || {
                 for node in sites.primaries()? {
-                    if self.setup.ways == ALL_WAYS {
-                        sites.arrive()?;
+                    if self.setup.topology == ALL_PATHS {
+                        sites.wait_replicated()?;
                         node.exec(&sites.cluster.database, DISCARD_DOUBTFUL)?;
                     }
                     node.exec(&sites.cluster.database, "SELECT ha.exception_retry()")?;
                 }
                 if open()? == 0 {
-                    sites.arrive()?;
+                    sites.wait_replicated()?;
                 }
                 let open = open()?;
                 Ok(Probe::when(open == 0, format!("{open} changes and copies wait")))
             });
         }
-        sites.arrive()
+        sites.wait_replicated()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow, ensure};
 
-use super::{PATIENTLY, Setup, Ways, work};
+use super::{Setup, TOLERATE_SKEW, Topology, work};
 use crate::faults::Clock;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
@@ -23,29 +23,29 @@ pub(super) struct Sites {
     setup: Setup,
 }
 
-impl Ways {
+impl Topology {
     pub(super) fn sites(self) -> usize {
         match self {
-            Ways::Mesh(count) => count,
-            Ways::Forwarded(_) => 3,
+            Topology::Mesh(count) => count,
+            Topology::Forwarded(_) => 3,
         }
     }
 
     /// (provider, subscriber)
     pub(super) fn links(self) -> Vec<(usize, usize)> {
         match self {
-            Ways::Mesh(count) => (1..=count)
+            Topology::Mesh(count) => (1..=count)
                 .flat_map(|from| (1..=count).map(move |to| (from, to)))
                 .filter(|(from, to)| from != to)
                 .collect(),
-            Ways::Forwarded(links) => links.to_vec(),
+            Topology::Forwarded(links) => links.to_vec(),
         }
     }
 }
 
 impl Sites {
     pub(super) fn start(stage: &Stage, setup: Setup) -> Result<Sites> {
-        let count = setup.ways.sites();
+        let count = setup.topology.sites();
         let standbys = if setup.standbys {
             vec![count + 1, count + 2]
         } else {
@@ -79,14 +79,14 @@ impl Sites {
             clock,
             setup,
         };
-        sites.region(1)?.wait_whole()?;
-        let mut links = setup.ways.links();
+        sites.region(1)?.wait_complete()?;
+        let mut links = setup.topology.links();
         links.retain(|(from, to)| !setup.joins || *from != count && *to != count);
         for (from, to) in links {
             sites.subscribe(from, to, "")?;
         }
         if !setup.joins {
-            sites.arrive()?;
+            sites.wait_replicated()?;
         }
         Ok(sites)
     }
@@ -95,12 +95,12 @@ impl Sites {
     fn subscribe(&self, from: usize, to: usize, more: &str) -> Result<()> {
         let (name, database) = (Cluster::subscription_between(from, to), &self.cluster.database);
         let dsn = literal(&self.primary(from)?.dsn(database));
-        let forwarded = match self.setup.ways {
-            Ways::Mesh(_) => "{}",
-            Ways::Forwarded(_) => "{all}",
+        let forwarded = match self.setup.topology {
+            Topology::Mesh(_) => "{}",
+            Topology::Forwarded(_) => "{all}",
         };
         let mut session = self.primary(to)?.session(database)?;
-        session.exec(PATIENTLY)?;
+        session.exec(TOLERATE_SKEW)?;
         session.exec(&format!(
             "SELECT ha.sub_create('{name}', {dsn}, forward_origins => '{forwarded}'{more})"
         ))?;
@@ -115,12 +115,12 @@ impl Sites {
     /// The last site joins as docs/guides/table-sync.md describes, with a copy from the first. `copy_is_due` is called
     /// before waiting for the copy.
     pub(super) fn join(&self, copy_is_due: impl FnOnce() -> Result<()>) -> Result<()> {
-        let new = self.setup.ways.sites();
+        let new = self.setup.topology.sites();
         (2..new).try_for_each(|from| self.subscribe(from, new, ", enabled => false"))?;
         self.subscribe(1, new, ", synchronize_data => true")?;
         copy_is_due()?;
         let mut session = self.primary(new)?.session(&self.cluster.database)?;
-        session.exec(PATIENTLY)?;
+        session.exec(TOLERATE_SKEW)?;
         let copied = format!(
             "SELECT ha.sub_wait_for_sync('{}', '60 s')",
             Cluster::subscription_between(1, new)
@@ -157,22 +157,22 @@ impl Sites {
     }
 
     /// Waits until all that was written is everywhere, and any standby could take over.
-    pub(super) fn arrive(&self) -> Result<()> {
+    pub(super) fn wait_replicated(&self) -> Result<()> {
         for node in self.primaries()? {
             self.cluster.wait_replicating_on(node)?;
         }
         // No path is longer than two hops.
-        let passes = if matches!(self.setup.ways, Ways::Mesh(_)) {
+        let passes = if matches!(self.setup.topology, Topology::Mesh(_)) {
             1
         } else {
             2
         };
-        for (from, to) in self.setup.ways.links().repeat(passes) {
+        for (from, to) in self.setup.topology.links().repeat(passes) {
             self.region(to)?.sync(self.region(from)?)?;
         }
         let first = self.region(1)?;
         if first.nodes()?.len() > 1 {
-            first.wait_whole()?;
+            first.wait_complete()?;
             first.wait_copied()?;
         }
         Ok(())
@@ -181,7 +181,7 @@ impl Sites {
 
 fn plan(setup: Setup, standbys: &[usize], clock: &Clock) -> Plan {
     let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    let mut plan = Plan::nodes(setup.ways.sites() + standbys.len())
+    let mut plan = Plan::nodes(setup.topology.sites() + standbys.len())
         .in_namespaces()
         .with("wal_receiver_timeout", "3s")
         .with("wal_sender_timeout", "3s")
@@ -189,7 +189,7 @@ fn plan(setup: Setup, standbys: &[usize], clock: &Clock) -> Plan {
         .with("max_prepared_transactions", "20")
         // Sessions often deadlock with each other and with appliers.
         .with("deadlock_timeout", "100ms")
-        .node(setup.ways.sites(), |spec| {
+        .node(setup.topology.sites(), |spec| {
             spec.settings
                 .push(setting("ha.exception_behaviour", "quarantine_row"));
         })
@@ -197,7 +197,7 @@ fn plan(setup: Setup, standbys: &[usize], clock: &Clock) -> Plan {
     if setup.unfinished {
         plan = plan.with("logical_decoding_work_mem", "64kB");
     }
-    if setup.forgetful {
+    if setup.short_retention {
         plan = plan.with("ha.conflict_horizon", "0");
     }
     if setup.standbys {
@@ -224,7 +224,7 @@ fn schema(setup: Setup) -> Vec<String> {
     if setup.whole_rows {
         schema.extend(work::KEYED.map(|table| format!("ALTER TABLE {table} REPLICA IDENTITY FULL")));
     }
-    if setup.refusals {
+    if setup.rejections {
         schema.push(work::REFUSING.to_owned());
     }
     if setup.triggers {

@@ -5,7 +5,7 @@ use pg_ha_replication::conflict::types::Version;
 use crate::logical::apply::conflict::row_versions::KeyExpression;
 use crate::logical::apply::exec::ApplyError;
 use crate::logical::catalog::subscription_tables::{holds_rows, oid_of, rows_of};
-use crate::logical::catalog::tombstones::{LaterLives, time as sql_time};
+use crate::logical::catalog::tombstones::{LaterGenerations, time as sql_time};
 use crate::pg::bgworker::with_latest_snapshot;
 use crate::pg::relation::with_partitions;
 use crate::pg::run_as::{self, Operation};
@@ -33,22 +33,22 @@ pub(crate) fn is_referenced(qualified_name: &str) -> Result<bool, Error> {
 
 /// Why a table could not be emptied.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EmptyError {
+pub(crate) enum DeleteRowsError {
     #[error(transparent)]
     Table(#[from] ApplyError),
     #[error(transparent)]
     Catalog(#[from] Error),
 }
 
-impl From<run_as::Error> for EmptyError {
+impl From<run_as::Error> for DeleteRowsError {
     fn from(error: run_as::Error) -> Self {
-        EmptyError::Table(error.into())
+        DeleteRowsError::Table(error.into())
     }
 }
 
 /// Removes all rows of the local table, as its owner: by TRUNCATE, which waits for its readers, or row by row where
 /// foreign keys of other tables lead to it and TRUNCATE would take these along.
-pub(crate) fn empty(qualified_name: &str) -> Result<(), EmptyError> {
+pub(crate) fn delete_all(qualified_name: &str) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
     let (operation, statement) = if is_referenced(qualified_name)? {
         (Operation::Delete, format!("DELETE FROM {rows}"))
@@ -61,7 +61,7 @@ pub(crate) fn empty(qualified_name: &str) -> Result<(), EmptyError> {
 /// Reclaims the space of a large ordinary table without live rows, so that the dead rows of a failed copy do not
 /// precede those of the next. Returns false if it has rows after all, from a transaction that was open during the
 /// earlier check.
-pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
+pub(crate) fn shrink(qualified_name: &str) -> Result<bool, DeleteRowsError> {
     let large = read_one(
         "SELECT relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 1048576 FROM pg_catalog.pg_class \
           WHERE oid = $1::pg_catalog.regclass",
@@ -87,14 +87,14 @@ pub(crate) fn shrink(qualified_name: &str) -> Result<bool, EmptyError> {
 }
 
 /// Runs a statement as the role that applies the table's changes, because it fires the table's triggers.
-fn as_owner(qualified_name: &str, operation: Operation, statement: &str) -> Result<(), EmptyError> {
+fn as_owner(qualified_name: &str, operation: Operation, statement: &str) -> Result<(), DeleteRowsError> {
     let oid = oid_of(qualified_name)?.ok_or_else(|| ApplyError::MissingTable(qualified_name.to_owned()))?;
     run_as::as_owner_of(oid, qualified_name, operation, || execute(statement, &[]))??;
     Ok(())
 }
 
 /// The recorded versions of a table's rows, as far as they affect which rows are newer than a given time.
-pub(crate) struct Noted {
+pub(crate) struct RecordedVersions {
     /// Digest and writer of rows that are newer, as hexadecimal and decimal digits. With the expression for a row's digest.
     newer: Vec<String>,
     /// The same for older rows whose writing transaction is newer, such as unparked rows.
@@ -107,11 +107,11 @@ pub(crate) struct Noted {
 }
 
 /// Reads the recorded versions of a table's rows.
-pub(crate) fn noted(
+pub(crate) fn recorded_versions(
     qualified_name: &str,
     key: Option<&KeyExpression>,
     version: Version,
-) -> Result<Noted, Error> {
+) -> Result<RecordedVersions, Error> {
     let rows = |which: &str| match key {
         Some(key) => read(
             &format!(
@@ -142,7 +142,7 @@ pub(crate) fn noted(
         &[i32::from(version.origin.get()).into(), here.cast_signed().into()],
         |row| row.get(1),
     )?;
-    Ok(Noted {
+    Ok(RecordedVersions {
         winners,
         newer,
         older,
@@ -151,7 +151,7 @@ pub(crate) fn noted(
     })
 }
 
-impl Noted {
+impl RecordedVersions {
     /// The condition that a row is older than a time (TimestampTz), or as old if that is `included`.
     fn older(&self, time: i64, included: bool) -> String {
         let mut condition = format!(
@@ -194,15 +194,15 @@ fn list(texts: &[String]) -> String {
 
 /// Removes the rows of the local table that were committed before a time (TimestampTz), or at it if that is `included`,
 /// and those that the current transaction has written, as the table's owner.
-pub(crate) fn empty_of_older(
+pub(crate) fn delete_older(
     qualified_name: &str,
     time: i64,
     included: bool,
-    noted: &Noted,
-) -> Result<(), EmptyError> {
+    recorded: &RecordedVersions,
+) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
-    let statement = format!("DELETE FROM {rows} WHERE {}", noted.older(time, included));
-    if noted.newer.is_empty() && noted.older.is_empty() {
+    let statement = format!("DELETE FROM {rows} WHERE {}", recorded.older(time, included));
+    if recorded.newer.is_empty() && recorded.older.is_empty() {
         return as_owner(qualified_name, Operation::Delete, &statement);
     }
     // Digests require canonical output settings. If a trigger raises an error, the abort restores the settings.
@@ -210,11 +210,11 @@ pub(crate) fn empty_of_older(
 }
 
 /// Deletes all rows except those of later generations, as the table's owner. `digest`: the SQL for a row's key digest.
-pub(crate) fn empty_of_others(
+pub(crate) fn delete_earlier_generations(
     qualified_name: &str,
     digest: &str,
-    later: &LaterLives,
-) -> Result<(), EmptyError> {
+    later: &LaterGenerations,
+) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
     let keys = later.keys.iter().map(|key| {
         let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();

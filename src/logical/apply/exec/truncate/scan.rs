@@ -3,25 +3,25 @@
 
 use pgrx::pg_sys;
 
-use crate::logical::apply::conflict::json::{self, Rows};
+use crate::logical::apply::conflict::json::{self, ConflictRows};
 use crate::logical::apply::conflict::row_versions::{self, KeyDigest};
 use crate::logical::apply::exec::target::Target;
-use crate::logical::apply::exec::{ApplyError, Stamp, lookup, truncate};
+use crate::logical::apply::exec::{ApplyError, CommitInfo, lookup, truncate};
 
 /// A row of a table or of one of its partitions.
-pub(crate) struct StandingRow<'r> {
+pub(crate) struct ScannedRow<'r> {
     table: &'r Target,
     slot: *mut pg_sys::TupleTableSlot,
 }
 
-impl StandingRow<'_> {
+impl ScannedRow<'_> {
     /// The table or partition that has it.
     pub(crate) fn table(&self) -> pg_sys::Oid {
         self.table.oid
     }
 
     /// Its true version.
-    pub(crate) fn stamp(&self) -> Stamp {
+    pub(crate) fn commit_info(&self) -> CommitInfo {
         // SAFETY: the slot holds a row that was read from the table.
         self.as_owner(|| unsafe { lookup::version_of(self.slot) })
     }
@@ -34,7 +34,7 @@ impl StandingRow<'_> {
     }
 
     /// For the history of conflicts; None where none is kept.
-    pub(crate) fn shown(&self) -> Option<Rows> {
+    pub(crate) fn to_json(&self) -> Option<ConflictRows> {
         // SAFETY: as above; `each_row` has set a snapshot, and memory that it resets.
         self.as_owner(|| unsafe { json::of_local(self.table, self.slot) })
     }
@@ -51,21 +51,21 @@ impl StandingRow<'_> {
 /// Visits each row of a table that [`truncate::lock_to_truncate`] has locked, until `visit` fails.
 pub(crate) fn each_row<E: From<ApplyError>>(
     target: &Target,
-    mut meet: impl FnMut(&StandingRow<'_>) -> Result<(), E>,
+    mut visit: impl FnMut(&ScannedRow<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     if !target.partitioned {
-        return scan(target, &mut meet);
+        return scan(target, &mut visit);
     }
     for oid in truncate::with_partitions(target) {
         // SAFETY: a look-up of a relation that is locked.
         if unsafe { pg_sys::get_rel_relkind(oid) } as u8 == pg_sys::RELKIND_RELATION {
-            scan(&*target.partition(oid)?, &mut meet)?;
+            scan(&*target.partition(oid)?, &mut visit)?;
         }
     }
     Ok(())
 }
 
-fn scan<E>(table: &Target, meet: &mut impl FnMut(&StandingRow<'_>) -> Result<(), E>) -> Result<(), E> {
+fn scan<E>(table: &Target, visit: &mut impl FnMut(&ScannedRow<'_>) -> Result<(), E>) -> Result<(), E> {
     // SAFETY: in a transaction that has the table locked, and whose abort releases what an error leaves of this. Only
     // what is made of one row lives in the memory that is reset.
     unsafe {
@@ -81,7 +81,7 @@ fn scan<E>(table: &Target, meet: &mut impl FnMut(&StandingRow<'_>) -> Result<(),
             && pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot)
         {
             let previous = pg_sys::MemoryContextSwitchTo(memory);
-            outcome = meet(&StandingRow { table, slot });
+            outcome = visit(&ScannedRow { table, slot });
             pg_sys::MemoryContextSwitchTo(previous);
             pg_sys::MemoryContextReset(memory);
         }

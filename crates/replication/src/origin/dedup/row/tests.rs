@@ -8,7 +8,7 @@ type Step = (Option<u8>, Option<u8>);
 
 /// One path's view of that table, which has merge columns.
 #[derive(Debug, Clone, Copy)]
-struct Way {
+struct TestPath {
     whole_rows: bool,
     /// A changed key comes as a delete and an insert.
     splits: bool,
@@ -16,20 +16,26 @@ struct Way {
     value: u8,
 }
 
-const DIRECT: Way = Way {
+const DIRECT: TestPath = TestPath {
     whole_rows: false,
     splits: false,
     value: 0,
 };
 
-impl Way {
-    fn marks(self, merges: bool) -> Marks {
-        let shape = Shape::new("public", "t", [("v", false), ("id", !self.whole_rows)]);
+impl TestPath {
+    fn dedup_table(self, merges: bool) -> DedupTable {
+        let shape = TableShape::new("public", "t", [("v", false), ("id", !self.whole_rows)]);
         let sent = if self.whole_rows { vec![0, 1] } else { vec![1] };
-        Marks::new(&shape, sent, vec![1], merges)
+        DedupTable::new(&shape, sent, vec![1], merges)
     }
 
-    fn meet(self, arrival: &mut Arrival, merges: bool, (from, to): Step, passage: Passage) -> Left {
+    fn check(
+        self,
+        state: &mut DedupState,
+        merges: bool,
+        (from, to): Step,
+        path_info: PathInfo,
+    ) -> DedupResult {
         let mut encoder = Encoder::new();
         let mut row = |id: Option<u8>, whole: bool| {
             encoder.start_insert(1, 1 + u16::from(whole));
@@ -51,7 +57,7 @@ impl Way {
         } else {
             OldKind::Key
         };
-        let row = Row {
+        let row = ChangedRow {
             relation: 1,
             operation: match (from, to) {
                 (None, _) => Operation::Insert,
@@ -63,11 +69,11 @@ impl Way {
                 .map(|_| (kind, &old)),
             new: to.map(|_| &new),
         };
-        arrival.meet_row(&self.marks(merges), 0, row, passage)
+        state.check_row(&self.dedup_table(merges), 0, row, path_info)
     }
 
     /// Delivers changes; returns the halves that remain to be applied, each a key and whether it is deleted.
-    fn bring(self, arrival: &mut Arrival, steps: &[Step]) -> Vec<(u8, bool)> {
+    fn deliver(self, state: &mut DedupState, steps: &[Step]) -> Vec<(u8, bool)> {
         let mut applied = Vec::new();
         for &(from, to) in steps {
             let parts = match (from, to) {
@@ -75,12 +81,12 @@ impl Way {
                 _ => vec![(from, to)],
             };
             for part in parts {
-                let left = self.meet(arrival, true, part, Passage::default());
-                match (left.verdict, left.part) {
-                    (Verdict::Skip, _) => {}
-                    (_, Part::Whole) => applied.extend(halves(part)),
-                    (_, Part::Arrival) => applied.extend(halves((None, part.1))),
-                    (_, Part::Departure) => applied.extend(halves((part.0, None))),
+                let result = self.check(state, true, part, PathInfo::default());
+                match (result.action, result.part) {
+                    (DedupAction::Skip, _) => {}
+                    (_, KeyChangePart::Whole) => applied.extend(halves(part)),
+                    (_, KeyChangePart::NewKey) => applied.extend(halves((None, part.1))),
+                    (_, KeyChangePart::OldKey) => applied.extend(halves((part.0, None))),
                 }
             }
         }
@@ -93,8 +99,8 @@ fn halves((from, to): Step) -> impl Iterator<Item = (u8, bool)> {
     leaves.into_iter().chain(to.map(|key| (key, false)))
 }
 
-fn way() -> impl Strategy<Value = Way> {
-    any::<(bool, bool, u8)>().prop_map(|(whole_rows, splits, value)| Way {
+fn any_path() -> impl Strategy<Value = TestPath> {
+    any::<(bool, bool, u8)>().prop_map(|(whole_rows, splits, value)| TestPath {
         whole_rows,
         splits,
         value,
@@ -111,16 +117,16 @@ proptest! {
 
     /// The first path filters by key, which may turn a key change into a delete or insert. The second has no filter.
     #[test]
-    fn each_half_counts_once(steps in prop::collection::vec(step(), 1..10), first in way(), second in way(), keys in 0..5u8) {
+    fn each_half_counts_once(steps in prop::collection::vec(step(), 1..10), first in any_path(), second in any_path(), keys in 0..5u8) {
         let passes = |key: Option<u8>| key.filter(|key| *key < keys);
         let narrow: Vec<Step> = steps
             .iter()
             .map(|(from, to)| (passes(*from), passes(*to)))
             .filter(|step| *step != (None, None))
             .collect();
-        let mut arrival = Arrival::first();
-        let mut applied = first.bring(&mut arrival, &narrow);
-        applied.extend(second.bring(&mut Arrival::late(arrival.applied().iter().copied()), &steps));
+        let mut state = DedupState::first();
+        let mut applied = first.deliver(&mut state, &narrow);
+        applied.extend(second.deliver(&mut DedupState::late(state.applied().iter().copied()), &steps));
         let mut wanted: Vec<_> = steps.iter().copied().flat_map(halves).collect();
         // Stable: the changes of one key keep their order.
         wanted.sort_by_key(|(key, _)| *key);
@@ -130,50 +136,53 @@ proptest! {
 
     #[test]
     fn whole_rows_are_known_by_the_key_here(step in step(), values in any::<(u8, u8)>()) {
-        let [one, other] = [values.0, values.1].map(|value| Way { whole_rows: true, splits: false, value });
-        let mut arrival = Arrival::first();
-        one.meet(&mut arrival, false, step, Passage::default());
-        let mut again = Arrival::late(arrival.applied().iter().copied());
-        let verdict = other.meet(&mut again, false, step, Passage::default()).verdict;
-        prop_assert!(matches!(verdict, Verdict::Skip | Verdict::Remains), "{verdict:?}");
+        let [one, other] = [values.0, values.1].map(|value| TestPath { whole_rows: true, splits: false, value });
+        let mut state = DedupState::first();
+        one.check(&mut state, false, step, PathInfo::default());
+        let mut again = DedupState::late(state.applied().iter().copied());
+        let action = other.check(&mut again, false, step, PathInfo::default()).action;
+        prop_assert!(matches!(action, DedupAction::Skip | DedupAction::RecheckDelete), "{action:?}");
     }
 }
 
 #[test]
-fn what_is_in_doubt_is_left_to_other_ways() {
-    let untold = Passage {
+fn hazardous_changes_are_left_to_other_paths() {
+    let without_pre_image = PathInfo {
         forwarded: true,
-        ..Passage::default()
+        ..PathInfo::default()
     };
-    let told = Passage { told: true, ..untold };
-    let detained = Passage {
-        detained: true,
-        ..told
+    let with_pre_image = PathInfo {
+        has_pre_image: true,
+        ..without_pre_image
+    };
+    let quarantined = PathInfo {
+        quarantined_upstream: true,
+        ..with_pre_image
     };
     let (insert, update) = ((None, Some(1)), (Some(1), Some(1)));
-    for (merges, step, passage, doubt) in [
-        (true, update, untold, Some(Doubt::NotMerged)),
-        (true, update, detained, Some(Doubt::MayCountTwice)),
-        (true, update, told, None),
-        (true, update, Passage::default(), None),
-        (true, insert, untold, None),
-        (false, update, untold, None),
-        (false, update, detained, None),
+    for (merges, step, path_info, hazard) in [
+        (true, update, without_pre_image, Some(MergeHazard::NotMerged)),
+        (true, update, quarantined, Some(MergeHazard::MayCountTwice)),
+        (true, update, with_pre_image, None),
+        (true, update, PathInfo::default(), None),
+        (true, insert, without_pre_image, None),
+        (false, update, without_pre_image, None),
+        (false, update, quarantined, None),
     ] {
-        let mut arrival = Arrival::first();
-        let case = format!("{step:?} {passage:?}, merges: {merges}");
+        let mut state = DedupState::first();
+        let case = format!("{step:?} {path_info:?}, merges: {merges}");
         assert_eq!(
-            DIRECT.meet(&mut arrival, merges, step, passage).doubt,
-            doubt,
+            DIRECT.check(&mut state, merges, step, path_info).hazard,
+            hazard,
             "{case}"
         );
-        assert_eq!(arrival.applied().is_empty(), doubt.is_some(), "{case}");
+        assert_eq!(state.applied().is_empty(), hazard.is_some(), "{case}");
         // Once another path has delivered the change, there is no hazard.
-        DIRECT.meet(&mut arrival, merges, step, Passage::default());
-        let mut late = Arrival::late(arrival.applied().iter().copied());
+        DIRECT.check(&mut state, merges, step, PathInfo::default());
+        let mut late = DedupState::late(state.applied().iter().copied());
         assert_eq!(
-            DIRECT.meet(&mut late, merges, step, passage),
-            Left::whole(Verdict::Skip),
+            DIRECT.check(&mut late, merges, step, path_info),
+            DedupResult::whole(DedupAction::Skip),
             "{case}"
         );
     }
