@@ -21,10 +21,10 @@ use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pg_ha_replication::protocol::negotiate::PluginOptions;
 use pgrx::prelude::*;
 
-use super::apply::error::{not_a_node, origin_not_created, subscription_dropped};
 use super::catalog::origins;
 use super::catalog::worker_config::{self, PlannedSubscription};
 use crate::guc;
+use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::literal;
 use crate::pg::error::Report;

@@ -42,10 +42,12 @@ pub(crate) fn unreadable_entries() -> Vec<Unreadable> {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                     found.push(Unreadable { path, error })
                 }
-                Ok(true) if !is_postgres && entry.file_name() != pgdata::version_directory() => {
-                    if !path.is_symlink() || path == data.join(pgdata::WAL) {
-                        pending.push(path);
-                    }
+                Ok(true)
+                    if !is_postgres
+                        && entry.file_name() != pgdata::version_directory()
+                        && (!path.is_symlink() || path == data.join(pgdata::WAL)) =>
+                {
+                    pending.push(path);
                 }
                 _ => {}
             }

@@ -14,9 +14,9 @@ use pg_ha_replication::protocol::codec::{
 };
 use pgrx::PgSqlErrorCode;
 
-use super::error::origin_not_created;
 use super::exec;
 use crate::logical::catalog::applied_changes::{self, TransactionId};
+use crate::logical::catalog::worker_errors::origin_not_created;
 use crate::logical::catalog::{origins, subscription_tables, worker_config};
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;

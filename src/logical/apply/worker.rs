@@ -19,7 +19,6 @@ use pgrx::prelude::*;
 
 use super::delay::Delay;
 use super::dispatch::Dispatcher;
-use super::error::{not_a_node, origin_not_created, subscription_dropped};
 use super::exec::table::InsertMode;
 use super::feedback::Positions;
 use super::retry;
@@ -27,6 +26,7 @@ use super::spool::Spool;
 use super::sync_gate::SyncStates;
 use crate::group::fence;
 use crate::guc;
+use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created, subscription_dropped};
 use crate::logical::catalog::{origins, seen_origins, worker_config};
 use crate::logical::receiver::{HEADER, KIND_DATA, KIND_REPLY_REQUESTED};
 use crate::node::events::{self, Severity};

@@ -23,3 +23,4 @@ pub(crate) mod subscription_tables;
 pub(crate) mod subscriptions;
 pub(crate) mod tombstones;
 pub(crate) mod worker_config;
+pub(crate) mod worker_errors;

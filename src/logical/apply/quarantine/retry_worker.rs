@@ -19,13 +19,14 @@ use pgrx::prelude::*;
 
 use super::{file as files, is_change};
 use crate::logical::apply::dispatch::{Dispatcher, Progress};
-use crate::logical::apply::error::{ApplierError, ClassifiedError, not_a_node, origin_not_created};
+use crate::logical::apply::error::{ApplierError, ClassifiedError};
 use crate::logical::apply::exec::table::InsertMode;
 use crate::logical::apply::exec::{self, error_context, unique_conflict};
 use crate::logical::apply::relation_map::TableSyncState;
 use crate::logical::apply::worker as apply_worker;
 use crate::logical::catalog::exceptions::{self as catalog, ApplyFailure, PendingChange};
 use crate::logical::catalog::messages::WatermarkMessage;
+use crate::logical::catalog::worker_errors::{not_a_node, origin_not_created};
 use crate::logical::catalog::{origins, subscription_tables, worker_config};
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
