@@ -18,6 +18,7 @@ mod rules;
 pub(crate) mod table;
 pub(crate) mod target;
 mod tid_cache;
+mod triggers;
 pub(crate) mod truncate;
 pub(crate) mod unique_conflict;
 mod write;

@@ -12,7 +12,7 @@
 
 use pgrx::pg_sys;
 
-use super::table::{self, OpenTable};
+use super::table::OpenTable;
 use super::target::{LookupKey, Target};
 use crate::logical::apply::conflict::parked_rows;
 use crate::pg::{inval, unguarded};
@@ -79,7 +79,7 @@ pub(super) unsafe fn is_cacheable(target: &Target, relation: pg_sys::Relation) -
     }
 }
 
-/// Whether a table has triggers that fire where changes are applied, or are made to, see [`table::fire_as_replica`].
+/// Whether a table has triggers that fire where changes are applied, or are made to, see [`super::triggers::fire_as_replica`].
 ///
 /// # Safety
 /// `triggers` is null or valid.
@@ -87,7 +87,7 @@ unsafe fn triggers_matter(triggers: *const pg_sys::TriggerDesc) -> bool {
     // SAFETY: the array has as many members as the descriptor says.
     unsafe {
         !triggers.is_null()
-            && (table::fires(triggers)
+            && (super::triggers::fires(triggers)
                 || (0..(*triggers).numtriggers as usize).any(|index| {
                     let function = (*(*triggers).triggers.add(index)).tgfoid;
                     function.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK
