@@ -88,12 +88,20 @@ fn fire_always(table: pg_sys::Oid) {
         // SAFETY: the relation is open, and has as many triggers as its descriptor says.
         unsafe {
             let relation = pg_sys::relation_open(table, lock);
-            let triggers = (*relation).trigdesc;
-            for index in 0..triggers.as_ref().map_or(0, |all| all.numtriggers as usize) {
-                let trigger = (*triggers).triggers.add(index);
-                if let Some(ours) = Trigger::calling((*trigger).tgfoid) {
-                    (*trigger).tgenabled = pg_sys::TRIGGER_FIRES_ALWAYS as c_char;
-                    merges |= ours == Trigger::Merge;
+            let triggers = || match (*relation).trigdesc.as_ref() {
+                Some(all) => core::slice::from_raw_parts_mut(all.triggers, all.numtriggers as usize),
+                None => &mut [],
+            };
+            // A catalog lookup can process invalidations, which replace the descriptor. So all lookups come first.
+            let functions: Vec<_> = triggers().iter().map(|trigger| trigger.tgfoid).collect();
+            let ours: Vec<_> = functions
+                .into_iter()
+                .filter_map(|function| Some((function, Trigger::calling(function)?)))
+                .collect();
+            for trigger in triggers() {
+                if let Some((_, kind)) = ours.iter().find(|(function, _)| *function == trigger.tgfoid) {
+                    trigger.tgenabled = pg_sys::TRIGGER_FIRES_ALWAYS as c_char;
+                    merges |= *kind == Trigger::Merge;
                 }
             }
             merges &= (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE;
