@@ -143,7 +143,8 @@ CREATE FUNCTION ha.hide_triggers(triggers oid[]) RETURNS void
         UNION
         SELECT d.objid FROM family f
           JOIN pg_depend d ON d.refclassid = 'pg_trigger'::regclass AND d.refobjid = f.oid AND d.deptype = 'P')
-    UPDATE pg_trigger SET tgisinternal = true WHERE oid = ANY (ARRAY(SELECT oid FROM family)) AND NOT tgisinternal
+    UPDATE pg_trigger SET tgisinternal = true, tgenabled = 'O'
+     WHERE oid = ANY (ARRAY(SELECT oid FROM family)) AND NOT tgisinternal
 $$;
 COMMENT ON FUNCTION ha.hide_triggers(oid[]) IS
     'internal: marks those of these triggers that are pg_ha''s as internal, with their clones on partitions';

@@ -231,7 +231,10 @@ unsafe fn after_enable_or_disable(alter: &pg_sys::AlterTableStmt) -> Option<Afte
     unsafe {
         for command in members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>()) {
             match command.subtype {
-                Type::AT_DisableTrigAll | Type::AT_DisableTrigUser => any = true,
+                Type::AT_DisableTrigAll
+                | Type::AT_DisableTrigUser
+                | Type::AT_EnableTrigAll
+                | Type::AT_EnableTrigUser => any = true,
                 Type::AT_DisableTrig | Type::AT_EnableReplicaTrig | Type::AT_EnableAlwaysTrig => {
                     any = true;
                     named.push(datum::identifier(command.name));
