@@ -224,23 +224,29 @@ COMMENT ON FUNCTION ha.create_missing_triggers() IS
     'creates the triggers that tables in replication sets or with merge rules lack, as after pg_upgrade';
 
 CREATE FUNCTION ha.restore_triggers() RETURNS trigger
-    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms'
     AS $$
+DECLARE
+    ruled regclass;
 BEGIN
-    -- A dump made with --inserts brings the rules of a table one by one.
-    IF tg_table_name = 'column_merge_rules' THEN
-        DECLARE
-            relation regclass;
+    -- This locks many tables while other jobs of pg_restore lock them in another order. As the victim of a deadlock it
+    -- would lose the restored rows, so it gives its locks up early and tries again.
+    LOOP
         BEGIN
-            FOR relation IN SELECT DISTINCT g.tgrelid FROM restored r
-                              JOIN pg_trigger g ON g.tgrelid = r.relation AND g.tgname = '~ha_merge_columns'
-            LOOP
-                EXECUTE format('DROP TRIGGER "~ha_merge_columns" ON %s', relation);
-            END LOOP;
+            -- A dump made with --inserts brings the rules of a table one by one.
+            IF tg_table_name = 'column_merge_rules' THEN
+                FOR ruled IN SELECT DISTINCT g.tgrelid FROM restored r
+                               JOIN pg_trigger g ON g.tgrelid = r.relation AND g.tgname = '~ha_merge_columns'
+                LOOP
+                    EXECUTE format('DROP TRIGGER "~ha_merge_columns" ON %s', ruled);
+                END LOOP;
+            END IF;
+            PERFORM ha.create_missing_triggers();
+            RETURN NULL;
+        EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+            PERFORM pg_sleep(0.5);
         END;
-    END IF;
-    PERFORM ha.create_missing_triggers();
-    RETURN NULL;
+    END LOOP;
 END
 $$;
 COMMENT ON FUNCTION ha.restore_triggers() IS 'trigger: creates the triggers for sets and rules that a dump restores';
