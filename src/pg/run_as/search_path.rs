@@ -204,7 +204,8 @@ SELECT quote_ident(n.nspname),
        NOT EXISTS (SELECT FROM pg_roles r
                     WHERE r.rolname <> 'pg_database_owner'
                       AND (has_schema_privilege(r.oid, n.oid, 'CREATE') OR pg_has_role(r.oid, n.nspowner, 'MEMBER'))
-                      AND NOT pg_has_role(r.oid, $1, 'MEMBER'))
+                      AND NOT pg_has_role(r.oid, $1, CASE WHEN current_setting('server_version_num')::int >= 160000
+                                                          THEN 'SET, USAGE' ELSE 'MEMBER' END))
   FROM unnest($2) WITH ORDINALITY s (oid, position) JOIN pg_namespace n USING (oid)
  WHERE n.nspname <> 'pg_catalog' ORDER BY s.position";
 
