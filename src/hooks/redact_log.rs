@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
 unsafe fn hide_changed_conninfo(data: &mut pg_sys::ErrorData) {
     // The untranslated message, as in the server's source.
     const CHANGED: &CStr = c"parameter \"%s\" changed to \"%s\"";
-    // SAFETY: promised by the caller; the setting's value stays where it is while nobody sets it.
+    // SAFETY: promised by the caller; the setting's value stays valid until it is set again.
     unsafe {
         if data.message_id.is_null() || CStr::from_ptr(data.message_id) != CHANGED {
             return;
@@ -89,7 +89,7 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
     }
     let mut fields = vec![&mut data.context, &mut data.internalquery];
     if data.elevel == pg_sys::LOG.cast_signed() {
-        // What `log_statement` and `log_min_duration_statement` write.
+        // The fields that `log_statement` and `log_min_duration_statement` write.
         fields.extend([&mut data.message, &mut data.detail]);
     }
     for field in fields {
@@ -125,7 +125,7 @@ unsafe fn hide_parameters(data: &mut pg_sys::ErrorData) {
         fields.push(&mut data.detail);
     }
     for field in fields.into_iter().filter(|field| !field.is_null()) {
-        // SAFETY: promised by the caller; nobody else has this text.
+        // SAFETY: promised by the caller; no other code refers to this text.
         unsafe { pg_sys::pfree(field.cast()) };
         *field = std::ptr::null_mut();
     }

@@ -190,7 +190,7 @@ pub(crate) fn handle_interrupts(code: i32) {
     pgrx::check_for_interrupts!();
 }
 
-/// Ends this worker. 0: for good; 1: to be started again (the supervisor only).
+/// Ends this worker. 0: permanently; 1: to be started again (the supervisor only).
 pub(crate) fn exit(code: i32) -> ! {
     // SAFETY: runs the exit callbacks and ends the process.
     unsafe { compat::exit_process(code) }

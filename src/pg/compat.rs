@@ -66,7 +66,7 @@ pub(crate) unsafe fn origin_session_setup(origin: pg_sys::RepOriginId) {
         pg_sys::replorigin_session_setup(origin);
     }
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
-    // SAFETY: the caller's promise; 0 = nobody else's session is joined.
+    // SAFETY: the caller's promise; 0 = no other process's session is joined.
     unsafe {
         pg_sys::replorigin_session_setup(origin, 0);
     }
@@ -310,7 +310,7 @@ pub(crate) unsafe fn set_bool_show_hook(
     name: &core::ffi::CStr,
     show: unsafe extern "C-unwind" fn() -> *const core::ffi::c_char,
 ) {
-    // SAFETY: the array has as many elements as the server says, each a setting of the kind that its tag tells, alive
+    // SAFETY: the array has as many elements as the server says, each a setting of the kind that its tag names, alive
     // for as long as the process.
     unsafe {
         #[cfg(feature = "pg15")]

@@ -146,7 +146,7 @@ unsafe fn copy(bytes: &[u8], to: *mut u8) -> pg_sys::Datum {
 /// # Safety
 /// `datum` is a varlena.
 pub(crate) unsafe fn is_external_ondisk(datum: pg_sys::Datum) -> bool {
-    // SAFETY: the first bytes of every varlena tell its kind (postgres.h: VARATT_IS_EXTERNAL_ONDISK).
+    // SAFETY: the first bytes of every varlena give its kind (postgres.h: VARATT_IS_EXTERNAL_ONDISK).
     unsafe {
         let value = datum.cast_mut_ptr::<pg_sys::varlena>();
         pgrx::varatt_is_1b_e(value)

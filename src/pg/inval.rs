@@ -26,7 +26,7 @@ static TAKEN: AtomicU64 = AtomicU64::new(0);
 /// Beyond this many recorded relations, all count as changed.
 const LIMIT: usize = 10_000;
 
-/// What changed since the last call.
+/// The relations that changed since the last call.
 pub(crate) enum Invalidated {
     Nothing,
     All,

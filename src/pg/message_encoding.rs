@@ -5,7 +5,7 @@
 //! would spoil errors that have nothing to do with pg_ha.
 //!
 //! Both are repaired in one place: an error context callback at the bottom of the server's stack, which sees every
-//! message as it is finished. It converts ours, remembers the bytes of errors, and puts them back when pgrx raises its
+//! message as it is finished. It converts ours, saves the bytes of errors, and puts them back when pgrx raises its
 //! copy.
 
 use std::cell::RefCell;
@@ -18,7 +18,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::encoding;
 
-/// What the function names of our messages begin with: `Report` gives this one, and `log!` the module path.
+/// The prefix of the function names in our messages: `Report` gives this one, and `log!` the module path.
 pub(super) const OUR_FUNCTIONS: &str = "pg_ha";
 
 /// A function that replaces one text of the message that is being finished.

@@ -110,8 +110,8 @@ impl Origin {
             leave_session();
         }
         // SAFETY: outside a transaction. The first call writes the record and moves the position under one lock, which a
-        // checkpoint takes too; XactLastRecEnd is then the end of that record. The second one notes that end, for who
-        // asks how far the WAL has to be on disk before the position may be relied on.
+        // checkpoint takes too; XactLastRecEnd is then the end of that record. The second one stores that end, which is
+        // how far the WAL must be flushed before the position is durable.
         unsafe {
             pg_sys::replorigin_advance(self.0, position, 0, false, true);
             let end = pg_sys::XactLastRecEnd;

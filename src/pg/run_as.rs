@@ -1,18 +1,20 @@
 //! User switching: changes are applied as the owner of their table.
 //!
-//! A table's triggers, defaults, constraints, index expressions and types' functions are its owner's code. The worker
-//! is a superuser, so that whoever owns a replicated table would be one too, if that code ran as the worker. So it runs
-//! as the owner, as in native replication from PostgreSQL 16 on: the user is switched for each row (two assignments),
-//! and unless the owner could become the worker's user by SET ROLE anyway, within a *security-restricted operation*,
-//! in which no role can be taken on and nothing left behind that would run later (temporary tables, cursors WITH HOLD).
-//! Settings that such code changes are taken back after each row. An error's abort undoes all of it.
+//! A table's triggers, defaults, constraints, index expressions and type functions are its owner's code. The worker is
+//! a superuser, so running that code as the worker would make every owner of a replicated table a superuser too. It
+//! therefore runs as the owner, as in native replication from PostgreSQL 16 on. The user is switched for each row,
+//! which costs two assignments.
 //!
-//! One thing would be lost that way: the server queues no deferred trigger in a restricted operation, since it would
-//! fire in the commit, as the worker. `deferred.rs` queues those of replicated tables all the same, and they are fired
-//! here, before the commit, as the owner.
+//! Unless the owner can SET ROLE to the worker's user anyway, the code runs as a *security-restricted operation*. It
+//! then cannot switch roles or leave anything that would run later (temporary tables, cursors WITH HOLD). Settings that
+//! it changes are reverted after each row. An abort undoes all of this.
 //!
-//! Policies of row security cannot be applied to changes that come row by row; where they apply to the acting user, the
-//! change is refused, as native replication does.
+//! The server queues no deferred trigger in a restricted operation, since it would fire at commit, as the worker.
+//! `logical/apply/exec/deferred_triggers.rs` queues those of replicated tables, and [`fire_deferred`] fires them before
+//! the commit, as the owner.
+//!
+//! Row security policies cannot be applied to changes that arrive row by row. If they apply to the apply user, the
+//! change is rejected, as in native replication.
 
 pub(crate) mod search_path;
 
@@ -36,7 +38,7 @@ unsafe extern "C-unwind" {
 thread_local! {
     // A worker serves one subscription, in one thread.
     static RUN_AS: Cell<RunAs> = const { Cell::new(RunAs::TableOwner) };
-    /// For whom the open transaction may have queued deferred triggers.
+    /// The users for which the open transaction may have queued deferred triggers.
     static DEFERRED: Cell<Deferred> = const { Cell::new(Deferred::Nothing) };
 }
 
@@ -146,7 +148,7 @@ pub(crate) struct SavedUserContext {
     settings: c_int,
 }
 
-/// Sets as whom this worker applies changes.
+/// Sets the role as which this worker applies changes.
 pub(crate) fn run_as(role: RunAs) {
     RUN_AS.set(role);
     search_path::enable();
@@ -165,7 +167,7 @@ fn role_name(role: pg_sys::Oid) -> String {
 }
 
 impl ApplyUser {
-    /// A number that no role has: it may do what PUBLIC may.
+    /// An OID that no role has, so it has only the privileges of PUBLIC.
     pub(crate) const NOBODY: ApplyUser = ApplyUser {
         user: pg_sys::Oid::from_u32(1),
         restricted: true,
@@ -278,11 +280,11 @@ impl ApplyUser {
 impl SavedUserContext {
     /// Restores the previous user and settings.
     pub(crate) fn end(self) {
-        // SAFETY: pairs with `Actor::begin`, in the same transaction.
+        // SAFETY: pairs with `ApplyUser::begin`, in the same transaction.
         unsafe { unguarded::guarded(|| self.end_unguarded()) };
     }
 
-    /// The same, where a guard stands already.
+    /// Like [`Self::end`], for callers that are already inside a guard.
     ///
     /// # Safety
     /// Pairs with [`ApplyUser::begin`], in the same transaction; within [`unguarded::guarded`].
@@ -296,7 +298,7 @@ impl SavedUserContext {
 }
 
 impl TablePrivileges {
-    /// Whether the actor may do this to the table, without policies in the way.
+    /// Checks that the apply user may perform this operation on the table, and that no policy applies to it.
     pub(crate) fn check(self, apply_user: ApplyUser, table: &str, operation: Operation) -> Result<(), Error> {
         let (wanted, what) = match operation {
             Operation::Read => (pg_sys::ACL_SELECT, "SELECT"),
@@ -370,10 +372,12 @@ pub(crate) fn reset_deferred() {
     DEFERRED.set(Deferred::Nothing);
 }
 
-/// Fires the deferred triggers: those of owners that must not have the worker's rights as the owner, all others as the
-/// commit would. Just before every commit (or PREPARE) of applied changes, and before the position of the origin is set:
-/// from 16 on a subtransaction that a trigger rolls back would advance the origin there, whatever became of the rest.
-/// What they raise ends the transaction.
+/// Fires the deferred triggers: those of restricted owners as the owner, all others as the commit would. An error that
+/// they raise aborts the transaction.
+///
+/// Call it just before every commit or PREPARE of applied changes, and before the origin's position is set. From
+/// PostgreSQL 16 on, a subtransaction that a trigger rolls back would otherwise advance the origin to that position,
+/// even if the transaction fails.
 pub(crate) fn fire_deferred() {
     let saved_user = match DEFERRED.replace(Deferred::Nothing) {
         Deferred::Of(apply_user) | Deferred::Mixed(apply_user) if apply_user.restricted => {

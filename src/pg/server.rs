@@ -16,7 +16,7 @@ pub(crate) fn is_preloading() -> bool {
     unsafe { pg_sys::process_shared_preload_libraries_in_progress }
 }
 
-/// What `shared_preload_libraries` should be so that `library` is in it too.
+/// The value of `shared_preload_libraries` with `library` added.
 pub(crate) fn preload_list_with(library: &str) -> String {
     match setting("shared_preload_libraries") {
         Some(list) if !list.trim().is_empty() => format!("{}, {library}", list.trim()),
@@ -30,7 +30,7 @@ pub(crate) fn has_extension() -> bool {
     unsafe { pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true) != pg_sys::InvalidOid }
 }
 
-/// Makes the server complain about settings named `ha.…` that do not exist.
+/// Makes the server reject settings named `ha.…` that do not exist.
 pub(crate) fn reserve_setting_prefix() {
     // SAFETY: called in _PG_init, after all settings were defined.
     unsafe { pg_sys::MarkGUCPrefixReserved(c"ha".as_ptr()) }
@@ -165,7 +165,7 @@ pub(crate) fn program(name: &str) -> PathBuf {
     own_program().with_file_name(name)
 }
 
-/// Whether the postmaster has been asked to end while these requests are held back ([`crate::group::restart::HeldRequests`]).
+/// Whether a shutdown signal is pending while [`crate::group::restart::BlockedShutdownSignals`] blocks it.
 pub(crate) fn shutdown_signal_pending() -> bool {
     // SAFETY: reads this process's pending signals into a set of its own.
     unsafe {
@@ -211,7 +211,7 @@ pub(crate) fn is_backend(process_id: i32) -> bool {
     unsafe { !pg_sys::BackendPidGetProc(process_id).is_null() }
 }
 
-/// Whether the postmaster is alive. Where the system signals its death, this makes no system call until then.
+/// Whether the postmaster is alive. Where the system signals its exit, this makes no system call until then.
 pub(crate) fn postmaster_is_alive() -> bool {
     unsafe extern "C-unwind" {
         // storage/pmsignal.h, whose inline function this is.
@@ -305,7 +305,7 @@ pub(crate) fn with_settings<R>(settings: &[(&CStr, &CStr)], work: impl FnOnce() 
     result
 }
 
-/// Runs `work`; settings that it changes are as before when it is through.
+/// Runs `work`; settings that it changes are restored afterwards.
 pub(crate) fn with_settings_restored<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: opens a nest level that is closed below; if `work` unwinds, the transaction's abort closes it.
     let level = unsafe { pg_sys::NewGUCNestLevel() };

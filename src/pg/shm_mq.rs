@@ -160,14 +160,14 @@ impl Drop for Sender {
     fn drop(&mut self) {
         // Received changes are applied even if the connection failed. If the queue is full, they are streamed again.
         self.flush();
-        // SAFETY: detached once; detaching the segment tells the other side.
+        // SAFETY: detached once; detaching the segment notifies the other side.
         unsafe { pg_sys::dsm_detach(self.segment) };
     }
 }
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        // SAFETY: detached once; detaching the segment tells the other side.
+        // SAFETY: detached once; detaching the segment notifies the other side.
         unsafe { pg_sys::dsm_detach(self.segment) };
     }
 }

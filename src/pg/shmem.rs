@@ -96,8 +96,8 @@ impl<const N: usize> MailboxContent<N> {
         if bytes.len() > N {
             return false;
         }
-        // SAFETY: checked to fit; nobody else touches the bytes (the caller's duty), which cannot be `bytes`, since
-        // those are a slice that somebody else may read.
+        // SAFETY: checked to fit; the caller has exclusive access to the buffer, which therefore cannot overlap the
+        // shared slice `bytes`.
         unsafe { core::ptr::copy_nonoverlapping(bytes.as_ptr(), self.0.get().cast(), bytes.len()) };
         true
     }

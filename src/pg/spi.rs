@@ -181,7 +181,7 @@ pub(crate) fn running_transactions(among: Option<&[String]>) -> Result<Vec<Strin
     )
 }
 
-/// A number that nobody can guess.
+/// An unpredictable number.
 pub(crate) fn random_key() -> Result<i64, Error> {
     let uid = new_uid()?.replace('-', "");
     let number = uid.get(..16).and_then(|hex| u64::from_str_radix(hex, 16).ok());

@@ -38,7 +38,7 @@ fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<
             keywords.join(", ")
         )));
     }
-    // SAFETY: the name ends with a zero byte; the descriptor is nobody else's.
+    // SAFETY: the name ends with a zero byte; the descriptor has no other owner.
     let mut file = unsafe {
         match libc::memfd_create(c"pg_ha_service".as_ptr(), 0) {
             -1 => return Err(io::Error::last_os_error()),
@@ -97,7 +97,7 @@ impl Drop for ChildGuard {
 fn end_running() {
     let child = RUNNING.swap(0, Ordering::AcqRel);
     if child > 0 {
-        // SAFETY: a child of this process that nobody has waited for, so that the number is still its own.
+        // SAFETY: a child of this process that has not been waited for, so its PID cannot have been reused.
         unsafe {
             libc::kill(child, libc::SIGKILL);
             libc::waitpid(child, std::ptr::null_mut(), 0);

@@ -11,7 +11,7 @@ use super::bgworker::{self, Caught};
 /// the work opened, and did not close, is closed.
 ///
 /// # Errors
-/// What was raised, or what the work itself returned as an error.
+/// The error that was raised, or the one that `work` returned.
 pub(crate) fn run<T, E>(work: impl FnOnce() -> Result<T, E>) -> Result<Result<T, E>, Caught> {
     // SAFETY: in a transaction; as PL/pgSQL's blocks with EXCEPTION do it: memory context and resource owner are the
     // caller's again.

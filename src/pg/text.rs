@@ -180,7 +180,7 @@ impl From<Vec<String>> for TextArray {
     }
 }
 
-/// What pgrx needs of a type that has `read` and `write`.
+/// Implements the traits that pgrx needs for a type that has `read` and `write`.
 macro_rules! sql_type {
     ($type:ident, $oid:expr, $sql:literal) => {
         impl IntoDatum for $type {

@@ -164,8 +164,8 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
     })
 }
 
-/// Runs `work` with the rights that `ha.*` functions have, and under their search path: whoever may alter a table need
-/// not be one who may change the extension's tables.
+/// Runs `work` with the rights and the search path of the `ha.*` functions. A role that may alter a table may lack the
+/// privileges to change the extension's tables.
 pub(crate) fn as_extension_owner(work: impl FnOnce()) {
     let (mut user, mut context) = (pg_sys::InvalidOid, 0);
     // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.

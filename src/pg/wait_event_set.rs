@@ -7,11 +7,11 @@ use pgrx::pg_sys;
 use super::libpq::nonblocking::SocketInterest;
 use super::{compat, latch};
 
-/// What ended a wait.
+/// The events that ended a wait.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Woken {
     pub(crate) postmaster_gone: bool,
-    /// Those of the sockets, by their index in what was given, that are ready.
+    /// The sockets that are ready, by their index in the caller's list.
     pub(crate) sockets: Vec<usize>,
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn wait(sockets: &[(i32, SocketInterest)], timeout: Duration) -> Woke
     let mut occurred = vec![pg_sys::WaitEvent::default(); capacity];
     // SAFETY: the set is freed below and nothing in between can unwind: adding what is valid and waiting raise only
     // where the system runs out of descriptors, which ends this worker. The latch is this process's; the sockets are
-    // open (their links live, by the borrow of the caller).
+    // open (their connections live, by the borrow of the caller).
     let count = unsafe {
         let set = compat::create_wait_event_set(capacity as i32);
         pg_sys::AddWaitEventToSet(
@@ -45,7 +45,7 @@ pub(crate) fn wait(sockets: &[(i32, SocketInterest)], timeout: Duration) -> Woke
                 SocketInterest::Read => pg_sys::WL_SOCKET_READABLE,
                 SocketInterest::Write => pg_sys::WL_SOCKET_WRITEABLE,
             };
-            // The position in what was given travels as a number, never as a pointer.
+            // The index in the caller's list is passed as a number, and never used as a pointer.
             pg_sys::AddWaitEventToSet(
                 set,
                 events,

@@ -54,12 +54,12 @@ pub(crate) fn catch_up() {
     if end != 0 {
         clear_latch();
         WOKEN.store(super::now(), Relaxed);
-        // SAFETY: tells shared memory of a position that this process has written, and wakes the WAL writer.
+        // SAFETY: stores in shared memory a position that this process has written, and wakes the WAL writer.
         unsafe { pg_sys::XLogSetAsyncXactLSN(end) };
     }
 }
 
-/// Takes back what [`hold_back`] did, if it did: else a wake-up that is on its way would be lost.
+/// Undoes [`hold_back`], if it set the latch. Otherwise the next wake-up would be lost.
 fn clear_latch() {
     if HELD.load(Relaxed) != 0 {
         HELD.store(0, Relaxed);

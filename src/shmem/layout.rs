@@ -138,7 +138,7 @@ pub(crate) struct TombstoneHints {
 pub(crate) struct Fence {
     /// 0: needs no lease. 1: closed. Else CLOCK_BOOTTIME in milliseconds.
     pub(crate) writable_until: AtomicU64,
-    /// [`super::fence::Reason`] as a number, while closed.
+    /// [`super::fence::ClosedReason`] as a number, while closed.
     pub(crate) reason: AtomicU32,
     /// 1 while every commit has to wait for standbys, whatever its session says.
     pub(crate) commits_wait: AtomicU32,

@@ -179,7 +179,7 @@ pub(crate) fn clear(counts: &Counts) {
     let Some(hints) = hints() else { return };
     for (counter, count) in all(hints).zip(&counts.0) {
         if *count != 0 {
-            // One that has grown stays.
+            // A counter that has grown meanwhile is kept.
             let _ = counter.compare_exchange(*count, 0, AcqRel, Acquire);
         }
     }

@@ -48,7 +48,7 @@ pub struct Envelope {
 pub struct Persist {
     /// Grows from one to the next.
     pub number: u64,
-    /// What to append, in order.
+    /// The records to append, in order.
     pub records: Vec<Record>,
     /// The records are a whole new file, to be put in place of the old one in one step.
     pub rewrite: bool,

@@ -27,7 +27,7 @@ pub(crate) fn to_raft(entry: &Entry) -> RaftEntry {
         ..RaftEntry::default()
     };
     if entry.membership {
-        // What changes follows from the command; raft never has to parse it.
+        // The membership change follows from the command; raft never has to parse it.
         raft.set_entry_type(EntryType::EntryConfChange);
         raft.context = entry.command.clone().into();
     } else {

@@ -66,7 +66,7 @@ pub struct Consensus {
 
 impl Consensus {
     /// A member from its records, in the order in which they were written; without any it waits to be added to a group.
-    /// What was decided before is in [`Consensus::state`] at once.
+    /// Earlier decisions are in [`Consensus::state`] at once.
     pub fn start(
         me: MemberId,
         options: Options,
@@ -123,7 +123,7 @@ impl Consensus {
         self.me
     }
 
-    /// What the group agrees on, as far as this member knows; none on one that has not been added yet.
+    /// The group's replicated state, as far as this member knows; none if it has not been added yet.
     pub fn state(&self) -> Option<&GroupState> {
         self.state.as_ref()
     }

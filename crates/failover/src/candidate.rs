@@ -26,7 +26,7 @@ pub struct PeerStatus {
     pub refused: bool,
 }
 
-/// Why no primary can be chosen, for now or for good.
+/// Why no primary can be chosen, temporarily or permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
     /// Acknowledged commits may be on members that have not reported.
@@ -108,7 +108,7 @@ impl FailoverView<'_> {
             .is_some_and(|member| self.end(member).is_some())
     }
 
-    /// Whether the primary of a rule has stopped for good, and the reports include all WAL that it wrote.
+    /// Whether the primary of a rule has stopped permanently, and the reports include all WAL that it wrote.
     fn primary_ended(&self, rule: &SyncRule) -> bool {
         let PrimaryState::Vacant { clean, .. } = self.state.primary_state else {
             return self.reported(rule.primary);

@@ -6,7 +6,7 @@ use crate::candidate::Obstacle;
 use crate::controller::Controller;
 use crate::health::PrimaryHealth;
 
-/// What a forced promotion of this member may lose, as far as it can know.
+/// The possible loss in a forced promotion of this member, as far as it can know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
     /// Nothing: every commit that was acknowledged is here.
@@ -86,7 +86,7 @@ impl Controller {
         }
     }
 
-    /// What would be lost if this member became primary without the others.
+    /// The possible loss if this member became primary without the others.
     pub fn loss(&self) -> Loss {
         let here = self.server.end;
         let primary = self.view().map(|view| view.known_end()).unwrap_or_default();

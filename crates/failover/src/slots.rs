@@ -49,7 +49,7 @@ pub enum WaitReason {
     Snapshot,
 }
 
-/// What a standby does about one of the primary's slots.
+/// A standby's action for one of the primary's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotSyncStep {
     /// The copy is current, or ahead because the consumer confirmed more to another primary.
@@ -116,10 +116,10 @@ pub fn guard(before: u32, announced: impl IntoIterator<Item = Option<u32>>) -> u
         .fold(0, older)
 }
 
-/// What is sent to subscribers must be durable on `required` of these standbys.
+/// A holdback rule: WAL that is sent to subscribers must be durable on `required` of these standbys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holdback {
-    /// Those that count.
+    /// The standbys that count.
     pub standbys: Vec<NodeId>,
     /// How many of them; never 0.
     pub required: u32,

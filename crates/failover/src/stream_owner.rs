@@ -11,7 +11,7 @@ const GRACE: Millis = Millis(500);
 /// A walsender on a member's slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stream {
-    /// What its client sent. 0.1.0 and foreign clients send none.
+    /// The run id that its client sent. 0.1.0 and foreign clients send none.
     pub run_id: Option<u32>,
     /// When the controller first saw it.
     pub since: Millis,
@@ -19,7 +19,7 @@ pub struct Stream {
     pub verified: bool,
 }
 
-/// What a member says of its server.
+/// The run of a member's server, as the member reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberRun {
     /// The run id of its postmaster.
@@ -35,7 +35,7 @@ pub enum MemberRun {
 /// A member's latest reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberReply {
-    /// What it said.
+    /// The run that it reported.
     pub run: MemberRun,
     /// When it arrived.
     pub at: Millis,

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, NodeId};
 
-/// What a primary should do next about its sync set.
+/// A primary's next step in changing its sync set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyncStep {
     /// Nothing.

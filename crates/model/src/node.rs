@@ -17,7 +17,7 @@ pub struct NodeIdError {
 
 /// A node's number, 1..=1023, unique among all nodes known to one another.
 ///
-/// Ten bits, because a snowflake identifier has room for ten. The number of a group's founding node is also the
+/// Ten bits, because a snowflake identifier has room for ten. The number of a group's first node is also the
 /// number of the group as an *origin*, and the higher number wins between equal commit timestamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u16);

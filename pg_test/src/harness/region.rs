@@ -29,7 +29,7 @@ const TABLES: &str = "CREATE TABLE written (id bigint PRIMARY KEY, region text N
 /// After several changes of primary in a few minutes the next one waits, for a minute at most.
 const CHANGE: Duration = Duration::from_secs(100);
 
-/// One group. Its first member founds it.
+/// One group. Its first member bootstraps it.
 #[derive(Debug, Clone)]
 pub(crate) struct Region {
     cluster: Arc<Cluster>,

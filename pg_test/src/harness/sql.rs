@@ -130,7 +130,7 @@ impl SessionCacheGuard {
         })
     }
 
-    /// One that is idle.
+    /// Takes an idle session from the cache.
     pub(crate) fn take(directory: &Path, database: &str) -> Option<Session> {
         SESSION_CACHE.with_borrow_mut(|kept| {
             kept.as_mut()?

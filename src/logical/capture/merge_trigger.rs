@@ -27,7 +27,7 @@ use crate::pg::origin::Origin;
 use crate::pg::{compat, datum};
 use crate::shmem::{self, tombstone_hints};
 
-/// What the server asks of a C function before it calls it.
+/// The calling convention record, which the server reads before it calls a C function.
 #[unsafe(no_mangle)]
 extern "C-unwind" fn pg_finfo_merge_columns_wrapper() -> &'static pg_sys::Pg_finfo_record {
     const VERSION: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };

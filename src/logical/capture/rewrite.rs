@@ -163,7 +163,7 @@ impl Layout {
                     .unwrap_or_else(|| (frozen::checked(stamp, xmin, row), Vec::new()))
             };
             let Some(version) = origins.version(stamp) else {
-                // Rows without a key cannot be told apart. No remote change can be meant for this one yet.
+                // Rows without a key cannot be distinguished. No remote change can be meant for this one yet.
                 if !every_row && self.key.is_some() {
                     stopped = Some(Incomplete::OwnRow);
                 }

@@ -1,4 +1,4 @@
-//! Keeps pg_ha's triggers firing.
+//! The trigger guard: keeps pg_ha's triggers firing.
 //!
 //! A change is replicated whether or not triggers fire for it. Without its tombstone or pre-image, nodes end up with
 //! different rows. Bulk loaders and test fixtures routinely switch off all triggers, so those statements succeed and

@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use crate::pg::inval;
 use crate::pg::systable::{get_partition_ancestors, scan};
 
-/// What all sets of a table send together.
+/// The operations that a table's sets send, taken together.
 #[derive(Clone, Copy)]
 pub(crate) struct Membership {
     /// The table itself if it is a member of a set, otherwise the nearest partitioned table above it that is.

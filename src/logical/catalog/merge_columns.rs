@@ -28,7 +28,7 @@ pub(crate) struct MergeColumn {
     length: i16,
 }
 
-/// Those of a table.
+/// The merge columns of a table.
 pub(crate) type MergeColumns = Rc<[MergeColumn]>;
 
 /// A table's resolvers, by conflict type; functions by their oid.

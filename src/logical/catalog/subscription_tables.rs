@@ -82,7 +82,7 @@ pub(crate) fn pending() -> Result<Vec<PendingTable>, Error> {
     )
 }
 
-/// Those of these tables whose copy is due.
+/// The tables among `table_ids` whose copy is due.
 pub(crate) fn pending_among(table_ids: &[i32]) -> Result<Vec<PendingTable>, Error> {
     read(
         "SELECT table_id, subscription_id, nspname::text, relname::text, existing_rows, expected_bytes, failed \

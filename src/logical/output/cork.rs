@@ -59,7 +59,7 @@ pub(crate) fn defers() -> bool {
     let Some(corked) = CORKED.get() else {
         return false;
     };
-    // SAFETY: the entry of this walsender, whose position nobody else writes.
+    // SAFETY: the entry of this walsender, whose position no other process writes.
     let decoded = unsafe { pg_sys::MyWalSnd.as_ref() }.map_or(u64::MAX, |sender| sender.sentPtr);
     let defers = decoded < corked.until && corked.attempt != Some(decoded);
     CORKED.set(defers.then_some(Corked {

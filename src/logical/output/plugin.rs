@@ -31,7 +31,7 @@ use crate::pg::{bgworker, compat, pinned_settings};
 use preimage::PendingPreImages;
 use tuple::write_row;
 
-/// What a decoding context owns: the session, and what this file caches for it.
+/// The state of a decoding context: the session, and what this file caches for it.
 struct Plugin {
     session: Session,
     /// Reset after every change: detoasted values and the results of output functions.
@@ -484,7 +484,7 @@ pub(super) unsafe fn applied_origin_position(reader: *mut pg_sys::XLogReaderStat
     }
 }
 
-/// RM_XACT_ID of rmgrlist.h: its place in the list is part of the WAL format.
+/// RM_XACT_ID of rmgrlist.h: its position in the list is part of the WAL format.
 const RM_XACT_ID: u32 = 1;
 /// The same for logical messages.
 const RM_LOGICALMSG_ID: u32 = 21;

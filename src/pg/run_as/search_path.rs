@@ -187,7 +187,7 @@ fn to_setting(text: &str) -> CString {
     CString::new(datum::to_server(text)).unwrap_or_default()
 }
 
-/// What a new session of role `$1` in database `$2` would start with.
+/// The `search_path` that a new session of role `$1` in database `$2` would start with.
 const CONFIGURED: &str = r#"
 SELECT coalesce((SELECT substr(entry, length('search_path=') + 1)
                    FROM pg_db_role_setting, unnest(setconfig) entry

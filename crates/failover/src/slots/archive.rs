@@ -48,7 +48,7 @@ pub struct Gap {
     pub found_on: Timeline,
 }
 
-/// What this server was at the last step.
+/// This server's role at the last step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LastRole {
     /// It was never observed: its status files are taken as true.
@@ -196,7 +196,7 @@ impl Tracker {
         }
     }
 
-    /// What has to be stored, and what a primary sends to its standbys.
+    /// The progress, which is stored and which a primary sends to its standbys.
     pub fn progress(&self) -> &Progress {
         &self.progress
     }

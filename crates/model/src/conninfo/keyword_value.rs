@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::{ConninfoError, Entry, expected, is_keyword};
 
-/// What C's isspace takes for a blank.
+/// Whether C's isspace takes this for a blank.
 pub(super) fn is_blank(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\n' | '\r' | '\x0B' | '\x0C')
 }

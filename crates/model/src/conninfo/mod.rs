@@ -21,7 +21,7 @@ pub use statement::mask_statement;
 
 /// The replacement for a secret.
 pub const MASK: &str = "********";
-/// What [`mask`] returns for a string whose secrets it cannot find for sure.
+/// The result of [`mask`] for a string whose secrets it cannot find for sure.
 pub const HIDDEN: &str = "(connection string that cannot be shown safely)";
 
 /// Why a connection string is invalid. It never includes any part of the text, which may be a secret.

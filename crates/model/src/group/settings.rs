@@ -65,7 +65,7 @@ pub struct SettingInfo {
     pub name: &'static str,
     /// Its default, as it is shown.
     pub default: &'static str,
-    /// What it does and what it may be.
+    /// Its effect and its allowed values.
     pub description: &'static str,
 }
 

@@ -53,7 +53,7 @@ pub enum ErrorSource {
 /// The error that ended an attempt.
 #[derive(Debug, Clone, Copy)]
 pub struct AttemptError<'e> {
-    /// Where it came from.
+    /// The source of the error.
     pub source: ErrorSource,
     /// None if it concerns the stream or this server rather than the transaction.
     pub class: Option<ErrorClass>,

@@ -1,10 +1,10 @@
-//! Whether the `xmin` of a frozen row still names the transaction that wrote it.
+//! Frozen rows: decides whether a frozen row's `xmin` still names the transaction that wrote it.
 //!
 //! Freezing keeps the 32-bit `xmin`. After wraparound the number belongs to a new transaction, whose commit timestamp is
 //! not the row's. The row itself does not say which case it is. But a row can only be frozen after its writer has
 //! committed: if nothing could have frozen it since that transaction, an earlier one with the same number wrote it.
 
-/// What is known about a table that has a frozen row, relative to the transaction that now has the row's `xmin`.
+/// Facts about a table that has a frozen row, relative to the transaction that now has the row's `xmin`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreezeEvidence {
     /// The server's transaction numbers have wrapped around at least once.
@@ -78,7 +78,7 @@ mod tests {
                 wrapped: false,
                 ..WRAPPED
             },
-            // The writer's clock is ahead, or this server's was set back.
+            // The writer's clock is ahead, or this server's stepped backwards.
             FreezeEvidence {
                 horizon_passed: true,
                 local: false,

@@ -86,7 +86,7 @@ impl ChangeKind {
 /// A remote change of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoteChange {
-    /// What it does.
+    /// The operation.
     pub kind: ChangeKind,
     /// Its transaction's version.
     pub version: Version,
@@ -197,7 +197,7 @@ pub struct TableRules {
     pub resolvers: Resolvers,
 }
 
-/// What to do with the local table.
+/// The action on the local table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteAction {
     /// Insert a row.
@@ -213,7 +213,7 @@ pub enum WriteAction {
 /// The actions that apply a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
-    /// What to write.
+    /// The write to perform.
     pub write: WriteAction,
     /// Whose plain columns the row has afterwards.
     pub plain: Side,

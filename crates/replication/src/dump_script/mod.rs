@@ -1,4 +1,4 @@
-//! Adapts a schema dump, so that it can run inside a transaction on a subscriber.
+//! Dump scripts: adapts a schema dump, so that it can run inside a transaction on a subscriber.
 //!
 //! Whole statements are dropped or replaced, recognized by their tokens. Every other byte stays as pg_dump wrote it.
 
@@ -58,7 +58,7 @@ fn edit(script: &str, statement: &Statement<'_>, roles: &[String]) -> Edit {
         ["ALTER", "EVENT", "TRIGGER", .., "OWNER", "TO", _, ";"]
         | ["ALTER", "FOREIGN", "DATA", "WRAPPER", .., "OWNER", "TO", _, ";"] => Edit::Drop,
         ["ALTER", .., "OWNER", "TO", role, ";"] => Edit::keep_if(exists(role)),
-        // Who passed a privilege on is not kept: all come from the owner.
+        // Grantors are not kept: the owner grants all privileges.
         ["SET" | "RESET", "SESSION", "AUTHORIZATION", ..] => Edit::Drop,
         ["GRANT" | "REVOKE", ..] => Edit::keep_if(grantee_exists()),
         ["ALTER", "DEFAULT", "PRIVILEGES", "FOR", "ROLE", role, ..] => {

@@ -12,7 +12,7 @@ pub const ALL: &str = "all";
 /// The origins whose transactions a subscriber asked for besides the provider's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardOrigins {
-    /// Those of these groups.
+    /// The origins of these groups.
     Only(BTreeSet<NodeId>),
     /// Whatever the provider has, also what it got by other means of replication.
     All,
@@ -53,7 +53,7 @@ impl ForwardOrigins {
 pub struct SubscriptionOrigins {
     /// Its provider's own.
     pub provider: NodeId,
-    /// Those that it forwards.
+    /// The origins that the provider forwards.
     pub wanted: ForwardOrigins,
 }
 

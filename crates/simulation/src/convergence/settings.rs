@@ -42,7 +42,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Those of a seed.
+    /// Draws the settings for a seed.
     pub fn draw(random: &mut Random) -> Settings {
         let merges = match random.below(4) {
             0 | 1 => None,

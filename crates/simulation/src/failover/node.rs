@@ -114,7 +114,7 @@ impl Node {
         }
     }
 
-    /// What this member's clock shows.
+    /// The reading of this member's clock.
     pub(super) fn clock(&self, now: u64) -> u64 {
         let drift = now as i64 * self.rate / 1_000_000;
         (now as i64 + drift) as u64 + self.offset

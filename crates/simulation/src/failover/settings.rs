@@ -40,7 +40,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Those of a seed.
+    /// Draws the settings for a seed.
     pub fn draw(random: &mut Random) -> Settings {
         let witness = random.percent(25);
         let data = if witness {

@@ -1,6 +1,6 @@
 //! A server from another Debian release than the host's, without a chroot: that release's packages are fetched
 //! with apt under a private root (signatures checked with the host's archive keys), unpacked, and their programs
-//! told to use the C library and the other libraries that were unpacked with them. They then run on the host
+//! patched to use the C library and the other libraries that were unpacked with them. They then run on the host
 //! like any program, see the same network and files, and need neither root nor mounts.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Local changes that used to escape pg_ha: made with triggers switched off, or not sent by any replication set.
+//! Local changes that could escape pg_ha: made with triggers switched off, or not sent by any replication set.
 
 use anyhow::{Result, ensure};
 

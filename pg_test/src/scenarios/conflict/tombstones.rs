@@ -252,7 +252,7 @@ fn busy_rows(stage: &Stage) -> Result<()> {
     for node in &cluster.nodes {
         for what in ["row_versions", "dead_rows"] {
             let kept = node.number(database, &format!("SELECT count(*) FROM ha.{what}"))?;
-            // Those that a snapshot may still see stay, like any dead tuple.
+            // Entries that a snapshot may still see stay, like any dead tuple.
             ensure!(
                 kept < 500,
                 "{}: {kept} entries of ha.{what} for two rows that were changed {times} times",

@@ -88,7 +88,7 @@ fn large(stage: &Stage) -> Result<()> {
                FROM (SELECT *, row_number() OVER (ORDER BY exception_id) FROM ha.exceptions WHERE state = 'pending') e",
             "2001 | 1 | 2001 | 0 | 1001",
         )?;
-        // One that touches it waits, too, and is kept in the table.
+        // A later change to a quarantined row waits too, and is stored in the table.
         one.exec(db, &format!("UPDATE t SET v = 4 WHERE id = {first}"))?;
         cluster.sync(1, 2)?;
         // It survives the server.

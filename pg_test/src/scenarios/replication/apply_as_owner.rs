@@ -473,7 +473,7 @@ fn deferred(stage: &Stage) -> Result<()> {
     let found = rows("SELECT string_agg(id::text, ',' ORDER BY id) FROM swap")?;
     ensure!(found == "1,7,8", "swap holds {found}");
 
-    // Of two owners in one transaction: as each of them, or a clear word where the server cannot tell them apart.
+    // Two owners in one transaction: run as each, or a clear error where the server cannot distinguish them.
     one.exec(
         database,
         "BEGIN; INSERT INTO swap VALUES (20, 20, 20); INSERT INTO other VALUES (1, 2), (2, 1);

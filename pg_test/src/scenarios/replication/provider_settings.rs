@@ -52,7 +52,7 @@ fn filters(cluster: &Cluster) -> Result<()> {
         ensure!(found == wanted, "n2 has rows {found}, not {wanted}");
         Ok(())
     };
-    // Those that are there are copied, those that come are sent.
+    // Existing rows are copied, and later ones are streamed.
     one.exec(database, &insert(10))?;
     let name = literal(&Cluster::subscription_name(one, two));
     let create = format!(

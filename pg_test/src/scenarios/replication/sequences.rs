@@ -78,7 +78,7 @@ fn take_over(stage: &Stage) -> Result<()> {
         ),
     )?;
     second.exec(db, &format!("SELECT ha.sub_wait_for_sync({})", literal(&name)))?;
-    // At once, also those that columns draw from, which nobody added.
+    // Sequences are set at once, also those that columns use and that are in no set.
     for sequence in ["tickets", "orders_id_seq", "orders_n_seq"] {
         let (there, here) = (
             last_value(first, db, sequence)?,

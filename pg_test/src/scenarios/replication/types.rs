@@ -463,7 +463,7 @@ fn labels(stage: &Stage) -> Result<()> {
     one.exec(database, "INSERT INTO m VALUES (2, 'glad', '{glad,sad}')")?;
     cluster.sync(1, 2)?;
     ensure!(all()? == "1sad{ok} 2glad{glad,sad}", "m holds {}", all()?);
-    // One that is missing here is named, and what it is missing from; it is waited for.
+    // The error for a missing label names the label and its type. The change waits for it.
     one.exec(database, "ALTER TYPE mood ADD VALUE 'elated'")?;
     one.exec(
         database,

@@ -120,7 +120,7 @@ fn cause(stage: &Stage, cluster: &Cluster, (number, fault): NodeFault) -> Result
     node.wait_accepting()
 }
 
-/// One that may have ended by itself is not waited for: the moment is what counts.
+/// The PID of a process of this kind, if one runs. It is not waited for, since it may have exited by itself.
 fn process_of(node: &Node, kind: &str) -> Result<Option<u32>> {
     let sql = format!(
         "SELECT pid FROM pg_stat_activity WHERE backend_type = {} LIMIT 1",

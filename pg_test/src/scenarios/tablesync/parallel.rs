@@ -378,7 +378,7 @@ fn given_up(stage: &Stage) -> Result<()> {
     };
     ensure!(cancel("public.gone")? == "t");
     ensure!(cancel("gone")? == "f", "it was given up twice");
-    // One that is there: from now on its changes come, without what it held.
+    // A table that exists: its changes are applied from now on, without its earlier rows.
     second.exec(
         db,
         "CREATE TABLE kept (id int PRIMARY KEY, v int DEFAULT 1 CHECK (v > 1))",

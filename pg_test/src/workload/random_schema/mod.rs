@@ -162,7 +162,7 @@ pub(crate) fn tables() -> Vec<Table> {
     [shapes::TABLES, shapes::ASYMMETRIC, types::TABLES].concat()
 }
 
-/// Those that look the same wherever rows are written, for clusters in which every node writes.
+/// The tables that look the same wherever rows are written, for clusters in which every node writes.
 pub(crate) fn symmetric_tables() -> Vec<Table> {
     [shapes::TABLES, types::TABLES].concat()
 }

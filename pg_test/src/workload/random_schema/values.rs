@@ -50,7 +50,7 @@ impl Kind {
             Self::Uid => format!("'00000000-0000-4000-8000-{number:012}'"),
             Self::Day => format!("(date '2000-01-01' + {number})"),
             Self::Span => {
-                // Those of neighbouring numbers overlap, so that an exclusion constraint has work too.
+                // The ranges of neighbouring numbers overlap, so that an exclusion constraint has work too.
                 format!("int4range({}, {})", number * 4, number * 4 + random.u64(1..7))
             }
             Self::Other if random.u8(0..4) == 0 => "NULL".to_owned(),

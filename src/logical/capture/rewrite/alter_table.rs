@@ -1,8 +1,8 @@
 //! Row versions across an `ALTER TABLE` that rewrites a table.
 //!
 //! 1. Before the statement, the definitions of its tables are saved. Whether it rewrites any is not known yet.
-//! 2. The statement runs in a subtransaction. Its rows then have an `xmin` of their own, which tells them from rows that
-//!    the same transaction changes later.
+//! 2. The statement runs in a subtransaction. Its rows then have an `xmin` of their own, which separates them from
+//!    rows that the same transaction changes later.
 //! 3. When the server creates the new storage for a table, the old rows are read by the saved definition.
 //! 4. After the statement, the versions are stored. Rows are matched by position, since their keys may have changed.
 #![allow(unsafe_code)]

@@ -13,7 +13,7 @@ use crate::pg::error::Report;
 /// # Safety
 /// In the callback for a signed message of transaction `xid`, which is wanted.
 pub(super) unsafe fn take(ctx: *mut pg_sys::LogicalDecodingContext, xid: u32, content: &[u8]) {
-    // SAFETY: the caller's promise. Rows were formed by the table's definition as of this place in the WAL.
+    // SAFETY: the caller's promise. Rows were formed by the table's definition as of this WAL position.
     unsafe {
         match Relay::read(content).unwrap_or_else(|fault| unreadable(&fault.to_string())) {
             Relay::PreImage(pre_image) => plugin(ctx).pre_images.store(xid, pre_image, true),

@@ -36,7 +36,7 @@ pub fn destination(command: &str) -> Option<&str> {
     (plain && paths.all(|other| other == path)).then_some(path)
 }
 
-/// What a file in the archive says about the local one. `same_start`: they are equal up to the end of the shorter.
+/// Compares an archived file with the local one. `same_start`: they are equal up to the end of the shorter.
 pub fn compare(local_length: u64, archived_length: u64, same_start: bool) -> Presence {
     match (archived_length == local_length, same_start) {
         (true, true) => Presence::Archived,

@@ -62,7 +62,7 @@ fn a_change_is_known_by_its_key() {
         inserted(&[("a", true, b"1"), ("b", true, b"2")]),
         inserted(&[("a", true, b"2"), ("b", true, b"1")])
     );
-    // On disk, so the same for good.
+    // On disk, so it no longer changes.
     assert_eq!(one, 8_978_437_251_911_202_632);
 }
 

@@ -18,7 +18,7 @@ pub enum Relay<'a> {
     PreImage(PreImageMessage<'a>),
     /// A change that is not written to its table: a delete that found no row, or a parked row.
     Row {
-        /// What it does.
+        /// The operation.
         operation: Operation,
         /// The table, by oid.
         relation: u32,

@@ -12,7 +12,7 @@ struct TestPath {
     whole_rows: bool,
     /// A changed key comes as a delete and an insert.
     splits: bool,
-    /// What its rows have in `v`.
+    /// The value of `v` in its rows.
     value: u8,
 }
 
