@@ -47,6 +47,7 @@ use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::peer::dns::DnsResolver;
 use crate::node::{identity, state_dir};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, boottime, random, server, wait_event_set};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, mailbox};
@@ -324,36 +325,42 @@ impl Controller {
             Ok(Some(local)) => self.activate(local),
             Ok(None) => {}
             Err(error) => {
-                self.log_once(error);
+                self.log_once(error.to_string());
                 self.maintenance.back_off(RETRY_DELAY);
             }
         }
     }
 
-    fn load_local_member(&mut self) -> Result<Option<LocalMember>, String> {
+    fn load_local_member(&mut self) -> SqlResult<Option<LocalMember>> {
         if self.maintenance.is_backing_off() {
             return Ok(None);
         }
         let loaded = match membership::load() {
             Err(error @ state_dir::Error::Damaged { .. }) => return self.lose_state(&error.to_string()),
-            loaded => loaded.map_err(|error| error.to_string())?,
+            loaded => loaded.map_err(state_dir::Error::into_brief_report)?,
         };
         let Some(membership) = loaded else {
             return self.without_membership();
         };
         if !membership.belongs_to(&server::system_identifier().to_string()) {
-            return Err(format!(
-                "the state directory belongs to member \"{}\" of another group, with system identifier {}",
-                membership.node_name, membership.system_identifier
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!(
+                    "the state directory belongs to member \"{}\" of another group, with system identifier {}",
+                    membership.node_name, membership.system_identifier
+                ),
             ));
         }
         if let Some(name) = guc::node_name().filter(|name| {
             membership.several && !crate::pg::encoding::is_spelling_of(name, &membership.node_name)
         }) {
-            return Err(format!(
-                "the state directory belongs to member \"{}\", but \"ha.node_name\" is \"{name}\"; if this server \
-                 is a copy of that member, remove the state directory and register it as a new member",
-                membership.node_name
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!(
+                    "the state directory belongs to member \"{}\", but \"ha.node_name\" is \"{name}\"; if this server \
+                     is a copy of that member, remove the state directory and register it as a new member",
+                    membership.node_name
+                ),
             ));
         }
         let Some(me) = membership.me() else {
@@ -366,7 +373,7 @@ impl Controller {
         }
         let core = match RaftDriver::start(me, membership.group) {
             Err(error) if error.is_state_loss() => return self.lose_state(&error.to_string()),
-            started => started.map_err(|error| error.to_string())?,
+            started => started.map_err(raft::RaftError::into_report)?,
         };
         // Bootstrap writes the log before the membership. An invited member that has received nothing is invited again.
         if !core.has_records() {
@@ -378,7 +385,8 @@ impl Controller {
         {
             // A forced promotion was interrupted between its two files.
             let again = alone.id;
-            membership::save(&membership.as_incarnation(again)).map_err(|error| error.to_string())?;
+            membership::save(&membership.as_incarnation(again))
+                .map_err(state_dir::Error::into_brief_report)?;
             return self.load_local_member();
         }
         if let Some(state) = core.state()

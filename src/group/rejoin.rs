@@ -35,15 +35,13 @@ use crate::pg::wal::{self, files};
 use journal::{Incomplete, Rejoin, RejoinStep};
 use restart::BlockedShutdownSignals;
 use staging::{CLONE, REWIND};
-use subprocess::is_transient;
+use subprocess::{ProgramError, is_transient};
 
 /// The most failed attempts to re-clone a partially rewound server from reachable members, before startup fails.
 const MAX_ATTEMPTS: u32 = 20;
 /// The most attempts to reach the source while nothing has been changed. The other members may need this server's vote
 /// to choose another primary.
 const MAX_CONNECT_ATTEMPTS: u32 = 4;
-/// The message that programs print for a full disk.
-const NO_SPACE: &str = "No space left on device";
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Between two attempts while no member is reachable.
@@ -151,8 +149,8 @@ fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
             advance(rejoin, RejoinStep::Rewinding)?;
             Ok(true)
         }
-        Err(output) if is_transient(&output) => give_up(rejoin, "a rewind", &output),
-        Err(output) => {
+        Err(error) if error.is_transient() => give_up(rejoin, "a rewind", &error.to_string()),
+        Err(error) => {
             // For example, WAL that pg_rewind needs was removed. Only a re-clone remains.
             Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -161,7 +159,7 @@ fn prepare(rejoin: &mut Rejoin) -> SqlResult<bool> {
                     rejoin.source_name
                 ),
             )
-            .detail(output)
+            .detail(error.to_string())
             .log();
             rejoin.clone = true;
             advance(rejoin, RejoinStep::Planned)?;
@@ -179,7 +177,7 @@ fn reclone(rejoin: &mut Rejoin) -> SqlResult<bool> {
             advance(rejoin, RejoinStep::Removing)?;
             Ok(true)
         }
-        Err(output) => give_up(rejoin, "a base backup", &output),
+        Err(error) => give_up(rejoin, "a base backup", &error.to_string()),
     }
 }
 
@@ -243,7 +241,7 @@ fn rewind(rejoin: &mut Rejoin) -> SqlResult<()> {
                 json!({ "output": output }),
             );
         }
-        Err(output) => {
+        Err(error) => {
             Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!(
@@ -251,11 +249,11 @@ fn rewind(rejoin: &mut Rejoin) -> SqlResult<()> {
                     rejoin.source_name
                 ),
             )
-            .detail(&output)
+            .detail(error.to_string())
             .log();
             if !rewind::has_begun() {
                 // Nothing was changed, so plan again.
-                rejoin.clone = !is_transient(&output);
+                rejoin.clone = !error.is_transient();
                 advance(rejoin, RejoinStep::Planned)?;
                 startup_status::pause(PAUSE);
             }
@@ -288,7 +286,7 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
     let mut out_of_reach = true;
     for (name, dsn) in &sources {
         let mut copied = basebackup::take_backup(dsn);
-        if copied.as_ref().is_err_and(|output| output.contains(NO_SPACE)) {
+        if copied.as_ref().is_err_and(ProgramError::is_out_of_space) {
             log("pg_ha: not enough space for a new base backup; removing the unusable data first");
             basebackup::free_space().map_err(io_error("empty", &server::data_directory()))?;
             copied = basebackup::take_backup(dsn);
@@ -298,9 +296,9 @@ fn replace_half_rewound(rejoin: &mut Rejoin) -> SqlResult<()> {
                 report_reclone(name, &output);
                 return advance(rejoin, RejoinStep::Removing);
             }
-            Err(output) => {
-                out_of_reach &= is_transient(&output);
-                failures.push(format!("{name}: {output}"));
+            Err(error) => {
+                out_of_reach &= error.is_transient();
+                failures.push(format!("{name}: {error}"));
             }
         }
     }

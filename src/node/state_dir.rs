@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use pg_ha_model::record;
 
 use crate::guc;
+use crate::pg::error::Report;
 use crate::pg::server;
 
 /// A failed operation on a file of the state directory.
@@ -35,6 +36,12 @@ impl Error {
             path: path.to_owned(),
             source,
         }
+    }
+
+    /// A report that has the cause in its message and no advice, for a worker's one-line messages.
+    pub(crate) fn into_brief_report(self) -> Report {
+        let message = self.to_string();
+        Report::new(Report::from(self).code(), message)
     }
 }
 

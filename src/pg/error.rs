@@ -34,6 +34,17 @@ impl Report {
         }
     }
 
+    /// An I/O error, with its text as the message.
+    pub(crate) fn io(error: std::io::Error) -> Report {
+        Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, error.to_string())
+    }
+
+    /// Replaces the SQLSTATE.
+    pub(crate) fn with_code(mut self, code: PgSqlErrorCode) -> Report {
+        self.code = code;
+        self
+    }
+
     /// Sets the DETAIL.
     pub(crate) fn detail(mut self, detail: impl Into<String>) -> Report {
         self.detail = Some(detail.into());

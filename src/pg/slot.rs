@@ -7,15 +7,21 @@ pub(crate) mod view;
 use std::cell::Cell;
 use std::ffi::CString;
 
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
+use super::error::{Report, SqlResult};
 use super::{bgworker, compat};
+
+/// A slot's name as a C string.
+pub(super) fn c_name(name: &str) -> SqlResult<CString> {
+    CString::new(name).map_err(|error| Report::new(PgSqlErrorCode::ERRCODE_INVALID_NAME, error.to_string()))
+}
 
 /// Invalidates a slot as the server does when `max_slot_wal_keep_size` is exceeded. It retains no more WAL or dead
 /// tuples and is durably "lost", so a client gets an error. Fails, leaving the slot unchanged, if it is active or
 /// missing.
-pub(crate) fn invalidate(name: &str) -> Result<(), String> {
-    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+pub(crate) fn invalidate(name: &str) -> SqlResult<()> {
+    let c_name = c_name(name)?;
     let before = Cell::new(None);
     let ended = bgworker::catch(|| {
         // SAFETY: a worker without a slot acquires this one, so no other process changes it, then releases it and
@@ -44,7 +50,7 @@ pub(crate) fn invalidate(name: &str) -> Result<(), String> {
                 pg_sys::ReplicationSlotRelease();
             }
         }
-        caught.describe()
+        Report::from(caught)
     })
 }
 

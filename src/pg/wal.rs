@@ -9,7 +9,8 @@ use pg_ha_model::group::WalEnd;
 use pg_ha_model::{Lsn, Timeline};
 use pgrx::pg_sys;
 
-use super::slot::logical;
+use super::error::{Report, SqlResult};
+use super::slot::{self, logical};
 use super::{bgworker, compat, server};
 
 /// Where the WAL ends that this server would have after a crash or a promotion.
@@ -354,7 +355,7 @@ pub(crate) fn standby_slots() -> Vec<String> {
 }
 
 /// Makes a physical slot that keeps WAL from now on, unless it is there.
-pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
+pub(crate) fn ensure_slot(name: &str) -> SqlResult<()> {
     if slot_reader(name) == Some(0) && (slot_position(name) == Lsn(0) || logical::is_lost(name)) {
         // The slot was invalidated by max_slot_wal_keep_size or for being idle, so no standby can stream from it.
         drop_slot(name)?;
@@ -362,7 +363,7 @@ pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
     if slot_reader(name).is_some() {
         return Ok(());
     }
-    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+    let c_name = slot::c_name(name)?;
     // SAFETY: a worker without a slot of its own makes one and releases it. A physical slot needs no database.
     let made = bgworker::catch(|| unsafe {
         compat::create_physical_slot(c_name.as_ptr());
@@ -373,27 +374,27 @@ pub(crate) fn ensure_slot(name: &str) -> Result<(), String> {
     });
     made.map_err(|caught| {
         release_after_error();
-        caught.describe()
+        Report::from(caught)
     })
 }
 
 /// Drops an inactive slot.
-pub(crate) fn drop_slot(name: &str) -> Result<(), String> {
+pub(crate) fn drop_slot(name: &str) -> SqlResult<()> {
     if slot_reader(name).is_none() {
         return Ok(());
     }
-    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+    let c_name = slot::c_name(name)?;
     // SAFETY: raises if the slot is active, rather than waiting.
     let dropped = bgworker::catch(|| unsafe { pg_sys::ReplicationSlotDrop(c_name.as_ptr(), true) });
     dropped.map_err(|caught| {
         release_after_error();
-        caught.describe()
+        Report::from(caught)
     })
 }
 
 /// Advances an inactive physical slot, which releases the WAL before `lsn`.
-pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> Result<(), String> {
-    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> SqlResult<()> {
+    let c_name = slot::c_name(name)?;
     // SAFETY: this process takes the slot, so no other process changes it, and releases it. The position is one word,
     // which readers see whole; it is on disk with the next checkpoint, and an older one only keeps more WAL.
     let moved = bgworker::catch(|| unsafe {
@@ -408,7 +409,7 @@ pub(crate) fn advance_slot(name: &str, lsn: Lsn) -> Result<(), String> {
     });
     moved.map_err(|caught| {
         release_after_error();
-        caught.describe()
+        Report::from(caught)
     })
 }
 

@@ -3,11 +3,14 @@
 use pg_ha_consensus::{Bootstrap, bootstrap, bootstrap_records};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole};
 use pg_ha_model::{NodeId, PgTimestamp};
+use pgrx::PgSqlErrorCode;
 
-use super::raft::RaftDriver;
+use super::raft::{RaftDriver, RaftError};
 use super::{Controller, LocalMember};
 use crate::group::membership::{self, Membership};
 use crate::node::identity::{self, Identity};
+use crate::node::state_dir;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{random, server};
 
 impl Controller {
@@ -34,14 +37,14 @@ impl Controller {
     }
 
     /// Bootstraps a group of one on a primary that has a node but no group yet.
-    pub(super) fn bootstrap_if_primary(&mut self) -> Result<Option<LocalMember>, String> {
+    pub(super) fn bootstrap_if_primary(&mut self) -> SqlResult<Option<LocalMember>> {
         // A primary that is restarting as a standby has a group, although it has lost its membership.
         if self.maintenance.is_backing_off() || server::in_recovery() || self.observer.stopping {
             return Ok(None);
         }
         let own = server::system_identifier().to_string();
         let Some(identity) = identity::on_disk()
-            .map_err(|error| error.to_string())?
+            .map_err(state_dir::Error::into_brief_report)?
             .filter(|identity| identity.system_identifier == own)
         else {
             return Ok(None);
@@ -79,16 +82,21 @@ impl Controller {
         &self,
         membership: Membership,
         params: Bootstrap,
-    ) -> Result<Option<LocalMember>, String> {
+    ) -> SqlResult<Option<LocalMember>> {
         let me = params.member.id;
-        let state = bootstrap(params).map_err(|error| error.to_string())?;
+        let state = bootstrap(params).map_err(|error| {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                error.to_string(),
+            )
+        })?;
         let records: Vec<Vec<u8>> = bootstrap_records(&state)
             .iter()
             .map(pg_ha_consensus::Record::encode)
             .collect();
-        membership::replace_log(&records).map_err(|error| error.to_string())?;
-        membership::save(&membership).map_err(|error| error.to_string())?;
-        let core = RaftDriver::start(me, membership.group).map_err(|error| error.to_string())?;
+        membership::replace_log(&records).map_err(state_dir::Error::into_brief_report)?;
+        membership::save(&membership).map_err(state_dir::Error::into_brief_report)?;
+        let core = RaftDriver::start(me, membership.group).map_err(RaftError::into_report)?;
         Ok(Some(self.new_local_member(membership, me, core)))
     }
 }

@@ -14,6 +14,8 @@ use crate::group::settings;
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, FORMAT, Identity};
+use crate::node::state_dir;
+use crate::pg::error::SqlResult;
 use crate::pg::{self, server, wal};
 use crate::shmem::{self, fence};
 
@@ -284,19 +286,19 @@ impl Controller {
 
     /// Discards this member's damaged or incomplete state. The member never votes again in this incarnation: its group
     /// renews it, and a group of one is bootstrapped again.
-    pub(super) fn lose_state(&mut self, why: &str) -> Result<Option<LocalMember>, String> {
+    pub(super) fn lose_state(&mut self, why: &str) -> SqlResult<Option<LocalMember>> {
         pgrx::log!("pg_ha controller: this server has lost its membership state: {why}");
         events::record("state_lost", Severity::Warning, why, serde_json::json!({}));
         self.lost_state = true;
         self.local = None;
         self.peers.clear();
-        membership::remove_files().map_err(|error| error.to_string())?;
+        membership::remove_files().map_err(state_dir::Error::into_brief_report)?;
         self.without_membership()
     }
 
     /// Handles a former member without a membership. The primary of a larger group must not continue on its own, unless
     /// the administrator has promoted it manually.
-    pub(super) fn without_membership(&mut self) -> Result<Option<LocalMember>, String> {
+    pub(super) fn without_membership(&mut self) -> SqlResult<Option<LocalMember>> {
         let was_member = wal::slot_reader(REWIND_SLOT).is_some();
         if !was_member || server::in_recovery() || self.observer.stopping {
             return Ok(None);
@@ -307,9 +309,7 @@ impl Controller {
         }
         // Startup finds the rewind slot and makes the server a standby.
         pgrx::log!("pg_ha controller: restarting as a standby because this server has lost its membership");
-        self.restart_server(&[])
-            .map(|()| None)
-            .map_err(|report| report.message().to_owned())
+        self.restart_server(&[]).map(|()| None)
     }
 
     /// Ends the membership, and releases the settings and slots that were kept for the group.

@@ -21,6 +21,7 @@ use crate::group::restart;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::node::state_dir;
+use crate::pg::error::SqlResult;
 use crate::pg::slot::logical;
 use crate::pg::wal::{self, files};
 use crate::pg::{server, thread};
@@ -111,7 +112,7 @@ impl Maintenance {
     }
 
     /// This server is not a member any more: releases the WAL that it retains for the archive and for other tools.
-    pub(super) fn release_wal(&mut self) -> Result<(), String> {
+    pub(super) fn release_wal(&mut self) -> SqlResult<()> {
         self.archive.clear().and(self.physical_slots.clear())
     }
 
@@ -408,7 +409,7 @@ impl Controller {
 
     /// Retains the WAL that a rewind reads: from the last checkpoint shared with the next primary. Later checkpoints,
     /// made when this server starts as a standby, would remove it.
-    fn keep_wal_for_rewinds(&mut self, advancing: bool) -> Result<(), String> {
+    fn keep_wal_for_rewinds(&mut self, advancing: bool) -> SqlResult<()> {
         wal::ensure_slot(REWIND_SLOT)?;
         if !advancing {
             return Ok(());

@@ -7,9 +7,11 @@ use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES, Reassembler};
 use pg_ha_consensus::{Applied, Consensus, ConsensusError, Options, Output, Record};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, GroupState, MemberId};
+use pgrx::PgSqlErrorCode;
 
 use crate::group::membership;
 use crate::node::state_dir;
+use crate::pg::error::Report;
 
 /// The most messages queued for one peer; the oldest are dropped. Raft resends lost messages.
 const MAX_QUEUED: usize = 128;
@@ -39,6 +41,17 @@ pub(super) struct RaftDriver {
 }
 
 impl RaftError {
+    /// The error as users see it.
+    pub(super) fn into_report(self) -> Report {
+        let message = self.to_string();
+        let code = match self {
+            RaftError::Disk(error) => Report::from(error).code(),
+            RaftError::Fault(_) => PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            RaftError::Record(_) => PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+        };
+        Report::new(code, message)
+    }
+
     /// Whether this member's stored state is corrupt or missing.
     pub(super) fn is_state_loss(&self) -> bool {
         matches!(

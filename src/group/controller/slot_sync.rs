@@ -24,6 +24,8 @@ use crate::group::rejoin::REWIND_SLOT;
 use crate::group::slot_sync::state;
 use crate::guc;
 use crate::node::events::{self, Severity};
+use crate::node::state_dir;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::logical::{self, LogicalSlot};
 use crate::pg::{server, wal};
 use crate::shmem::layout::MAX_SLOTS;
@@ -85,7 +87,7 @@ pub(super) struct SlotSync {
     /// The local slots that the group manages.
     managed: Option<Vec<String>>,
     /// The error last logged for each slot that cannot be copied.
-    logged_errors: BTreeMap<String, String>,
+    logged_errors: BTreeMap<String, Report>,
 }
 
 impl SlotSync {
@@ -113,18 +115,18 @@ impl SlotSync {
     }
 
     /// Stores the list of managed slots. A name is added before its slot is created, and removed after it is dropped.
-    fn set_managed(&mut self, names: BTreeSet<String>) -> Result<(), String> {
+    fn set_managed(&mut self, names: BTreeSet<String>) -> SqlResult<()> {
         if self.managed().is_some_and(|ours| ours.iter().eq(names.iter())) {
             return Ok(());
         }
         let listed: Vec<&str> = names.iter().map(String::as_str).collect();
-        state::replace(&listed).map_err(|error| error.to_string())?;
+        state::replace(&listed).map_err(state_dir::Error::into_brief_report)?;
         self.managed = Some(names.into_iter().collect());
         Ok(())
     }
 
     /// Logs once why a slot is not copied.
-    fn log_once(&mut self, name: &str, why: String) {
+    fn log_once(&mut self, name: &str, why: Report) {
         if self.logged_errors.get(name) != Some(&why) {
             let text = format!("could not synchronize replication slot \"{name}\" to this standby: {why}");
             log!("pg_ha controller: {text}");
@@ -362,7 +364,7 @@ impl Controller {
     }
 
     /// Retains catalog rows for the copies of all other members. Every member does, so that a new primary has them.
-    fn guard_copies(&mut self) -> Result<(), String> {
+    fn guard_copies(&mut self) -> SqlResult<()> {
         let Some(before) = logical::kept_catalog_rows(REWIND_SLOT) else {
             return Ok(());
         };
@@ -390,7 +392,7 @@ impl Controller {
     }
 
     /// On a primary: builds the offer for the standbys.
-    fn build_offer(&mut self) -> Result<(), String> {
+    fn build_offer(&mut self) -> SqlResult<()> {
         let slots = &mut self.slots;
         slots.names = None;
         slots.waiting.clear();
@@ -424,15 +426,16 @@ impl Controller {
             logical::log_running_transactions();
         }
         if beyond {
-            return Err(format!(
-                "only {MAX_SLOTS} slots are copied; the others will not survive a failover"
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+                format!("only {MAX_SLOTS} slots are copied; the others will not survive a failover"),
             ));
         }
         Ok(())
     }
 
     /// On a standby: drops the copies of slots that the primary no longer has, and creates and advances the others.
-    fn follow_primary(&mut self) -> Result<(), String> {
+    fn follow_primary(&mut self) -> SqlResult<()> {
         self.slots.enter_epoch(self.epoch());
         let slots = &mut self.slots;
         slots.offered = None;
@@ -478,7 +481,8 @@ impl Controller {
         let mut lacks_wal = false;
         for name in slots.waiting.keys().cloned().collect::<Vec<_>>() {
             if foreign.contains(&name) {
-                slots.log_once(&name, "another slot with that name already exists".to_owned());
+                let why = "another slot with that name already exists";
+                slots.log_once(&name, Report::new(PgSqlErrorCode::ERRCODE_DUPLICATE_OBJECT, why));
                 slots.waiting.remove(&name);
                 continue;
             }
@@ -569,7 +573,7 @@ impl Controller {
 enum SlotSyncError {
     /// The primary's slot has to advance first.
     NoWal,
-    Other(String),
+    Other(Report),
 }
 
 impl SlotSync {
@@ -607,8 +611,11 @@ impl SlotSync {
         };
         let complete = || match snapshot {
             Some(lsn) if !snapshots::exists(lsn) => match self.fetched.get(&lsn) {
-                Some(bytes) => snapshots::write(lsn, bytes).map_err(|error| error.to_string()),
-                None => Err("its initial snapshot was removed".to_owned()),
+                Some(bytes) => snapshots::write(lsn, bytes).map_err(Report::io),
+                None => Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_UNDEFINED_FILE,
+                    "its initial snapshot was removed",
+                )),
             },
             _ => Ok(()),
         };
@@ -623,7 +630,10 @@ impl SlotSync {
             SlotSyncStep::Create => logical::make(&theirs, marked, || {
                 if !snapshots::has_wal(theirs.position.restart) {
                     lacks_wal = true;
-                    return Err("the WAL at its restart position was removed".to_owned());
+                    return Err(Report::new(
+                        PgSqlErrorCode::ERRCODE_UNDEFINED_FILE,
+                        "the WAL at its restart position was removed",
+                    ));
                 }
                 complete()
             }),

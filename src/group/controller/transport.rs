@@ -7,7 +7,7 @@ pub(crate) mod packet;
 
 use std::time::{Duration, Instant};
 
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pg_ha_model::group::MemberId;
 
 use crate::node::peer::dns::{DnsResolver, Resolved};
@@ -201,7 +201,7 @@ impl Peer {
                 self.next_attempt = now + Duration::from_millis(50);
                 return false;
             }
-            Err(error) => return self.disconnect(&Error::no_connection(error)),
+            Err(error) => return self.disconnect(&error),
         };
         self.attempts = self.attempts.wrapping_add(1);
         let borrowed: Vec<(&str, &str)> = parameters
@@ -307,8 +307,9 @@ pub(super) fn use_english_messages() {
 impl Peer {
     /// The parameters for libpq; None while a name is being resolved. libpq gets a single address, because one that
     /// does not respond would use up the timeout for all.
-    fn parameters(&mut self, resolver: &mut DnsResolver) -> Result<Option<Vec<(String, String)>>, String> {
-        let mut conninfo = Conninfo::parse(&self.dsn).map_err(|error| error.to_string())?;
+    fn parameters(&mut self, resolver: &mut DnsResolver) -> Result<Option<Vec<(String, String)>>, Error> {
+        let invalid = |error: ConninfoError| Error::no_connection(error.to_string());
+        let mut conninfo = Conninfo::parse(&self.dsn).map_err(invalid)?;
         self.tried = None;
         if conninfo.get("hostaddr").is_none() {
             let (mut known, mut failure) = (Vec::new(), None);
@@ -332,12 +333,11 @@ impl Peer {
                     }
                     conninfo.set_addresses(&addresses);
                 }
-                (None, Some(error)) => return Err(error),
+                (None, Some(error)) => return Err(Error::no_connection(error.to_string())),
                 (None, None) => {}
             }
         }
-        let mut set =
-            |keyword: &str, value: &str| conninfo.set(keyword, value).map_err(|error| error.to_string());
+        let mut set = |keyword: &str, value: &str| conninfo.set(keyword, value).map_err(invalid);
         set("application_name", "pg_ha controller")?;
         // The peer's kernel notices a controller that has vanished, and frees the session.
         let options = format!(
@@ -347,7 +347,7 @@ impl Peer {
         conninfo
             .set("options", &options)
             .and_then(|()| crate::pg::pinned_settings::pin_connection(&mut conninfo))
-            .map_err(|error| error.to_string())?;
+            .map_err(invalid)?;
         Ok(Some(
             conninfo
                 .iter()

@@ -6,14 +6,15 @@ use std::io;
 use std::process::Command;
 
 use super::staging::{CLONE, REWIND};
-use super::{journal, pgdata, subprocess};
+use super::subprocess::{self, ProgramError};
+use super::{journal, pgdata};
 use crate::group::slot_sync::archive::CLONE_LABEL;
 use crate::pg::server;
 
 /// Takes the backup. Returns the program's output, or the reason for the failure.
-pub(super) fn take_backup(dsn: &str) -> Result<String, String> {
-    CLONE.discard().map_err(|error| error.to_string())?;
-    let own = pgdata::tablespaces(&server::data_directory()).map_err(|error| error.to_string())?;
+pub(super) fn take_backup(dsn: &str) -> Result<String, ProgramError> {
+    CLONE.discard()?;
+    let own = pgdata::tablespaces(&server::data_directory())?;
     let mut command = Command::new(server::program("pg_basebackup"));
     if !own.is_empty() {
         for (oid, location) in sources_tablespaces(dsn)? {
@@ -41,7 +42,7 @@ pub(super) fn take_backup(dsn: &str) -> Result<String, String> {
 }
 
 /// The OIDs and locations of the source's tablespaces.
-fn sources_tablespaces(dsn: &str) -> Result<Vec<(String, String)>, String> {
+fn sources_tablespaces(dsn: &str) -> Result<Vec<(String, String)>, ProgramError> {
     const QUERY: &str = "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace \
                          WHERE pg_catalog.pg_tablespace_location(oid) LIKE '/%'";
     let mut command = Command::new(server::program("psql"));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::journal::{self, Rejoin};
 use super::staging::REWIND;
-use super::subprocess;
+use super::subprocess::{self, ProgramError};
 use crate::pg::server;
 
 /// The message that pg_rewind prints, with `--progress`, right before it changes the first file.
@@ -18,9 +18,9 @@ const POINT_OF_NO_RETURN: &str = "need to copy";
 const GRACE: Duration = Duration::from_secs(60);
 
 /// Checks whether a rewind can work, without changing anything.
-pub(super) fn dry_run(rejoin: &Rejoin) -> Result<String, String> {
+pub(super) fn dry_run(rejoin: &Rejoin) -> Result<String, ProgramError> {
     // The output of an earlier run must not be taken for this one's.
-    journal::new_output().map_err(|error| error.to_string())?;
+    journal::new_output()?;
     // By then pg_rewind has read all that it needs locally. The rest of a dry run fetches data only to discard them,
     // which takes as long as the rewind.
     let is_enough = || journal::output().is_some_and(|output| output.contains(POINT_OF_NO_RETURN));
@@ -34,12 +34,12 @@ pub(super) fn dry_run(rejoin: &Rejoin) -> Result<String, String> {
         outcome => outcome,
     };
     // The dry run's output must not be taken for that of a rewind.
-    journal::new_output().map_err(|error| error.to_string())?;
+    journal::new_output()?;
     outcome
 }
 
 /// Rewinds.
-pub(super) fn perform(rejoin: &Rejoin) -> Result<String, String> {
+pub(super) fn perform(rejoin: &Rejoin) -> Result<String, ProgramError> {
     let mut asked_to_end: Option<Instant> = None;
     run(rejoin, &["--progress"], || {
         !server::shutdown_signal_pending() || asked_to_end.get_or_insert_with(Instant::now).elapsed() < GRACE
@@ -51,8 +51,8 @@ pub(super) fn has_begun() -> bool {
     journal::output().is_none_or(|output| output.contains(POINT_OF_NO_RETURN))
 }
 
-fn run(rejoin: &Rejoin, how: &[&str], keep_running: impl FnMut() -> bool) -> Result<String, String> {
-    REWIND.move_data_in().map_err(|error| error.to_string())?;
+fn run(rejoin: &Rejoin, how: &[&str], keep_running: impl FnMut() -> bool) -> Result<String, ProgramError> {
+    REWIND.move_data_in()?;
     let mut command = Command::new(server::program("pg_rewind"));
     let source = subprocess::without_secrets(&rejoin.source_dsn, &mut command)?;
     command

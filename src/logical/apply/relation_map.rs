@@ -233,7 +233,7 @@ impl Tables {
                 target.sync_progress = bgworker::with_latest_snapshot(|| {
                     copied_progress::sync_progress(subscription_id, schema, name)
                 })
-                .map_err(|error| ApplyError::Catalog(error.to_string()))?;
+                .map_err(ApplyError::Catalog)?;
             }
             known.counters = table_stats::counters(subscription_id, target.oid.to_u32());
             known.target = Some(target);

@@ -113,10 +113,9 @@ fn find(subscription: &PlannedSubscription, members: &[Node]) -> Result<(String,
                 return Err(StreamEnd::NoPrimary(error.to_string()));
             }
             Err(FindPrimaryError::Unreachable(error)) => {
-                return Err(StreamEnd::Unreachable(Report::new(
-                    PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
-                    error,
-                )));
+                return Err(StreamEnd::Unreachable(
+                    error.with_code(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE),
+                ));
             }
             Err(FindPrimaryError::NoPrimary(_)) => latch::wait(PAUSE),
         }

@@ -26,6 +26,7 @@ use crate::logical::apply::toast_fetch::ToastFetcher;
 use crate::logical::catalog::copied_progress::NodeProgress;
 use crate::logical::catalog::{parked_rows, subscription_tables as catalog};
 use crate::logical::clock;
+use crate::pg::error::Report;
 use crate::pg::walreceiver::{Connection, Received, StatusSender};
 use crate::pg::{bgworker, server};
 use crate::shmem::tablesync::SyncPhase;
@@ -134,14 +135,12 @@ impl<'w> CatchUp<'w> {
                 self.toast_fetcher.publish_fetched()?;
                 return Ok(end);
             }
-            let lost = |error: crate::pg::walreceiver::StreamError| Failure::Lost(error.to_string());
+            let lost = |error: crate::pg::walreceiver::StreamError| Failure::Lost(Report::from(&error));
             match connection.receive().map_err(lost)? {
                 Received::Nothing => {
                     reporter.report(self.position, false)?;
                     if last_received.elapsed() > server::replication_timeout() {
-                        return Err(Failure::Lost(
-                            "no response within wal_receiver_timeout".to_owned(),
-                        ));
+                        return Err(Failure::lost("no response within wal_receiver_timeout"));
                     }
                     if self.work.rendezvous().phase() == SyncPhase::Waiting
                         && last_lock_check.elapsed() >= LOCK_CHECK_INTERVAL
@@ -151,7 +150,7 @@ impl<'w> CatchUp<'w> {
                     }
                     connection.wait(POLL_INTERVAL);
                 }
-                Received::End => return Err(Failure::Lost("the provider ended the stream".to_owned())),
+                Received::End => return Err(Failure::lost("the provider ended the stream")),
                 Received::Data { payload, .. } => {
                     last_received = Instant::now();
                     self.frame(payload)?;
@@ -419,7 +418,7 @@ impl StatusReporter {
             // an idle provider from a lost one.
             self.sender
                 .send(position, position, position, !now)
-                .map_err(|error| Failure::Lost(error.to_string()))?;
+                .map_err(|error| Failure::Lost(Report::from(&error)))?;
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ pub(super) fn wait_for_third_nodes(work: &SyncJob, connection: &mut Connection) 
 
 /// The server needs a transaction to hold the rows of a result.
 fn in_transaction<R>(ask: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
-    bgworker::in_transaction(ask).map_err(|caught| Failure::Lost(caught.message))?
+    bgworker::in_transaction(ask).map_err(|caught| Failure::Lost(caught.into()))?
 }
 
 /// Rejects a table that the provider has yet to copy from these nodes (id and name). It is accepted if no rows are

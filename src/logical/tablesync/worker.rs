@@ -51,8 +51,8 @@ use crate::shmem::{self, layout, subscription};
 pub(crate) enum Failure {
     #[error("could not connect to the provider: {0}")]
     Unreachable(StreamError),
-    #[error("lost the connection to the provider: {0}")]
-    Lost(String),
+    #[error("lost the connection to the provider: {}", .0.message())]
+    Lost(Report),
     #[error("request to the provider failed: {0}")]
     Refused(StreamError),
     #[error("table does not exist on the provider")]
@@ -115,6 +115,11 @@ impl From<spi::Error> for Failure {
 }
 
 impl Failure {
+    /// A connection that is lost without an error from the provider or libpq.
+    pub(super) fn lost(reason: &str) -> Failure {
+        Failure::Lost(Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, reason))
+    }
+
     /// The error as users see it.
     fn report(&self) -> Report {
         let code = match self {
@@ -125,7 +130,12 @@ impl Failure {
             Failure::Raised(report) => return report.clone(),
             Failure::Catalog(report) => return report.clone().prefixed("could not read the catalogs"),
             Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
-            Failure::Lost(_) => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+            Failure::Lost(report) => {
+                let report = report
+                    .clone()
+                    .with_code(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE);
+                return report.prefixed("lost the connection to the provider");
+            }
             Failure::TableMissing => PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
             Failure::NoTable => PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
             Failure::Duplicate { .. } => PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
@@ -351,7 +361,7 @@ fn perform(work: &SyncJob) -> Result<(), Failure> {
         Ok(outcome) => outcome,
         Err(caught) => Err(match caught.sqlstate {
             PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE | PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION => {
-                Failure::Lost(caught.message)
+                Failure::Lost(caught.into())
             }
             _ => Failure::Raised(match copy_in::take_error_context().or_else(take_context) {
                 Some(context) => Report::from(caught).more_detail(&context_sentence(&context)),

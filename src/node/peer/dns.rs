@@ -18,14 +18,28 @@ pub(crate) enum Resolved {
     /// Connect by this name: it is an address, or the directory of a socket.
     AsIs,
     Addresses(Vec<String>),
-    Failed(String),
+    Failed(LookupError),
+}
+
+/// Why a host has no address.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LookupError {
+    #[error("could not resolve host \"{host}\": {reason}")]
+    Unresolved { host: String, reason: String },
+    #[error("host \"{host}\" has no addresses")]
+    NoAddresses { host: String },
+    /// The lookup's thread could not be started.
+    #[error("{reason}")]
+    NotStarted { reason: String },
+    #[error("the resolver failed")]
+    Panicked,
 }
 
 /// Cached results and lookups in progress.
 #[derive(Debug, Default)]
 pub(crate) struct DnsResolver {
-    cache: HashMap<String, (Instant, Result<Vec<String>, String>)>,
-    pending: HashMap<String, JoinHandle<Result<Vec<String>, String>>>,
+    cache: HashMap<String, (Instant, Result<Vec<String>, LookupError>)>,
+    pending: HashMap<String, JoinHandle<Result<Vec<String>, LookupError>>>,
 }
 
 impl DnsResolver {
@@ -40,9 +54,7 @@ impl DnsResolver {
                 self.pending.insert(host.to_owned(), lookup);
                 return self.last_known(host);
             }
-            let answer = lookup
-                .join()
-                .unwrap_or_else(|_| Err("the resolver failed".to_owned()));
+            let answer = lookup.join().unwrap_or(Err(LookupError::Panicked));
             self.cache.insert(host.to_owned(), (Instant::now(), answer));
         }
         let fresh = self
@@ -55,7 +67,11 @@ impl DnsResolver {
                 Ok(lookup) => {
                     self.pending.insert(host.to_owned(), lookup);
                 }
-                Err(error) => return Resolved::Failed(error.to_string()),
+                Err(error) => {
+                    return Resolved::Failed(LookupError::NotStarted {
+                        reason: error.to_string(),
+                    });
+                }
             }
         }
         self.last_known(host)
@@ -70,15 +86,20 @@ impl DnsResolver {
     }
 }
 
-fn look_up(host: &str) -> Result<Vec<String>, String> {
+fn look_up(host: &str) -> Result<Vec<String>, LookupError> {
     match (host, 0).to_socket_addrs() {
         Ok(addresses) => {
             let addresses: Vec<String> = addresses.map(|address| address.ip().to_string()).collect();
             match addresses.is_empty() {
-                true => Err(format!("host \"{host}\" has no addresses")),
+                true => Err(LookupError::NoAddresses {
+                    host: host.to_owned(),
+                }),
                 false => Ok(addresses),
             }
         }
-        Err(error) => Err(format!("could not resolve host \"{host}\": {error}")),
+        Err(error) => Err(LookupError::Unresolved {
+            host: host.to_owned(),
+            reason: error.to_string(),
+        }),
     }
 }

@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use pg_ha_model::{Conninfo, Epoch};
+use pgrx::PgSqlErrorCode;
 
 use super::connection::{Peer, PeerError, Purpose};
 use super::handshake::{self, Request, Response};
 use crate::node::catalog::Node;
-use crate::pg::error::Report;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
 
 /// Most members asked in one search: more than a group can have.
@@ -28,8 +29,8 @@ pub(crate) struct GroupPrimary {
 /// Why there is none.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum FindPrimaryError {
-    #[error("{0}")]
-    Unreachable(String),
+    #[error("{}", .0.message())]
+    Unreachable(Report),
     #[error("no member of the group accepts writes (checked: {0})")]
     NoPrimary(String),
 }
@@ -88,10 +89,10 @@ pub(crate) fn primary(
     }
 }
 
-fn ask(dsn: &str, interrupts: InterruptMode, timeout: Duration) -> Result<(Peer, Response), String> {
-    let describe = |error: PeerError| error.to_string();
+fn ask(dsn: &str, interrupts: InterruptMode, timeout: Duration) -> SqlResult<(Peer, Response)> {
+    let describe =
+        |error: PeerError| Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, error.to_string());
     let mut peer = Peer::connect_within(dsn, Purpose::Sql, interrupts, timeout).map_err(describe)?;
-    let response = handshake::ask(&mut peer, &Request::default())
-        .map_err(|report: Report| report.message().to_owned())?;
+    let response = handshake::ask(&mut peer, &Request::default())?;
     Ok((peer, response))
 }

@@ -8,9 +8,10 @@ use std::ffi::{CStr, CString};
 
 use pg_ha_failover::slots::{SlotPosition, precedes};
 use pg_ha_model::Lsn;
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::pg::compat::{self, slot};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, wal};
 
 /// A logical slot that outlives its session.
@@ -132,15 +133,22 @@ impl Drop for DatabaseLock {
     }
 }
 
+fn database_in_drop() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        "its database is being dropped",
+    )
+}
+
 /// Creates the copy of a slot. `complete` is called once it retains WAL and snapshots, and must ensure that they exist;
 /// if it fails, no slot remains. `synced` marks the slot as a copy.
 pub(crate) fn make(
     slot: &LogicalSlot,
     synced: bool,
-    complete: impl FnOnce() -> Result<(), String>,
-) -> Result<(), String> {
-    let _database = DatabaseLock::keep(slot.database).ok_or("its database is being dropped")?;
-    let name = CString::new(slot.name.as_str()).map_err(|error| error.to_string())?;
+    complete: impl FnOnce() -> SqlResult<()>,
+) -> SqlResult<()> {
+    let _database = DatabaseLock::keep(slot.database).ok_or_else(database_in_drop)?;
+    let name = super::c_name(&slot.name)?;
     let made = bgworker::catch(|| {
         // SAFETY: a worker without a slot creates one, which no other process can acquire before its release; it is
         // dropped then unless it was persisted.
@@ -171,13 +179,13 @@ pub(crate) fn make(
     });
     made.map_err(|caught| {
         wal::release_after_error();
-        caught.describe()
+        Report::from(caught)
     })?
 }
 
 /// Moves a copy to where its slot is.
-pub(crate) fn follow(slot: &LogicalSlot, synced: bool) -> Result<(), String> {
-    let _database = DatabaseLock::keep(slot.database).ok_or("its database is being dropped")?;
+pub(crate) fn follow(slot: &LogicalSlot, synced: bool) -> SqlResult<()> {
+    let _database = DatabaseLock::keep(slot.database).ok_or_else(database_in_drop)?;
     change(&slot.name, |own| {
         own.data.catalog_xmin = slot.position.catalog_xmin.into();
         own.data.restart_lsn = slot.position.restart.0;
@@ -189,8 +197,8 @@ pub(crate) fn follow(slot: &LogicalSlot, synced: bool) -> Result<(), String> {
 }
 
 /// Drops an inactive copy.
-pub(crate) fn discard(slot: &LogicalSlot) -> Result<(), String> {
-    let _database = DatabaseLock::keep(slot.database).ok_or("its database is being dropped")?;
+pub(crate) fn discard(slot: &LogicalSlot) -> SqlResult<()> {
+    let _database = DatabaseLock::keep(slot.database).ok_or_else(database_in_drop)?;
     // A synced slot cannot be dropped during recovery.
     change(&slot.name, |own| {
         slot::set_synced(&mut own.data, false, false);
@@ -199,7 +207,7 @@ pub(crate) fn discard(slot: &LogicalSlot) -> Result<(), String> {
 }
 
 /// Sets the catalog xmin of an inactive physical slot; 0 means none.
-pub(crate) fn keep_catalog_rows(name: &str, from: u32) -> Result<(), String> {
+pub(crate) fn keep_catalog_rows(name: &str, from: u32) -> SqlResult<()> {
     change(name, |own| {
         own.data.catalog_xmin = from.into();
     })
@@ -214,8 +222,8 @@ pub(crate) fn kept_catalog_rows(name: &str) -> Option<u32> {
 }
 
 /// Changes a slot, and saves it before any catalog rows are released.
-fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> Result<(), String> {
-    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> SqlResult<()> {
+    let c_name = super::c_name(name)?;
     // SAFETY: this process takes the slot, so no other process changes it, and releases it. Each field is one word,
     // which readers see whole. What is kept in effect falls back at once and moves on only when that is on disk.
     let changed = bgworker::catch(|| unsafe {
@@ -239,7 +247,7 @@ fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> Result<
     });
     changed.map_err(|caught| {
         wal::release_after_error();
-        caught.describe()
+        Report::from(caught)
     })
 }
 

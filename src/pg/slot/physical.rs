@@ -1,12 +1,13 @@
 //! Physical slots at a position that the controller chooses. Works without a database, also during recovery.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 
 use pg_ha_failover::slots::physical::PhysicalSlot;
 use pg_ha_model::Lsn;
 use pgrx::pg_sys;
 
 use crate::pg::compat::{self, slot};
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, wal};
 
 /// All persistent physical slots. An invalidated one has position 0.
@@ -50,8 +51,8 @@ fn read(name: &CStr) -> Option<(PhysicalSlot, bool)> {
 }
 
 /// Makes a physical slot without a client retain WAL from `position` (0: none) and no rows. Creates it if necessary.
-pub(crate) fn set_position(name: &str, position: Lsn) -> Result<(), String> {
-    let c_name = CString::new(name).map_err(|error| error.to_string())?;
+pub(crate) fn set_position(name: &str, position: Lsn) -> SqlResult<()> {
+    let c_name = super::c_name(name)?;
     let exists = match read(&c_name) {
         Some((slot, _)) if slot.restart == position && !slot.holds_rows => return Ok(()),
         Some((_, true)) => wal::drop_slot(name).map(|()| false)?,
@@ -83,6 +84,6 @@ pub(crate) fn set_position(name: &str, position: Lsn) -> Result<(), String> {
     });
     set.map_err(|caught| {
         wal::release_after_error();
-        caught.describe()
+        Report::from(caught)
     })
 }

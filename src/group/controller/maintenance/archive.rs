@@ -18,6 +18,8 @@ use crate::group::controller::{Controller, LocalMember, now};
 use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
 use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
 use crate::node::events::{self, Severity};
+use crate::node::state_dir;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::physical;
 use crate::pg::wal;
 use crate::pg::wal::files::archiver;
@@ -74,15 +76,15 @@ impl ArchiveTask {
     }
 
     /// Removes the slot and the state: this server does not archive, or is not a member any more.
-    pub(super) fn clear(&mut self) -> Result<(), String> {
+    pub(super) fn clear(&mut self) -> SqlResult<()> {
         self.tracker = None;
         self.saved = None;
-        ArchiveState::remove().map_err(|error| error.to_string())?;
+        ArchiveState::remove().map_err(state_dir::Error::into_brief_report)?;
         wal::drop_slot(ARCHIVE_SLOT)
     }
 
     /// Hands the results of finished threads to the tracker.
-    fn collect_threads(&mut self, tracker: &mut Tracker) -> Result<(), String> {
+    fn collect_threads(&mut self, tracker: &mut Tracker) -> SqlResult<()> {
         let results = self
             .probe
             .take_if(|probe| probe.is_finished())
@@ -96,7 +98,9 @@ impl ArchiveTask {
             copy.join()
                 .unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
                 .and_then(|()| archiver::set_status(file, FileStatus::Unmarked, FileStatus::Done))
-                .map_err(|error| format!("could not keep a copy of \"{name}\": {error}"))?;
+                .map_err(|error| {
+                    Report::io(error).prefixed(&format!("could not keep a copy of \"{name}\""))
+                })?;
             let text = format!(
                 "the archive rejects \"{name}\" and accepts other files, so it is taken to be archived by the previous \
                  primary; a copy is in \"{}\"",
@@ -112,7 +116,7 @@ impl ArchiveTask {
         Ok(())
     }
 
-    fn perform(&mut self, task: Task, observation: &Observation<'_>) -> io::Result<()> {
+    fn perform(&mut self, task: Task, observation: &Observation<'_>) -> SqlResult<()> {
         let name = |number| {
             observation
                 .history
@@ -126,7 +130,7 @@ impl ArchiveTask {
                     .get(&file)
                     .copied()
                     .unwrap_or(FileStatus::Unmarked);
-                archiver::set_status(file, before, status)?;
+                archiver::set_status(file, before, status).map_err(Report::io)?;
             }
             Task::Probe(_) if self.probe.is_some() => {
                 // The last probe still hangs, so this one has timed out already.
@@ -135,11 +139,13 @@ impl ArchiveTask {
             Task::Probe(files) => {
                 let own = WalFile::History(observation.history.current);
                 let known = (observation.files.get(&own) == Some(&FileStatus::Done)).then_some(own);
-                self.probe = Some(probe::start(files, known, observation.history)?);
+                self.probe = Some(probe::start(files, known, observation.history).map_err(Report::io)?);
                 self.probe_started = Some(Instant::now());
             }
-            Task::GiveUp(file) => self.copies.push((file, rejected::start_copy(file)?)),
-            Task::SwitchWal => archiver::switch_segment().map_err(io::Error::other)?,
+            Task::GiveUp(file) => self
+                .copies
+                .push((file, rejected::start_copy(file).map_err(Report::io)?)),
+            Task::SwitchWal => archiver::switch_segment()?,
             Task::WakeArchiver => archiver::wake(),
             Task::ReportInherited(count) => {
                 let text = format!(
@@ -174,7 +180,7 @@ impl ArchiveTask {
     }
 
     /// Moves the slot. Returns how many segments that wait for the archive it does not retain.
-    fn retain(&mut self, tracker: &Tracker, observation: &Observation<'_>) -> Result<u64, String> {
+    fn retain(&mut self, tracker: &Tracker, observation: &Observation<'_>) -> SqlResult<u64> {
         let size = observation.history.segment_size;
         let (limit, setting) = retention_limit();
         let Some((needed, from)) = tracker
@@ -234,7 +240,7 @@ impl Controller {
         self.maintenance.archive.stepped = Some((role, timeline, Instant::now() + pause));
     }
 
-    fn step_archive(&mut self) -> Result<(), String> {
+    fn step_archive(&mut self) -> SqlResult<()> {
         if !archiver::is_enabled() {
             // archive_mode changes only with a restart.
             let first = self
@@ -281,7 +287,7 @@ impl Controller {
         self.maintenance.archive.tracker = Some(Tracker::new(tracker.progress().clone()));
         self.maintenance.archive.collect_threads(&mut tracker)?;
         let stats = archiver::stats();
-        let files = archiver::files().map_err(|error| error.to_string())?;
+        let files = archiver::files().map_err(Report::io)?;
         let observation = Observation {
             now: now(),
             primary,
@@ -297,13 +303,10 @@ impl Controller {
         let role = tracker.progress().role;
         for task in tracker.step(&observation) {
             self.poll_fast();
-            self.maintenance
-                .archive
-                .perform(task, &observation)
-                .map_err(|error| error.to_string())?;
+            self.maintenance.archive.perform(task, &observation)?;
         }
         if role != tracker.progress().role {
-            archiver::sync_statuses().map_err(|error| error.to_string())?;
+            archiver::sync_statuses().map_err(Report::io)?;
         }
         if tracker.is_busy() && !has_others {
             // A group of one, as after a forced promotion, would sleep for a second before the next step.
@@ -320,7 +323,7 @@ impl Controller {
         tracker: &Tracker,
         observation: &Observation<'_>,
         has_others: bool,
-    ) -> Result<(), String> {
+    ) -> SqlResult<()> {
         let unretained = self
             .maintenance
             .archive
@@ -338,7 +341,7 @@ impl Controller {
         }
         let mut saved = Ok(());
         if self.maintenance.archive.saved.as_ref() != Some(&state) {
-            saved = state.save().map_err(|error| error.to_string());
+            saved = state.save().map_err(state_dir::Error::into_brief_report);
             self.maintenance.archive.saved = saved.is_ok().then_some(state);
         }
         // Also after a failed write: on a full disk the slot must not stay behind.

@@ -13,6 +13,8 @@ use pgrx::prelude::*;
 use crate::group::controller::{Controller, LocalMember};
 use crate::group::slot_sync::physical::{self as stored, MAX_PHYSICAL_SLOTS, SlotReport, is_internal};
 use crate::node::events::{self, Severity};
+use crate::node::state_dir;
+use crate::pg::error::SqlResult;
 use crate::pg::slot::physical;
 use crate::pg::{server, wal};
 
@@ -35,7 +37,7 @@ pub(super) struct PhysicalSlotTask {
 
 impl PhysicalSlotTask {
     /// This server is not a member any more. On a standby, nothing would advance its copies.
-    pub(super) fn clear(&mut self) -> Result<(), String> {
+    pub(super) fn clear(&mut self) -> SqlResult<()> {
         *self = PhysicalSlotTask::default();
         let shared = stored::load();
         let copies = physical::physical_slots()
@@ -44,7 +46,7 @@ impl PhysicalSlotTask {
         for slot in copies {
             wal::drop_slot(&slot.name)?;
         }
-        stored::save(&SharedSlots::new()).map_err(|error| error.to_string())
+        stored::save(&SharedSlots::new()).map_err(state_dir::Error::into_brief_report)
     }
 }
 

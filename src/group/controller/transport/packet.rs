@@ -14,6 +14,15 @@ use crate::shmem::mailbox::request::MemberFault;
 /// The version of the packet format. A controller rejects other versions with an error message.
 pub(crate) const VERSION: u32 = 1;
 
+/// Why a packet cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("its format version is {0}, but this server supports version {VERSION}")]
+    Version(u32),
+}
+
 /// The status that a member sends with every packet.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MemberStatus {
@@ -201,13 +210,10 @@ impl Packet {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Packet, String> {
-        let packet: Packet = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Packet, DecodeError> {
+        let packet: Packet = serde_json::from_slice(bytes)?;
         if packet.version != VERSION {
-            return Err(format!(
-                "its format version is {}, but this server supports version {VERSION}",
-                packet.version
-            ));
+            return Err(DecodeError::Version(packet.version));
         }
         Ok(packet)
     }

@@ -1,6 +1,6 @@
 //! `ApplyError`: the errors that prevent a change from being applied, with their DETAIL and HINT.
 
-use crate::pg::run_as;
+use crate::pg::{run_as, spi};
 
 /// An error that prevents a change from being applied. `Display` gives only the primary message.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub(crate) enum ApplyError {
     #[error("received change for unknown remote table {0}")]
     UnknownTable(u32),
     #[error("could not read the catalogs: {0}")]
-    Catalog(String),
+    Catalog(spi::Error),
 }
 
 impl ApplyError {

@@ -11,6 +11,7 @@ use std::process::Command;
 use pg_ha_failover::slots::archive::{ArchiverStats, FileStatus, WalFile};
 use pgrx::pg_sys;
 
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::logical;
 use crate::pg::wal::{self, segment_size};
 use crate::pg::{bgworker, server};
@@ -57,14 +58,14 @@ pub(crate) fn wake() {
 }
 
 /// Completes the current segment of a primary.
-pub(crate) fn switch_segment() -> Result<(), String> {
+pub(crate) fn switch_segment() -> SqlResult<()> {
     // An empty segment is not switched.
     logical::log_running_transactions();
     // SAFETY: what the checkpointer does for archive_timeout; needs no transaction, and raises during recovery.
     let switched = bgworker::catch(|| unsafe { pg_sys::RequestXLogSwitch(false) });
     switched.map(drop).map_err(|caught| {
         wal::release_after_error();
-        caught.describe()
+        Report::from(caught)
     })
 }
 
