@@ -64,6 +64,7 @@ pub(crate) struct Dispatcher {
     stream: StreamState,
     transaction: TransactionState,
     attempt: AttemptState,
+    context: exec::ApplyContext,
     // These keep caches across transactions, and reset their own transaction state.
     tables: Tables,
     toast_fetcher: ToastFetcher,
@@ -113,6 +114,7 @@ impl Dispatcher {
                 insert_mode: InsertMode::LookupFirst,
                 by_rows: false,
             },
+            context: exec::ApplyContext::default(),
             tables: Tables::new(subscription.id),
             toast_fetcher: ToastFetcher::new(&subscription.dsn, provider),
             quarantine: QuarantineState::new(
@@ -128,6 +130,11 @@ impl Dispatcher {
 
     pub(crate) fn tables(&mut self) -> &mut Tables {
         &mut self.tables
+    }
+
+    /// Sets whether unique conflicts are searched for before each write.
+    pub(super) fn set_precheck(&mut self, precheck: bool) {
+        self.context.precheck = precheck;
     }
 
     pub(super) fn in_transaction(&self) -> bool {
@@ -484,7 +491,7 @@ impl Dispatcher {
             if self.stream.retry.is_some() {
                 exec::relay::retried(begin.origin_lsn.0);
             }
-            self.conflicts.begin();
+            self.context.row_size_limit = log_conflict::row_size_limit();
             self.toast_fetcher.begin(begin.xid);
             self.transaction.current_end_lsn = Some(begin.end_lsn.0);
         }

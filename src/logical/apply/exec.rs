@@ -6,6 +6,7 @@
 
 pub(crate) mod build_tuple;
 mod change;
+mod context;
 mod deferred_triggers;
 mod error;
 pub(crate) mod error_context;
@@ -24,6 +25,7 @@ pub(crate) mod unique_conflict;
 mod write;
 
 pub(crate) use super::conflict::tombstones::step_of_truncate;
+pub(crate) use context::ApplyContext;
 pub(crate) use error::ApplyError;
 pub(crate) use truncate::{is_referenced_by_others, lock_to_truncate, record_truncated, truncate};
 
@@ -80,6 +82,9 @@ pub(crate) enum CommitInfo {
 
 /// Resolves the conflicts of a change and receives the conflict reports.
 pub(crate) trait ConflictResolver {
+    /// The modes in which the change is applied.
+    fn apply_context(&self) -> &ApplyContext;
+
     /// Whether the change is later than this commit and its writer had seen the commit. If so, the same holds for all
     /// earlier commits of that origin.
     fn follows(&mut self, _commit: CommitInfo) -> bool {

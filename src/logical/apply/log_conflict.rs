@@ -12,7 +12,6 @@ use pg_ha_replication::conflict::types::Version;
 use pgrx::prelude::*;
 
 use super::conflict::history::{self, HistoryEntry, RowWriter};
-use super::conflict::json;
 use super::exec::target::Target;
 use super::resolve::DetectedConflict;
 use crate::guc;
@@ -61,6 +60,11 @@ fn describe(version: Version) -> String {
     format!("of node {node} at {}", crate::pg::time_text(version.timestamp.0))
 }
 
+/// The size limit of a row in the conflict history, in bytes; None if no history is kept.
+pub(super) fn row_size_limit() -> Option<usize> {
+    (guc::max_conflicts() > 0).then(guc::conflict_max_row_size)
+}
+
 /// The conflicts of one subscription.
 pub(super) struct ConflictLog {
     shared: &'static Subscription,
@@ -88,11 +92,6 @@ impl ConflictLog {
             names: HashMap::new(),
             generation: 0,
         }
-    }
-
-    /// Reads the settings at the start of a transaction.
-    pub(super) fn begin(&mut self) {
-        json::set_size_limit((guc::max_conflicts() > 0).then(guc::conflict_max_row_size));
     }
 
     /// Records a resolved conflict. `origin_lsn`: the end of the remote transaction on its origin.

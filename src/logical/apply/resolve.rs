@@ -17,7 +17,7 @@ use pg_ha_replication::protocol::codec::Prior;
 use super::conflict::json::ConflictRows;
 use super::exec::target::{LookupKey, Target};
 use super::exec::unique_conflict::ConflictingRow;
-use super::exec::{ApplyError, CommitInfo, ConflictResolver, LookupResult};
+use super::exec::{ApplyContext, ApplyError, CommitInfo, ConflictResolver, LookupResult};
 use crate::logical::catalog::conflict_rules::{self, ConflictSide};
 use crate::logical::catalog::origins;
 use crate::pg::origin::{Origin, oldest_commit_time};
@@ -137,6 +137,7 @@ pub(crate) struct StreamResolver<'j> {
     relation: u32,
     keyed: bool,
     context: CausalContext<'j>,
+    apply_context: &'j ApplyContext,
     prior: Option<Prior<'j>>,
     origins: &'j mut OriginNodes,
     fetched: Option<FetchResult>,
@@ -160,6 +161,7 @@ impl<'j> StreamResolver<'j> {
         dedup_action: dedup::DedupAction,
         target: &Target,
         context: CausalContext<'j>,
+        apply_context: &'j ApplyContext,
         origins: &'j mut OriginNodes,
     ) -> StreamResolver<'j> {
         StreamResolver {
@@ -172,6 +174,7 @@ impl<'j> StreamResolver<'j> {
             relation: target.oid.to_u32(),
             keyed: !matches!(target.key, LookupKey::Full),
             context,
+            apply_context,
             prior: None,
             origins,
             fetched: None,
@@ -440,6 +443,10 @@ impl<'j> StreamResolver<'j> {
 }
 
 impl ConflictResolver for StreamResolver<'_> {
+    fn apply_context(&self) -> &ApplyContext {
+        self.apply_context
+    }
+
     fn resolve(&mut self, kind: ChangeKind, found: LookupResult, incomplete: bool) -> Outcome {
         let mut local_state = self.local_state(found);
         if let (CausalContext::Copy { .. }, Some(RowVersion::NotAfter(bound))) =

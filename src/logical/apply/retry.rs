@@ -13,8 +13,8 @@ use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
 
 use super::dispatch::Dispatcher;
 use super::error::{ApplierError, ClassifiedError, context_sentence};
+use super::exec::error_context;
 use super::exec::table::InsertMode;
-use super::exec::{error_context, unique_conflict};
 use super::feedback::Positions;
 use super::quarantine::Replay;
 use super::spool::SpooledTransaction;
@@ -105,7 +105,7 @@ pub(super) fn attempts(
     );
     let mut again = false;
     loop {
-        unique_conflict::set_precheck(state.precheck);
+        apply.set_precheck(state.precheck);
         apply.set_by_rows(state.by_rows);
         let mode = if state.optimistic {
             InsertMode::Optimistic

@@ -20,8 +20,8 @@ use pgrx::PgSqlErrorCode;
 use super::conflict::json::ConflictRows;
 use super::exec::table::RowChange;
 use super::exec::target::{RemoteColumn, RemoteTable, Target};
-use super::exec::unique_conflict::{self, ConflictingRow};
-use super::exec::{self, ApplyError, CommitInfo, ConflictResolver, LookupResult, OpenTarget};
+use super::exec::unique_conflict::ConflictingRow;
+use super::exec::{self, ApplyContext, ApplyError, CommitInfo, ConflictResolver, LookupResult, OpenTarget};
 use super::resolve::OriginNodes;
 use super::worker as apply_worker;
 use crate::logical::catalog::parked_rows::{self, ParkedTable};
@@ -59,7 +59,6 @@ pub(crate) fn run() {
     bgworker::connect(local.database_oid);
     apply_worker::configure_session();
     bgworker::set(c"lock_timeout", LOCK_TIMEOUT);
-    unique_conflict::set_precheck(true);
     let mut last_logged = LastLogged::default();
     loop {
         bgworker::handle_interrupts(0);
@@ -207,6 +206,14 @@ struct UnparkResolver<'o> {
 }
 
 impl ConflictResolver for UnparkResolver<'_> {
+    fn apply_context(&self) -> &ApplyContext {
+        &ApplyContext {
+            precheck: true,
+            catching_up: false,
+            row_size_limit: None,
+        }
+    }
+
     fn resolve(&mut self, _: ChangeKind, found: LookupResult, _: bool) -> Outcome {
         let commit = match found {
             LookupResult::Row(commit) | LookupResult::Reinserted(commit, _) => Some(commit),

@@ -16,9 +16,9 @@ use pg_ha_replication::protocol::validate::StreamCheck;
 use super::provider::SnapshotInfo;
 use super::worker::{Failure, SyncJob, SyncTable};
 use crate::logical::apply::conflict::sync_versions;
+use crate::logical::apply::exec::ApplyContext;
 use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::apply::exec::truncate::delete_rows;
-use crate::logical::apply::exec::unique_conflict;
 use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::relation_map::Tables;
 use crate::logical::apply::resolve::{CausalContext, OriginNodes, StreamResolver};
@@ -44,6 +44,7 @@ const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The state of the catch-up for all tables of one worker.
 pub(super) struct CatchUp<'w> {
     work: &'w SyncJob,
+    context: ApplyContext,
     tables: Tables,
     toast_fetcher: ToastFetcher,
     check: StreamCheck,
@@ -80,13 +81,17 @@ impl<'w> CatchUp<'w> {
         let (start, others) = (snapshot.start, snapshot.others);
         let waits = tombstone_hints::any_parked();
         sync_versions::begin((others || waits).then_some(snapshot.horizon));
-        unique_conflict::set_precheck(waits);
         let mut toast_fetcher = ToastFetcher::new(&work.subscription.dsn, work.provider);
         if others {
             toast_fetcher.record_fetched(PgTimestamp(snapshot.now));
         }
         CatchUp {
             work,
+            context: ApplyContext {
+                precheck: waits,
+                catching_up: true,
+                row_size_limit: None,
+            },
             tables: Tables::new(work.subscription.id),
             toast_fetcher,
             check: StreamCheck::new(),
@@ -256,7 +261,7 @@ impl<'w> CatchUp<'w> {
                     if begin.origin != self.work.provider || begin.seen.iter().next().is_some() {
                         self.complete = false;
                         // A value may be free there and not here.
-                        unique_conflict::set_precheck(true);
+                        self.context.precheck = true;
                     }
                 }
                 let origin = i32::from(begin.origin.get());
@@ -383,6 +388,7 @@ impl<'w> CatchUp<'w> {
             CausalContext::Copy {
                 complete: self.complete,
             },
+            &self.context,
             &mut self.origins,
         )
         .with_pre_image(pre_image.as_ref().and_then(OwnedPreImage::pre_image));

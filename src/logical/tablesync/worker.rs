@@ -232,7 +232,6 @@ pub(crate) fn run(index: usize) {
         }
     });
     crate::logical::apply::worker::configure_session();
-    exec::unique_conflict::set_precheck(true);
     match prepare(entry, index) {
         Ok(None) => {}
         Ok(Some(work)) => {

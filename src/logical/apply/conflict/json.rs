@@ -6,7 +6,6 @@
 //! text, or omitted and listed. Built-in types need no subtransaction.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
 use std::ffi::CStr;
 use std::panic::AssertUnwindSafe;
 
@@ -33,12 +32,15 @@ pub(crate) struct ConflictRows {
     pub(crate) omitted: Option<Vec<u8>>,
 }
 
-/// Renders a local row that is removed without a row change, as by TRUNCATE. None if rows are not recorded.
+/// Renders a local row that is removed without a row change, as by TRUNCATE. `limit` is in bytes.
 ///
 /// # Safety
 /// As [`object`]; the slot holds a row of the target.
-pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot) -> Option<ConflictRows> {
-    let limit = LIMIT.get()?;
+pub(crate) unsafe fn of_local(
+    target: &Target,
+    row: *mut pg_sys::TupleTableSlot,
+    limit: usize,
+) -> ConflictRows {
     let mut omitted = Vec::new();
     // SAFETY: the caller's promise.
     unsafe {
@@ -51,7 +53,7 @@ pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot)
                     .any(|col_idx| target.columns[*col_idx].index == index(member))
             });
         }
-        Some(ConflictRows {
+        ConflictRows {
             key: object(target, "key", key, limit, &mut omitted),
             local: Some(object(
                 target,
@@ -62,14 +64,8 @@ pub(crate) unsafe fn of_local(target: &Target, row: *mut pg_sys::TupleTableSlot)
             )),
             remote: None,
             omitted: omitted_json(&omitted),
-        })
+        }
     }
-}
-
-thread_local! {
-    // An applier has one thread.
-    /// The size limit of a rendered row, in bytes; None if rows are not recorded.
-    static LIMIT: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// A value that does not fit `ha.conflict_max_row_size`.
@@ -78,11 +74,6 @@ pub(crate) const TOO_LARGE: &str = "too large";
 pub(crate) const UNCHANGED: &str = "unchanged";
 /// A value on which its type's input or output function fails.
 pub(crate) const UNREADABLE: &str = "unreadable";
-
-/// Sets the size limit of rendered rows in this process; None disables rendering.
-pub(crate) fn set_size_limit(limit: Option<usize>) {
-    LIMIT.set(limit);
-}
 
 /// The limit for callers that need the whole row: PostgreSQL's MaxAllocSize.
 const WHOLE: usize = 0x3FFF_FFFF;
@@ -114,8 +105,9 @@ impl OpenTable {
     ) {
         let Some(conflict) = plan.conflict else { return };
         // SAFETY: the caller's promise.
-        let rows = LIMIT
-            .get()
+        let rows = resolver
+            .apply_context()
+            .row_size_limit
             .map(|limit| unsafe { self.rows(target, limit, found.exists(), change.search, change.new) });
         resolver.report_conflict(change.kind, conflict, rows);
     }
@@ -134,8 +126,9 @@ impl OpenTable {
     ) {
         let local = core::mem::replace(&mut self.local_row, conflicting);
         // SAFETY: the caller's promise.
-        let rows = LIMIT
-            .get()
+        let rows = resolver
+            .apply_context()
+            .row_size_limit
             .map(|limit| unsafe { self.rows(target, limit, true, change.search, change.new) });
         self.local_row = local;
         resolver.report_conflict(change.kind, conflict, rows);

@@ -27,6 +27,8 @@ const TABLE: &CStr = c"waiting_row_entries";
 const INDEX: &CStr = c"waiting_row_entries_key";
 
 thread_local! {
+    // Not in `ApplyContext`: the transaction callback reads and clears these, and triggers in ordinary backends set
+    // `MAY_UNPARK`.
     /// The current transaction has found or created parked rows.
     static TOUCHED: Cell<bool> = const { Cell::new(false) };
     /// The current transaction may allow rows to be unparked.

@@ -28,8 +28,9 @@ pub(super) struct BufferedVersion {
 }
 
 thread_local! {
+    // Not in `ApplyContext`: every reader of row versions must see the buffer, which is in use while there is a
+    // horizon, and PostgreSQL calls some of them (`capture/rewrite.rs`).
     // A tablesync worker exits after its transaction.
-    static CATCHING_UP: Cell<bool> = const { Cell::new(false) };
     static HORIZON: Cell<Option<i64>> = const { Cell::new(None) };
     static BUFFER: RefCell<HashMap<(pg_sys::Oid, Vec<u8>), BufferedVersion>> = RefCell::new(HashMap::new());
 }
@@ -37,13 +38,7 @@ thread_local! {
 /// Starts the catch-up phase. `horizon`: an upper bound for rows that were copied without a version; None if row
 /// versions are not needed.
 pub(crate) fn begin(horizon: Option<i64>) {
-    CATCHING_UP.set(true);
     HORIZON.set(horizon);
-}
-
-/// Whether this process is in the catch-up phase.
-pub(crate) fn is_catching_up() -> bool {
-    CATCHING_UP.get()
 }
 
 /// The version of this transaction's rows that have no recorded version; None if versions are not recorded.

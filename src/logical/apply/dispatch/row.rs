@@ -78,8 +78,15 @@ impl Dispatcher {
                 .and_then(|pre_image| pre_image.after)
                 .filter(|tombstone| self.stream.overlapping.predates_subscriptions(tombstone.version)),
         };
-        let mut resolver = StreamResolver::new(remote, action, target, context, &mut self.stream.origins)
-            .with_pre_image(pre_image);
+        let mut resolver = StreamResolver::new(
+            remote,
+            action,
+            target,
+            context,
+            &self.context,
+            &mut self.stream.origins,
+        )
+        .with_pre_image(pre_image);
         let outcome = if is_prepare {
             // Do not fetch TOAST values: uncommitted rows are not visible on the provider.
             resolver.unseen = true;

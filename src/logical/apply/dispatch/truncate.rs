@@ -223,7 +223,10 @@ impl Dispatcher {
                     kind: ConflictType::DeleteOriginDiffers,
                     resolution: Resolution::ApplyRemote,
                 },
-                rows: capacity.next().and_then(|_| row.to_json()),
+                rows: capacity
+                    .next()
+                    .and(self.context.row_size_limit)
+                    .map(|limit| row.to_json(limit)),
                 here: Some(here),
             };
             Ok(self

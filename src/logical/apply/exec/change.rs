@@ -8,7 +8,7 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 use super::partition::tuple_map::RoutedRow;
 use super::table::{InsertMode, KeyChange, OpenTable, UpdateResult, is_incomplete};
 use super::target::{LookupKey, Target};
-use super::{ApplyError, ConflictResolver, LookupResult, unique_conflict};
+use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::logical::apply::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::apply::conflict::{row_versions, sync_versions, tombstones};
 use crate::pg::error::Report;
@@ -71,7 +71,7 @@ impl OpenTable {
             search,
             new: Some(new),
         };
-        let mut direct = self.direct_updates && self.rules.is_none() && !unique_conflict::precheck_enabled();
+        let mut direct = self.direct_updates && self.rules.is_none() && !resolver.apply_context().precheck;
         let mut incomplete = false;
         target.check(Operation::Update)?;
         // SAFETY: the slots belong to the open table.
@@ -420,7 +420,7 @@ impl OpenTable {
         if let Some(tombstone) = tombstone
             && let Some((root, key)) = row_versions::name_as_owner(target, change.search)?
         {
-            let version = (tombstone.version != own || sync_versions::is_catching_up())
+            let version = (tombstone.version != own || resolver.apply_context().catching_up)
                 .then(|| (tombstone.version.timestamp.0, tombstone.version.origin.get()));
             tombstones::record_tombstone(root, key.identity(), tombstone.step, version);
         }

@@ -1,11 +1,9 @@
 //! Unique conflicts: rows of other keys that hold a new row's value in a secondary unique or exclusion constraint.
 //!
 //! Normally there is no search for them. When the server's own check raises an error, the transaction is retried with a
-//! check before each write ([`set_precheck`]). The resolver decides which rows stay in the table, and the others are
-//! parked (`parked_rows.rs`).
+//! check before each write ([`super::ApplyContext::precheck`]). The resolver decides which rows stay in the table,
+//! and the others are parked (`parked_rows.rs`).
 #![allow(unsafe_code)]
-
-use std::cell::Cell;
 
 use pg_ha_replication::conflict::{Placement, RowVersion};
 use pgrx::pg_sys;
@@ -26,20 +24,6 @@ unsafe extern "C-unwind" {
         slot: *mut pg_sys::TupleTableSlot,
         command: pg_sys::CmdType::Type,
     );
-}
-
-thread_local! {
-    static PRECHECK: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Sets whether this process searches for conflicting rows before each write.
-pub(crate) fn set_precheck(enabled: bool) {
-    PRECHECK.set(enabled);
-}
-
-/// Returns the setting of [`set_precheck`].
-pub(crate) fn precheck_enabled() -> bool {
-    PRECHECK.get()
 }
 
 /// A row that holds a unique value of the new row.
@@ -75,7 +59,10 @@ impl OpenTable {
         replaces: bool,
         resolver: &mut dyn ConflictResolver,
     ) -> Result<bool, ApplyError> {
-        let (Some(version), true) = (version, precheck_enabled() || self.parked.is_some()) else {
+        let (Some(version), true) = (
+            version,
+            resolver.apply_context().precheck || self.parked.is_some(),
+        ) else {
             return Ok(true);
         };
         // SAFETY: the caller's promise; slots are dropped once they are done with.

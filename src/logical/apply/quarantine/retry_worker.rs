@@ -21,7 +21,7 @@ use super::{file as files, is_change};
 use crate::logical::apply::dispatch::{Dispatcher, Progress};
 use crate::logical::apply::error::{ApplierError, ClassifiedError};
 use crate::logical::apply::exec::table::InsertMode;
-use crate::logical::apply::exec::{self, error_context, unique_conflict};
+use crate::logical::apply::exec::{self, error_context};
 use crate::logical::apply::relation_map::TableSyncState;
 use crate::logical::apply::worker as apply_worker;
 use crate::logical::catalog::exceptions::{self as catalog, ApplyFailure, PendingChange};
@@ -66,7 +66,6 @@ struct SubscriptionState {
 pub(crate) fn run(database: u32, transaction_id: i64) {
     bgworker::connect(database);
     apply_worker::configure_session();
-    unique_conflict::set_precheck(true);
     let alone = bgworker::catch(|| {
         exec::begin();
         exec::lock_retries();
@@ -187,7 +186,8 @@ impl SubscriptionState {
         let provider = NodeId::new(subscription.provider_node.cast_unsigned())?;
         let since = PgTimestamp(subscription.created_at);
         let seen = VersionVector::new(since);
-        let apply = Dispatcher::new(shared, &subscription, here, provider, Origin(0), 0, seen);
+        let mut apply = Dispatcher::new(shared, &subscription, here, provider, Origin(0), 0, seen);
+        apply.set_precheck(true);
         Ok(Some(SubscriptionState {
             shared,
             run_as: subscription.options.run_as(),

@@ -33,10 +33,10 @@ impl ScannedRow<'_> {
         name.map(|(_, key)| key)
     }
 
-    /// For the history of conflicts; None where none is kept.
-    pub(crate) fn to_json(&self) -> Option<ConflictRows> {
+    /// The row for the conflict history, in at most `limit` bytes.
+    pub(crate) fn to_json(&self, limit: usize) -> ConflictRows {
         // SAFETY: as above; `each_row` has set a snapshot, and memory that it resets.
-        self.as_owner(|| unsafe { json::of_local(self.table, self.slot) })
+        self.as_owner(|| unsafe { json::of_local(self.table, self.slot, limit) })
     }
 
     /// Output functions are the owner's code.
