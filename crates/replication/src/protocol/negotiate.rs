@@ -423,7 +423,7 @@ mod tests {
         assert!(text(with("proto_max", "+1")).contains("proto_max"));
         assert!(text(with("proto_max", "0")).contains("not below proto_min"));
         assert!(text(with("node_id", "1024")).contains("1 to 1023"));
-        assert!(text(with("node_name", "a\nb")).contains("control characters"));
+        assert!(text(with("node_name", "a\nb")).contains("control character U+000A"));
         assert!(text(with("encoding", "")).contains("not empty"));
         assert!(text(with("applied_lsn", "16B3748")).contains("WAL position"));
         assert!(text(with("provider_uid", "")).contains("not empty"));
