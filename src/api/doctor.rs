@@ -206,12 +206,12 @@ fn tombstone_checks() -> SqlResult<Vec<Check>> {
         "Tombstones stay in ha.dead_rows until then. Look for lag in ha.status_subscriptions on each node, \
          and for pending changes in ha.exceptions. Drop the subscriptions of a node that is permanently lost.",
     )];
-    let forgotten = tombstones::load_force_pruned()?;
-    if let Some(forgotten) = forgotten.iter().map(|forgotten| forgotten.up_to).max() {
+    let force_pruned = tombstones::load_force_pruned()?;
+    if let Some(force_pruned) = force_pruned.iter().map(|force_pruned| force_pruned.up_to).max() {
         checks.push(Check::new(
             "deletes: forgotten",
             false,
-            format!("tombstones up to {} were pruned early", pg::time_text(forgotten)),
+            format!("tombstones up to {} were pruned early", pg::time_text(force_pruned)),
             "no tombstone pruned before every node had all older changes",
             "A change this old is rejected if it would create a row. Re-create the subscription that delivers \
              it, and resynchronize its tables with ha.sub_resync_table(). Raise ha.dead_row_retention or \

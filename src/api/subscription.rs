@@ -411,13 +411,13 @@ fn register_on_provider(
     (provider, known_there): (&Node, &[Node]),
 ) -> SqlResult<()> {
     let nodes = catalog::all()?;
-    let forget: Vec<String> = nodes
+    let nodes_to_remove: Vec<String> = nodes
         .iter()
         .map(|node| &node.node_uid)
         .filter(|uid| !known_there.iter().any(|known| known.node_uid == **uid))
         .cloned()
         .collect();
-    pending_cleanup::begin(dsn, slot, &provider.node_uid, &forget)?;
+    pending_cleanup::begin(dsn, slot, &provider.node_uid, &nodes_to_remove)?;
     undo_on_abort(dsn, slot, peer.name());
     let (dsn, slot) = (dsn.to_owned(), slot.to_owned());
     xact::after_commit(move || pending_cleanup::done(&dsn, &slot));

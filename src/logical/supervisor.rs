@@ -173,7 +173,7 @@ pub(crate) fn run() {
             .min(retention.maintain().unwrap_or(POLL_INTERVAL))
             .min(history.maintain());
         let next = next.min(subscribers.maintain().unwrap_or(POLL_INTERVAL));
-        let next = next.min(dsns.tend(current).unwrap_or(POLL_INTERVAL));
+        let next = next.min(dsns.maintain(current).unwrap_or(POLL_INTERVAL));
         let next = next.min(flush.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),

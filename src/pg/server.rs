@@ -358,16 +358,16 @@ pub(crate) fn finished_commits() -> i64 {
     // SAFETY: the array is palloc'd and stays as it is; a commit takes its time only while its process delays checkpoints.
     unsafe {
         let mut count = 0;
-        let under_way = pg_sys::GetVirtualXIDsDelayingChkpt(&mut count, kind);
+        let in_progress = pg_sys::GetVirtualXIDsDelayingChkpt(&mut count, kind);
         let mut left = count > 0;
         for _ in 0..TRIES {
             if !left {
                 break;
             }
             pg_sys::pg_usleep(500);
-            left = pg_sys::HaveVirtualXIDsDelayingChkpt(under_way, count, kind);
+            left = pg_sys::HaveVirtualXIDsDelayingChkpt(in_progress, count, kind);
         }
-        pg_sys::pfree(under_way.cast());
+        pg_sys::pfree(in_progress.cast());
         if left { 0 } else { time }
     }
 }

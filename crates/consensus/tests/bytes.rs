@@ -162,14 +162,14 @@ fn messages() -> Vec<Vec<u8>> {
         .collect();
     let mut sent = Vec::new();
     for _ in 0..20 {
-        let mut under_way: Vec<(MemberId, Vec<u8>)> = Vec::new();
+        let mut in_flight: Vec<(MemberId, Vec<u8>)> = Vec::new();
         for one in &mut members {
             let output = one.tick().unwrap();
             let persisted = output
                 .persist
                 .map(|persist| one.persisted(persist.number).unwrap());
             let more = persisted.map(|output| output.send).unwrap_or_default();
-            under_way.extend(
+            in_flight.extend(
                 output
                     .send
                     .into_iter()
@@ -177,12 +177,12 @@ fn messages() -> Vec<Vec<u8>> {
                     .map(|envelope| (envelope.to, envelope.bytes)),
             );
         }
-        while let Some((to, bytes)) = under_way.pop() {
+        while let Some((to, bytes)) = in_flight.pop() {
             sent.push(bytes.clone());
             let one = members.iter_mut().find(|one| one.me() == to).unwrap();
             let mut output = one.receive(&bytes).unwrap();
             loop {
-                under_way.extend(
+                in_flight.extend(
                     output
                         .send
                         .into_iter()

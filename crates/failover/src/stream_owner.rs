@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     /// A new stream that began at 1000, and a reply at `at`.
-    fn judged(run_id: Option<u32>, run: MemberRun, at: u64) -> Owner {
+    fn classified(run_id: Option<u32>, run: MemberRun, at: u64) -> Owner {
         let stream = Stream {
             run_id,
             since: Millis(1000),
@@ -86,28 +86,34 @@ mod tests {
 
     #[test]
     fn equal_run_ids_prove_the_member() {
-        assert_eq!(judged(Some(7), MemberRun::Id(7), 0), Owner::Member);
+        assert_eq!(classified(Some(7), MemberRun::Id(7), 0), Owner::Member);
     }
 
     #[test]
     fn a_copy_is_foreign_once_the_member_has_replied() {
         for copy in [None, Some(8)] {
             // The member may just have restarted.
-            assert_eq!(judged(copy, MemberRun::Id(7), 900), Owner::Unknown);
-            assert_eq!(judged(copy, MemberRun::Id(7), 1100), Owner::Unknown);
-            assert_eq!(judged(copy, MemberRun::Id(7), 2000), Owner::Foreign);
+            assert_eq!(classified(copy, MemberRun::Id(7), 900), Owner::Unknown);
+            assert_eq!(classified(copy, MemberRun::Id(7), 1100), Owner::Unknown);
+            assert_eq!(classified(copy, MemberRun::Id(7), 2000), Owner::Foreign);
         }
     }
 
     #[test]
     fn a_legacy_member_must_report_that_it_streams() {
-        assert_eq!(judged(None, MemberRun::LegacyStreaming, 900), Owner::Unknown);
-        assert_eq!(judged(None, MemberRun::LegacyStreaming, 1100), Owner::Member);
-        assert_eq!(judged(None, MemberRun::LegacyOther, 2000), Owner::Unknown);
-        assert_eq!(judged(None, MemberRun::LegacyDetached, 2000), Owner::Foreign);
+        assert_eq!(classified(None, MemberRun::LegacyStreaming, 900), Owner::Unknown);
+        assert_eq!(classified(None, MemberRun::LegacyStreaming, 1100), Owner::Member);
+        assert_eq!(classified(None, MemberRun::LegacyOther, 2000), Owner::Unknown);
+        assert_eq!(classified(None, MemberRun::LegacyDetached, 2000), Owner::Foreign);
         // The member was upgraded, or its clone was.
-        assert_eq!(judged(Some(8), MemberRun::LegacyStreaming, 900), Owner::Unknown);
-        assert_eq!(judged(Some(8), MemberRun::LegacyStreaming, 2000), Owner::Foreign);
+        assert_eq!(
+            classified(Some(8), MemberRun::LegacyStreaming, 900),
+            Owner::Unknown
+        );
+        assert_eq!(
+            classified(Some(8), MemberRun::LegacyStreaming, 2000),
+            Owner::Foreign
+        );
     }
 
     #[test]

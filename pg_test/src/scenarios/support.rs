@@ -139,7 +139,7 @@ pub(crate) fn refused(
     let Some(server_error) = sql::server_error(&error) else {
         bail!("{}: not an answer of the server: {error:#}", node.name);
     };
-    let complaint = if !states.contains(&server_error.sqlstate.as_str()) {
+    let problem = if !states.contains(&server_error.sqlstate.as_str()) {
         Some(format!("the SQLSTATE should be one of {states:?}"))
     } else if server_error.detail.trim().is_empty() {
         Some("the DETAIL (what was found) is empty".to_owned())
@@ -154,9 +154,9 @@ pub(crate) fn refused(
             .find(|word| !error_text.contains(&word.to_lowercase()))
             .map(|word| format!("the answer does not mention {word:?}"))
     };
-    match complaint {
-        Some(complaint) => bail!(
-            "{complaint}; {} answered {server_error}\n      to: {statement}",
+    match problem {
+        Some(problem) => bail!(
+            "{problem}; {} answered {server_error}\n      to: {statement}",
             node.name
         ),
         None => Ok(server_error),
@@ -164,7 +164,7 @@ pub(crate) fn refused(
 }
 
 /// Everything that a rejected call could have left behind on a server.
-const LEFTOVERS: &str = "SELECT
+const REMAINING_OBJECTS: &str = "SELECT
     (SELECT count(*) FROM pg_replication_slots) AS slots,
     (SELECT count(*) FROM pg_replication_origin) AS origins,
     (SELECT count(*) FROM ha.nodes) AS nodes,
@@ -174,7 +174,7 @@ const LEFTOVERS: &str = "SELECT
 
 /// The server's current objects, for a later comparison by `left_nothing`.
 pub(crate) fn inventory(node: &Node, database: &str) -> Result<String> {
-    Ok(sql::show(&node.rows(database, LEFTOVERS)?))
+    Ok(sql::show(&node.rows(database, REMAINING_OBJECTS)?))
 }
 
 pub(crate) fn left_nothing(node: &Node, database: &str, before: &str) -> Result<()> {

@@ -321,7 +321,7 @@ impl Controller {
         let ready = self
             .peer_status
             .get(&source)
-            .is_some_and(|peer| peer.vitals.checkpoint_timeline == peer.vitals.timeline);
+            .is_some_and(|peer| peer.member_status.checkpoint_timeline == peer.member_status.timeline);
         let settings = self.settings_to_follow(source)?;
         let Some(member) = self
             .local

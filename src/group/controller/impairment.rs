@@ -86,7 +86,7 @@ impl Controller {
         let others = self
             .peer_status
             .iter()
-            .map(|(node, peer)| (*node, &peer.vitals.fault));
+            .map(|(node, peer)| (*node, &peer.member_status.fault));
         others
             .chain([(me, &self.observer.fault)])
             .filter_map(|(node, fault)| Some((node, Impairment::from(fault.clone()?))))

@@ -270,7 +270,7 @@ impl Controller {
         let is_reachable = |node: &NodeId| {
             self.peer_status
                 .get(node)
-                .is_some_and(|peer| !peer.vitals.in_recovery && peer.at.elapsed() < recent)
+                .is_some_and(|peer| !peer.member_status.in_recovery && peer.at.elapsed() < recent)
         };
         let should = source.filter(is_confirmed).filter(is_reachable).is_some();
         // A stream that the primary terminates at once keeps restarting, and does not count.
@@ -326,7 +326,7 @@ impl Controller {
             && self
                 .peer_status
                 .get(&primary)
-                .is_some_and(|peer| peer.vitals.oldest_wal > self.status.end.lsn.0)
+                .is_some_and(|peer| peer.member_status.oldest_wal > self.status.end.lsn.0)
     }
 
     /// Whether this server has the history file of a later timeline that is not in the primary's history. A restart
@@ -378,7 +378,7 @@ impl Controller {
             if advancing
                 && wal::slot_reader(&slot) == Some(0)
                 && let Some(peer) = self.peer_status.get(node)
-                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.vitals))
+                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.member_status))
             {
                 last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
             }

@@ -85,11 +85,11 @@ impl Controller {
         while failover.len() > 1 && failover.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
             failover.remove(0);
         }
-        let vitals = observe::member_status(&self.status, &mut self.observer);
+        let member_status = observe::member_status(&self.status, &mut self.observer);
         let reassembles = self
             .peer_status
             .get(&to.node)
-            .is_some_and(|peer| peer.vitals.reassembles);
+            .is_some_and(|peer| peer.member_status.reassembles);
         let consensus = self.local.as_mut()?.core.take_messages(to, reassembles);
         if consensus.is_none() {
             self.log_once(format!(
@@ -121,7 +121,7 @@ impl Controller {
             invitation,
             consensus: consensus.iter().map(|bytes| to_hex(bytes)).collect(),
             failover: failover.iter().map(|bytes| to_hex(bytes)).collect(),
-            vitals,
+            vitals: member_status,
             offer,
             copies,
             archive: Some(self.maintenance.archive_report()),
@@ -283,7 +283,7 @@ impl Controller {
         self.peer_status.insert(
             from.node,
             ReceivedStatus {
-                vitals: packet.vitals.clone(),
+                member_status: packet.vitals.clone(),
                 at: Instant::now(),
                 seen,
                 clock,

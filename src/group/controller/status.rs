@@ -18,7 +18,7 @@ const UNREACHABLE: Duration = Duration::from_secs(3);
 /// The status that a member last sent, and when.
 #[derive(Debug, Clone)]
 pub(super) struct ReceivedStatus {
-    pub(super) vitals: MemberStatus,
+    pub(super) member_status: MemberStatus,
     pub(super) at: Instant,
     /// TimestampTz
     pub(super) seen: i64,
@@ -83,10 +83,10 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     let node = member.id.node;
     let is_local = member.id == input.me;
     let peer = input.peers.get(&node);
-    let vitals = if is_local {
+    let member_status = if is_local {
         Some(input.local)
     } else {
-        peer.map(|peer| &peer.vitals)
+        peer.map(|peer| &peer.member_status)
     };
     let mut view = MemberView {
         node_id: u32::from(node.get()),
@@ -103,20 +103,21 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     } else {
         "standby"
     });
-    view.state.set(match (vitals, is_reachable(input, member)) {
-        // An isolated primary is fenced by its lease instead.
-        _ if is_local && input.state.primary() != Some(node) && is_isolated(input) => "isolated",
-        (None, _) => "unknown",
-        (Some(_), false) => "unreachable",
-        (Some(vitals), true) => vitals.state.as_str(),
-    });
-    if let Some(vitals) = vitals {
-        view.timeline = vitals.timeline().0;
-        view.lsn = vitals.lsn().0;
-        view.replay_lsn = vitals.replayed;
-        view.replay_lag = vitals.replay_lag.unwrap_or(-1);
-        view.server_version_num = vitals.server_version_num;
-        view.extension_version.set(&vitals.extension_version);
+    view.state
+        .set(match (member_status, is_reachable(input, member)) {
+            // An isolated primary is fenced by its lease instead.
+            _ if is_local && input.state.primary() != Some(node) && is_isolated(input) => "isolated",
+            (None, _) => "unknown",
+            (Some(_), false) => "unreachable",
+            (Some(member_status), true) => member_status.state.as_str(),
+        });
+    if let Some(member_status) = member_status {
+        view.timeline = member_status.timeline().0;
+        view.lsn = member_status.lsn().0;
+        view.replay_lsn = member_status.replayed;
+        view.replay_lag = member_status.replay_lag.unwrap_or(-1);
+        view.server_version_num = member_status.server_version_num;
+        view.extension_version.set(&member_status.extension_version);
     }
     view.last_seen = if is_local {
         pg::now()

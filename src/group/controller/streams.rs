@@ -89,14 +89,14 @@ impl Controller {
 
     fn last_reply(&self, member: &Member) -> Option<MemberReply> {
         let peer = self.peer_status.get(&member.id.node)?;
-        if !peer.vitals.extension_version.starts_with("0.1.") {
+        if !peer.member_status.extension_version.starts_with("0.1.") {
             let (boot_id, at) = self.clone_detectors.get(&member.id)?.last_answer()?;
             let run = MemberRun::Id(run_id::of_boot_id(boot_id));
             return Some(MemberReply { run, at });
         }
         let age = u64::try_from(peer.at.elapsed().as_millis()).unwrap_or(u64::MAX);
         Some(MemberReply {
-            run: match peer.vitals.state.as_str() {
+            run: match peer.member_status.state.as_str() {
                 "streaming" => MemberRun::LegacyStreaming,
                 "detached" => MemberRun::LegacyDetached,
                 _ => MemberRun::LegacyOther,

@@ -348,10 +348,10 @@ impl Dispatcher {
         // it, that applier would assume that the writers did not know those deletes, or would reject their changes if
         // the tombstones were force-pruned.
         if newer && (tombstone_hints::any_tombstone() || watermarks::force_pruned() > PgTimestamp::BEGIN) {
-            let (id, settled) = (self.stream.subscription_id, self.stream.provider_watermark);
+            let (id, watermark) = (self.stream.subscription_id, self.stream.provider_watermark);
             // After a failure it is saved again when the applier is idle.
             self.stream.seen_changed |=
-                bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), settled)).is_err();
+                bgworker::read(|| seen_origins::save(id, self.stream.seen.iter(), watermark)).is_err();
         }
     }
 

@@ -74,13 +74,13 @@ impl PathOrigins {
             let origin = bgworker::read(|| origins::ensure_for_path(&replication_path))
                 .map_err(PathError::Catalog)?
                 .ok_or_else(|| PathError::Catalog(origin_not_created()))?;
-            let lane = PathOrigin {
+            let path_origin = PathOrigin {
                 origin,
                 progress: origin.durable_progress(),
             };
             // Other appliers of this origin must learn of the new path.
             shmem::catalog_changed();
-            self.forwarded.insert(key, lane);
+            self.forwarded.insert(key, path_origin);
         }
         self.forwarded
             .get_mut(&key)
@@ -88,13 +88,13 @@ impl PathOrigins {
     }
 
     /// Sets the progress of a path.
-    pub(super) fn set_progress(&mut self, origin: &NodeId, lane: u16, position: u64) {
-        let lane = match lane {
+    pub(super) fn set_progress(&mut self, origin: &NodeId, path_id: u16, position: u64) {
+        let path_origin = match path_id {
             0 => Some(&mut self.own),
-            lane => self.forwarded.get_mut(&(*origin, lane)),
+            path_id => self.forwarded.get_mut(&(*origin, path_id)),
         };
-        if let Some(lane) = lane {
-            lane.progress = position;
+        if let Some(path_origin) = path_origin {
+            path_origin.progress = position;
         }
     }
 }
@@ -319,7 +319,7 @@ impl OverlappingSubscriptions {
             let delivered = path_origins
                 .iter()
                 .filter(|(uid, _)| *uid != self.provider_uid)
-                .any(|(_, lane)| lane.progress() >= id.position);
+                .any(|(_, path_origin)| path_origin.progress() >= id.position);
             // Two paths of this provider may deliver parts of one transaction, but never the same part.
             Ok(match delivered {
                 true => DedupState::late(applied_changes::recorded_digests(id)?),
@@ -349,7 +349,10 @@ impl OverlappingSubscriptions {
                 let path_origins = origins::paths_of(origin)?;
                 let passed = paths.iter().map(|path| {
                     let of_path = path_origins.iter().filter(|(uid, _)| *uid == path.provider_uid);
-                    of_path.map(|(_, lane)| lane.progress()).max().unwrap_or(0)
+                    of_path
+                        .map(|(_, path_origin)| path_origin.progress())
+                        .max()
+                        .unwrap_or(0)
                 });
                 // A forwarder that is past a transaction may still deliver it: by another path, or after a retry there.
                 let forwarders = paths.iter().filter(|path| path.sources.provider != origin);

@@ -328,13 +328,14 @@ impl<'j> StreamResolver<'j> {
             }
             None => (false, false),
         };
-        let death = local_state.tombstone.map(|death| death.version);
+        let tombstone = local_state.tombstone.map(|tombstone| tombstone.version);
         let complete = wants_complete && self.complete();
         CausalKnowledge {
             saw_row,
-            saw_tombstone: death.is_some_and(|death| self.saw(death)),
+            saw_tombstone: tombstone.is_some_and(|tombstone| self.saw(tombstone)),
             row_saw,
-            tombstone_saw: death.is_some_and(|death| death > self.own && self.was_seen_by(death)),
+            tombstone_saw: tombstone
+                .is_some_and(|tombstone| tombstone > self.own && self.was_seen_by(tombstone)),
             complete,
             certain: complete && saw_row && self.certain(local_state.row),
             cluster_watermark: watermarks::cluster_watermark(),
@@ -362,14 +363,16 @@ impl<'j> StreamResolver<'j> {
 
     /// The newest tombstone of the key that the writer knew. Earlier deletes of its own node are implied, and have
     /// arrived before. `own`: the step of the last delete in its own transaction.
-    fn after(&self, found: LookupResult, death: Option<Death>, own: Option<u32>) -> Option<Death> {
+    fn after(&self, found: LookupResult, tombstone: Option<Death>, own: Option<u32>) -> Option<Death> {
         let reported = self.prior.and_then(|prior| prior.after);
         let mine = match own {
             Some(step) => Some(Death {
                 version: self.own,
                 step,
             }),
-            None => death.filter(|death| death.version.origin == self.own.origin && death.version < self.own),
+            None => tombstone.filter(|tombstone| {
+                tombstone.version.origin == self.own.origin && tombstone.version < self.own
+            }),
         };
         // Until this stream has reported its applied watermark, rely on its version vector. The node may omit
         // tombstones below the cluster watermark, which this node is still recomputing.
@@ -381,14 +384,16 @@ impl<'j> StreamResolver<'j> {
                 if matches!(dead.newest.0, CommitInfo::Recorded { .. }))
             }
         };
-        let foreign = death.filter(|death| death.version.origin != self.own.origin);
-        let applied = foreign.filter(|death| unreported && self.saw(death.version));
+        let foreign = tombstone.filter(|tombstone| tombstone.version.origin != self.own.origin);
+        let applied = foreign.filter(|tombstone| unreported && self.saw(tombstone.version));
         let after = reported.max(mine).max(applied);
         // If that delete was applied here and its tombstone pruned, the local row is later than it, so use the local
         // tombstone instead. The same holds for a delete that predates this node's initial rows.
         let predates_subscription = matches!(self.context, CausalContext::Stream { predates_subscription, .. } if predates_subscription == after);
         match after {
-            Some(known) if after > death && (predates_subscription || self.was_here(known.version)) => death,
+            Some(known) if after > tombstone && (predates_subscription || self.was_here(known.version)) => {
+                tombstone
+            }
             after => after,
         }
     }
@@ -417,18 +422,18 @@ impl<'j> StreamResolver<'j> {
                 row: Some(self.version(commit)),
                 tombstone: None,
             },
-            LookupResult::Reinserted(row, death) => LocalRowState {
+            LookupResult::Reinserted(row, tombstone) => LocalRowState {
                 row: Some(self.version(row)),
-                tombstone: Some(self.death(death.newest)),
+                tombstone: Some(self.tombstone_of(tombstone.newest)),
             },
             LookupResult::Deleted(dead) => LocalRowState {
                 row: None,
-                tombstone: Some(self.death(dead.newest)),
+                tombstone: Some(self.tombstone_of(dead.newest)),
             },
         }
     }
 
-    fn death(&mut self, (commit, step): (CommitInfo, u32)) -> Death {
+    fn tombstone_of(&mut self, (commit, step): (CommitInfo, u32)) -> Death {
         Death {
             version: match self.version(commit) {
                 RowVersion::Known(version) => version,
@@ -457,7 +462,7 @@ impl ConflictResolver for StreamResolver<'_> {
         }
         let here = match (local_state.row, local_state.tombstone) {
             (Some(RowVersion::Known(version)), _) => Some(version),
-            (None, Some(death)) => Some(death.version),
+            (None, Some(tombstone)) => Some(tombstone.version),
             _ => None,
         };
         match kind {
@@ -486,8 +491,8 @@ impl ConflictResolver for StreamResolver<'_> {
                 // The local transaction covers only a part of the remote one, or all that a table copy catches up on.
                 _ => local_state
                     .tombstone
-                    .filter(|death| death.version == self.own)
-                    .map(|death| death.step)
+                    .filter(|tombstone| tombstone.version == self.own)
+                    .map(|tombstone| tombstone.step)
                     .max(dead.own),
             },
             LookupResult::Missing | LookupResult::Row(_) => None,
@@ -516,7 +521,7 @@ impl ConflictResolver for StreamResolver<'_> {
             self.generation_start = plan
                 .tombstone
                 .max(local_state.tombstone)
-                .filter(|death| death.version != self.own);
+                .filter(|tombstone| tombstone.version != self.own);
         }
         match (outcome, self.dedup_action) {
             // The conflict was reported at the first delivery.
@@ -592,7 +597,7 @@ impl ConflictResolver for StreamResolver<'_> {
         // Of two entries for one delete, prefer that of the resumed transaction, then the one from a table copy.
         let mut rank = |entry: (CommitInfo, u32)| {
             (
-                self.death(entry),
+                self.tombstone_of(entry),
                 self.resumes(entry.0),
                 matches!(entry.0, CommitInfo::Recorded { .. }),
             )

@@ -135,7 +135,7 @@ impl Layout {
             return Ok(versions);
         };
         let mut origins = OriginNodes::new(here);
-        let (settled, limit) = (
+        let (watermark, limit) = (
             watermarks::applied_watermark(),
             guc::max_row_versions().unsigned_abs() as usize,
         );
@@ -169,7 +169,7 @@ impl Layout {
                 }
                 return stopped.is_none();
             };
-            let is_recent = matches!(version, RowVersion::Known(known) if known.timestamp > settled);
+            let is_recent = matches!(version, RowVersion::Known(known) if known.timestamp > watermark);
             // An existing entry may be needed below the watermark too: a parked row is compared with it.
             let has_entry = matches!(stamp, CommitInfo::Recorded { .. }) || !null_columns.is_empty();
             if !(every_row || is_recent || has_entry) {

@@ -71,13 +71,18 @@ fn path() -> PathBuf {
 }
 
 /// Records what this session's transaction is about to do, replacing an older entry for the same slot.
-pub(crate) fn begin(dsn: &str, slot: &str, provider_uid: &str, forget: &[String]) -> Result<(), Error> {
+pub(crate) fn begin(
+    dsn: &str,
+    slot: &str,
+    provider_uid: &str,
+    nodes_to_remove: &[String],
+) -> Result<(), Error> {
     add(CleanupEntry {
         dsn: dsn.to_owned(),
         slot: slot.to_owned(),
         provider: Some(provider_uid.to_owned()),
         slot_made: false,
-        forget: forget.to_vec(),
+        forget: nodes_to_remove.to_vec(),
         owner: Some(Owner {
             process_id: server::process_id(),
             server_started: server::started_at(),

@@ -50,9 +50,9 @@ unsafe extern "C-unwind" fn plan(
         if text.is_null() || !CStr::from_ptr(text).to_bytes().starts_with(b"COPY ") {
             return next();
         }
-        let acting = ApplyUser::NOBODY.begin();
+        let saved_user = ApplyUser::NOBODY.begin();
         let planned = next();
-        acting.end();
+        saved_user.end();
         reject_user_code(&*planned);
         planned
     }

@@ -509,7 +509,7 @@ impl Session {
         route: &'a Route,
         seen: &'a [Seen],
     ) -> codec::Begin<'a> {
-        let (origin, origin_lsn, lane, via) = match route {
+        let (origin, origin_lsn, path_id, via) = match route {
             Route::Forwarded { origin, via } => (
                 *origin,
                 transaction.origin_lsn,
@@ -525,7 +525,7 @@ impl Session {
             commit_ts: PgTimestamp(transaction.commit_ts),
             origin,
             origin_lsn: Lsn(origin_lsn),
-            lane,
+            lane: path_id,
             via: List::from(via),
             seen: List::from(seen),
         }

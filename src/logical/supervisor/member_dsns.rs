@@ -21,7 +21,7 @@ pub(super) struct MemberDsns {
 
 impl MemberDsns {
     /// Updates the catalog if necessary. Returns when to try again.
-    pub(super) fn tend(&mut self, generation: u64) -> Option<Duration> {
+    pub(super) fn maintain(&mut self, generation: u64) -> Option<Duration> {
         let area = shmem::area()?;
         if self.compared == Some(generation) || !shmem::is_group_of_several() {
             return None;

@@ -97,9 +97,9 @@ impl Checks {
                 continue;
             };
             let before = self.promised.get(&member).copied().unwrap_or((0, None));
-            let forgotten =
+            let vote_lost =
                 *term < before.0 || (*term == before.0 && before.1.is_some() && before.1 != *vote);
-            if forgotten {
+            if vote_lost {
                 self.violated(format!(
                     "a vote is lost: {member} had {before:?} and has {:?}",
                     (term, vote)

@@ -302,7 +302,7 @@ mod tests {
              [sources]\nallow-registry = [\"https://index\"]\n",
         )
         .unwrap();
-        let judged_under = |dependent: &str, name: &str, licence: &str, source: &str| {
+        let violations_under = |dependent: &str, name: &str, licence: &str, source: &str| {
             policy
                 .violations(&Dependency {
                     name: name.to_owned(),
@@ -313,15 +313,15 @@ mod tests {
                 })
                 .len()
         };
-        let judged = |name, licence, source| judged_under("pg_ha", name, licence, source);
-        assert_eq!(judged("good", "MIT", "registry+https://index"), 0);
-        assert_eq!(judged("odd", "Zlib", "registry+https://index"), 0);
-        assert_eq!(judged("good", "Zlib", "registry+https://index"), 1);
-        assert_eq!(judged("openssl", "MIT", "registry+https://index"), 1);
+        let violation_count = |name, licence, source| violations_under("pg_ha", name, licence, source);
+        assert_eq!(violation_count("good", "MIT", "registry+https://index"), 0);
+        assert_eq!(violation_count("odd", "Zlib", "registry+https://index"), 0);
+        assert_eq!(violation_count("good", "Zlib", "registry+https://index"), 1);
+        assert_eq!(violation_count("openssl", "MIT", "registry+https://index"), 1);
         assert_eq!(
-            judged_under("tester", "openssl", "MIT", "registry+https://index"),
+            violations_under("tester", "openssl", "MIT", "registry+https://index"),
             0
         );
-        assert_eq!(judged("good", "MIT", "git+https://elsewhere"), 1);
+        assert_eq!(violation_count("good", "MIT", "git+https://elsewhere"), 1);
     }
 }

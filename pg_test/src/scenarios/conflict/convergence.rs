@@ -630,7 +630,7 @@ fn prunes(stage: &Stage) -> Result<()> {
         "INSERT INTO t SELECT g, 'start' FROM generate_series(1, 100) g",
     )?;
     nodes.wait_replicated()?;
-    let remembered = |number: usize, wanted: &str| -> Result<()> {
+    let expect_tombstones = |number: usize, wanted: &str| -> Result<()> {
         let node = nodes.node(number)?;
         wait::until(&format!("{} has {wanted} tombstones", node.name), TIMEOUT, || {
             let found = node.text(&nodes.0.database, "SELECT count(*) FROM ha.dead_rows")?;
@@ -641,7 +641,7 @@ fn prunes(stage: &Stage) -> Result<()> {
     nodes.cut(3, 1)?;
     nodes.on(1, "DELETE FROM t WHERE id <= 50; TRUNCATE t")?;
     nodes.0.sync(1, 2)?;
-    remembered(1, "51")?;
+    expect_tombstones(1, "51")?;
     let tombstones = nodes.node(1)?.text(
         &nodes.0.database,
         "SELECT concat_ws(' ', count(*) FILTER (WHERE key IS NULL), bool_and(relation = 't'::regclass AND deleted_at <= now()))
@@ -650,7 +650,7 @@ fn prunes(stage: &Stage) -> Result<()> {
     ensure!(tombstones == "1 t", "one of them is the TRUNCATE: {tombstones}");
     nodes.heal(3, 1)?;
     nodes.wait_replicated()?;
-    (1..=3).try_for_each(|number| remembered(number, "0"))?;
+    (1..=3).try_for_each(|number| expect_tombstones(number, "0"))?;
     let pruned = nodes
         .node(1)?
         .text(&nodes.0.database, "SELECT count(*) FROM ha.forgotten_deletes")?;

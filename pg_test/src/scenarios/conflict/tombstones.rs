@@ -290,12 +290,12 @@ fn absent_node(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync(1, 2)?;
     prune_soon(one)?;
-    let remembered = "SELECT count(*) FROM ha.dead_rows";
+    let tombstone_count = "SELECT count(*) FROM ha.dead_rows";
     wait::until("n1 has pruned that tombstone", TIMEOUT, || {
-        let left = one.number(database, remembered)?;
+        let left = one.number(database, tombstone_count)?;
         Ok(Probe::when(left == 0, format!("it still has {left}")))
     })?;
-    ensure!(two.number(database, remembered)? > 0, "n2 has pruned it too");
+    ensure!(two.number(database, tombstone_count)? > 0, "n2 has pruned it too");
     two.exec(database, "UPDATE t SET n = n + 1 WHERE id = 3")?;
     cluster.sync(2, 1)?;
     let counted = one.number(database, "SELECT n FROM t WHERE id = 3")?;
@@ -476,8 +476,8 @@ fn old_generation(stage: &Stage) -> Result<()> {
     }
     wait::until("n2 has pruned the tombstone", TIMEOUT, || {
         cluster.sync_all()?;
-        let remembered = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
-        Ok(Probe::when(remembered == 0, "it has not"))
+        let tombstone_count = two.number(db, "SELECT count(*) FROM ha.dead_rows")?;
+        Ok(Probe::when(tombstone_count == 0, "it has not"))
     })?;
     // Without n3, the cluster watermark advances on neither node.
     for node in [three, one, two] {

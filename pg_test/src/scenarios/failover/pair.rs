@@ -101,7 +101,7 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
 fn limits(cluster: &Cluster) -> Result<()> {
     let (one, database) = (cluster.node(1)?, cluster.database.as_str());
     let dsn = one.dsn(database);
-    let complaint = |name: &str| -> Result<String> {
+    let finding = |name: &str| -> Result<String> {
         let sql = format!(
             "SELECT ok, found, wanted, hint IS NOT NULL FROM ha.doctor() WHERE check_name = {}",
             literal(&format!("members: {name}"))
@@ -109,7 +109,7 @@ fn limits(cluster: &Cluster) -> Result<()> {
         Ok(sql::show(&one.rows(database, &sql)?))
     };
     let expect_finding = |name: &str, wanted: &str| {
-        let seen = complaint(name)?;
+        let seen = finding(name)?;
         ensure!(seen == wanted, "ha.doctor() says of {name}: {seen}");
         Ok(())
     };

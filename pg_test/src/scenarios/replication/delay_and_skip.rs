@@ -116,9 +116,9 @@ fn skip(stage: &Stage) -> Result<()> {
         "exactly the named transaction should be missing; there are: {}",
         sql::show(&ids)
     );
-    let wish = "SELECT count(*) FROM ha.subscriptions WHERE skip_lsn IS NOT NULL";
+    let skip_requests = "SELECT count(*) FROM ha.subscriptions WHERE skip_lsn IS NOT NULL";
     ensure!(
-        two.number(database, wish)? == 0,
+        two.number(database, skip_requests)? == 0,
         "the skip request is still there"
     );
     let events = two.rows(
@@ -153,7 +153,7 @@ fn skip(stage: &Stage) -> Result<()> {
     two.kill_server()?;
     two.start()?;
     ensure!(
-        two.number(database, wish)? == 1,
+        two.number(database, skip_requests)? == 1,
         "the skip request did not survive"
     );
     enable(&cluster, one, two)?;
@@ -170,7 +170,7 @@ fn skip(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     ensure!(two.number(database, "SELECT count(*) FROM t WHERE id = 7")? == 1);
     ensure!(
-        two.number(database, wish)? == 0,
+        two.number(database, skip_requests)? == 0,
         "the skip request that matches nothing is still there"
     );
 

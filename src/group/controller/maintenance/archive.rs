@@ -361,7 +361,7 @@ impl Controller {
         let primary = self.local.as_ref()?.state()?.confirmed()?;
         self.peer_status
             .get(&primary)
-            .filter(|peer| !peer.vitals.in_recovery)?;
+            .filter(|peer| !peer.member_status.in_recovery)?;
         Some(
             self.maintenance
                 .archive

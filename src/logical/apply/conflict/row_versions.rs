@@ -172,9 +172,9 @@ pub(crate) fn name_of(
     row: &Tuple<'_>,
 ) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
     // Functions of the key's types are run.
-    let acting = target.switch_user();
+    let saved_user = target.switch_user();
     let name = name_as_owner(target, (OldKind::Full, row));
-    acting.end();
+    saved_user.end();
     name
 }
 

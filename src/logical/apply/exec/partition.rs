@@ -77,7 +77,7 @@ impl PartitionedTable {
     pub(crate) fn open(target: &Target) -> Result<PartitionedTable, ApplyError> {
         let root = OpenTable::open(target, true)?;
         // Partition keys may be computed by functions.
-        let acting = target.actor.begin();
+        let saved_user = target.apply_user.begin();
         // SAFETY: as apply_handle_tuple_routing of PostgreSQL's own worker: a node without a plan.
         unsafe {
             let previous = pg_sys::MemoryContextSwitchTo((*root.estate).es_query_cxt);
@@ -91,7 +91,7 @@ impl PartitionedTable {
                 ExecSetupPartitionTupleRouting(root.estate, root.relation)
             });
             pg_sys::MemoryContextSwitchTo(previous);
-            acting.end();
+            saved_user.end();
             Ok(PartitionedTable {
                 root,
                 state,

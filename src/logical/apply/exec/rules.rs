@@ -24,7 +24,7 @@ use crate::pg::{compat, datum, unguarded};
 pub(super) struct RewriteRules {
     name: String,
     partitioned: bool,
-    actor: ApplyUser,
+    apply_user: ApplyUser,
     events: Vec<pg_sys::CmdType::Type>,
 }
 
@@ -47,7 +47,7 @@ impl RewriteRules {
             Rc::new(RewriteRules {
                 name: target.name.clone(),
                 partitioned: target.partitioned,
-                actor: target.actor,
+                apply_user: target.apply_user,
                 events,
             })
         })
@@ -86,7 +86,7 @@ struct Rewritten {
     /// The remainder of the original statement, as a query that returns a row if the write should happen.
     own: Option<*mut pg_sys::Query>,
     actions: Vec<*mut pg_sys::Query>,
-    actor: ApplyUser,
+    apply_user: ApplyUser,
 }
 
 impl OpenTable {
@@ -206,7 +206,7 @@ impl OpenTable {
                 .params
                 .as_mut_slice(types.len())
                 .copy_from_slice(&parameters.0);
-            let acting = table_rules.actor.begin();
+            let saved_user = table_rules.apply_user.begin();
             let queries = pg_sys::pg_analyze_and_rewrite_fixedparams(
                 pg_sys::list_nth(pg_sys::pg_parse_query(text.as_ptr()), 0).cast(),
                 text.as_ptr(),
@@ -214,7 +214,7 @@ impl OpenTable {
                 types.len() as i32,
                 core::ptr::null_mut(),
             );
-            acting.end();
+            saved_user.end();
             let (own, actions): (Vec<*mut pg_sys::Query>, _) =
                 (0..queries.as_ref().map_or(0, |list| list.length))
                     .map(|position| pg_sys::list_nth(queries, position).cast::<pg_sys::Query>())
@@ -229,7 +229,7 @@ impl OpenTable {
                 parameters: list,
                 own: own.first().copied(),
                 actions,
-                actor: table_rules.actor,
+                apply_user: table_rules.apply_user,
             }
         }
     }
@@ -312,7 +312,7 @@ impl Rewritten {
     /// Within the change that it was made for; once for each query.
     unsafe fn run(&self, query: *mut pg_sys::Query) -> u64 {
         let text: &CStr = &self.text;
-        let acting = self.actor.begin();
+        let saved_user = self.apply_user.begin();
         // SAFETY: as the server runs each of the queries of a rewritten statement; an abort releases what is left.
         let rows = unsafe {
             pg_sys::CommandCounterIncrement();
@@ -358,7 +358,7 @@ impl Rewritten {
             pg_sys::CommandCounterIncrement();
             rows
         };
-        acting.end();
+        saved_user.end();
         rows
     }
 }

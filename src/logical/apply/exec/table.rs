@@ -53,7 +53,7 @@ pub(crate) struct OpenTable {
     /// `new_row` was parked instead of written.
     pub(super) was_parked: bool,
     /// The role that changes the rows.
-    actor: ApplyUser,
+    apply_user: ApplyUser,
     has_triggers: bool,
     /// The deferred triggers, if they are queued separately.
     pub(super) deferred: Option<DeferredTriggers>,
@@ -144,7 +144,7 @@ pub(crate) struct KeyChange<'c, 't, 'a> {
 #[must_use]
 pub(super) struct ChangeScope {
     memory: pg_sys::MemoryContext,
-    acting: SavedUserContext,
+    saved_user: SavedUserContext,
 }
 
 impl OpenTable {
@@ -154,9 +154,9 @@ impl OpenTable {
     /// # Errors
     /// The table and one of another owner both have deferred triggers, which the server cannot separate.
     pub(crate) fn open(target: &Target, locked: bool) -> Result<OpenTable, ApplyError> {
-        let acting = target.actor.begin();
+        let saved_user = target.apply_user.begin();
         let opened = Self::open_as_owner(target, locked);
-        acting.end();
+        saved_user.end();
         opened
     }
 
@@ -190,10 +190,10 @@ impl OpenTable {
             fire_as_replica((*result).ri_TrigDesc);
             look_up_trigger_functions(result);
             let defers = !target.partitioned && deferred_triggers::pin_deferral((*result).ri_TrigDesc);
-            let deferred = (defers && target.actor.restricted)
+            let deferred = (defers && target.apply_user.restricted)
                 .then(|| DeferredTriggers::take_from((*result).ri_TrigDesc));
             if defers {
-                target.actor.may_defer(&target.name)?;
+                target.apply_user.may_defer(&target.name)?;
             }
             // Triggers that fire at the end of the statement find the table here instead of opening it again.
             (*estate).es_opened_result_relations =
@@ -254,7 +254,7 @@ impl OpenTable {
                 includes_local_counts: false,
                 parked: None,
                 was_parked: false,
-                actor: target.actor,
+                apply_user: target.apply_user,
                 has_triggers,
                 deferred,
                 rules: RewriteRules::of(target, relation),
@@ -344,7 +344,7 @@ impl OpenTable {
         self.was_parked = false;
         // SAFETY: the state lives as long as the open table; plain pointers and numbers cross the guard.
         unsafe {
-            let acting = self.actor.begin();
+            let saved_user = self.apply_user.begin();
             let (estate, has_triggers) = (self.estate, self.has_triggers);
             let memory = unguarded::guarded(|| {
                 unguarded::PushActiveSnapshot(unguarded::GetTransactionSnapshot());
@@ -359,7 +359,7 @@ impl OpenTable {
                 }
                 previous
             });
-            ChangeScope { memory, acting }
+            ChangeScope { memory, saved_user }
         }
     }
 
@@ -372,7 +372,7 @@ impl OpenTable {
         unsafe {
             let (estate, has_triggers) = (self.estate, self.has_triggers);
             let (local_row, new_row) = (self.local_row, self.new_row);
-            let ChangeScope { memory, acting } = entered;
+            let ChangeScope { memory, saved_user } = entered;
             unguarded::guarded(|| {
                 if has_triggers {
                     unguarded::AfterTriggerEndQuery(estate);
@@ -383,7 +383,7 @@ impl OpenTable {
                 pg_sys::MemoryContextSwitchTo(memory);
                 unguarded::MemoryContextReset((*(*estate).es_per_tuple_exprcontext).ecxt_per_tuple_memory);
                 unguarded::CommandCounterIncrement();
-                acting.end_unguarded();
+                saved_user.end_unguarded();
             });
         }
     }

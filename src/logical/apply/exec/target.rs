@@ -59,7 +59,7 @@ pub(crate) struct Target {
     /// The table's conflict resolvers, which override the setting.
     pub(crate) resolvers: Rc<TableResolvers>,
     /// The role that changes the rows, and its privileges.
-    pub(crate) actor: ApplyUser,
+    pub(crate) apply_user: ApplyUser,
     rights: TablePrivileges,
     /// The remote description, from which the partitions' targets are built.
     remote: Rc<RemoteTable>,
@@ -213,7 +213,7 @@ impl Target {
                 pg_sys::ALLOCSET_SMALL_INITSIZE as usize,
                 pg_sys::ALLOCSET_SMALL_MAXSIZE as usize,
             );
-            let actor = ApplyUser::for_owner(form.relowner);
+            let apply_user = ApplyUser::for_owner(form.relowner);
             let mut target = Target {
                 memory,
                 oid: (*relation).rd_id,
@@ -229,8 +229,8 @@ impl Target {
                 runs_triggers: OnceCell::new(),
                 merges: Vec::new(),
                 resolvers: merge_columns::resolvers_of(relation),
-                actor,
-                rights: actor.rights((*relation).rd_id),
+                apply_user,
+                rights: apply_user.rights((*relation).rd_id),
                 remote: Rc::clone(remote),
                 partitions: RefCell::default(),
             };
@@ -339,7 +339,7 @@ impl Target {
         let Some(column) = self.columns.get(col_idx) else {
             return Ok(None);
         };
-        let acting = self.switch_user();
+        let saved_user = self.switch_user();
         // SAFETY: in a transaction, with a snapshot for functions that want one.
         let text = unsafe {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
@@ -347,7 +347,7 @@ impl Target {
             pg_sys::PopActiveSnapshot();
             text
         };
-        acting.end();
+        saved_user.end();
         text
     }
 
@@ -383,12 +383,12 @@ impl Target {
 
     /// Whether the acting user may make this change.
     pub(crate) fn check(&self, operation: Operation) -> Result<(), ApplyError> {
-        Ok(self.rights.check(self.actor, &self.name, operation)?)
+        Ok(self.rights.check(self.apply_user, &self.name, operation)?)
     }
 
     /// Switches to the role that changes the table.
     pub(crate) fn switch_user(&self) -> SavedUserContext {
-        self.actor.begin()
+        self.apply_user.begin()
     }
 
     pub(crate) fn no_key(&self) -> ApplyError {

@@ -62,11 +62,11 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
                 }
             }
         }
-        for (actor, oids) in groups(wanted, lock) {
-            let acting = actor.map(ApplyUser::begin);
+        for (apply_user, oids) in groups(wanted, lock) {
+            let saved_user = apply_user.map(ApplyUser::begin);
             command(&oids, restart_sequences, lock);
-            if let Some(acting) = acting {
-                acting.end();
+            if let Some(saved_user) = saved_user {
+                saved_user.end();
             }
         }
         pg_sys::PopActiveSnapshot();
@@ -131,10 +131,10 @@ unsafe fn groups(
             return vec![(None, oids)];
         }
         let mut groups: Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> = Vec::new();
-        for (actor, oid) in owned {
-            match groups.iter_mut().find(|(other, _)| *other == Some(actor)) {
+        for (apply_user, oid) in owned {
+            match groups.iter_mut().find(|(other, _)| *other == Some(apply_user)) {
                 Some((_, members)) => members.push(oid),
-                None => groups.push((Some(actor), vec![oid])),
+                None => groups.push((Some(apply_user), vec![oid])),
             }
         }
         groups

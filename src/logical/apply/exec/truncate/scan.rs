@@ -41,9 +41,9 @@ impl ScannedRow<'_> {
 
     /// Output functions are the owner's code.
     fn as_owner<T>(&self, work: impl FnOnce() -> T) -> T {
-        let acting = self.table.actor.begin();
+        let saved_user = self.table.apply_user.begin();
         let done = work();
-        acting.end();
+        saved_user.end();
         done
     }
 }
