@@ -123,7 +123,7 @@ fn is_standby() -> bool {
 pub(crate) fn raise_at_start() {
     let is_member = matches!(membership::load(), Ok(Some(member)) if member.several);
     let shortfalls = if is_standby() && (is_member || guc::node_name().is_some()) {
-        // SAFETY: in the postmaster; children forget its exit callbacks when they are forked.
+        // SAFETY: in the postmaster; children discard its exit callbacks when they are forked.
         unsafe { pg_sys::on_proc_exit(Some(restart_after_failed_recovery), pg_sys::Datum::from(0)) };
         below(required_of_standby())
     } else if is_member {

@@ -37,7 +37,7 @@ pub(crate) fn register() {
     // Set once, as the arguments are.
     let _set = STREAMS.set(streams);
     if ARGUMENTS.set(arguments).is_ok() {
-        // SAFETY: in the postmaster; children forget its exit callbacks when they are forked.
+        // SAFETY: in the postmaster; children discard its exit callbacks when they are forked.
         unsafe { pg_sys::on_proc_exit(Some(on_postmaster_exit), pg_sys::Datum::from(0)) };
         systemd::register();
     }

@@ -106,7 +106,7 @@ pub(crate) fn write_sealed(path: &Path, payload: &[u8]) -> Result<(), Error> {
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-/// Removes a file for good; no error if it is not there.
+/// Removes a file durably; no error if it is not there.
 pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Ok(()) => path.parent().map_or(Ok(()), sync_directory),

@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 use super::error::{Report, sqlstate_text};
 use super::{compat, xact};
 
-/// An ERROR that was caught, after the transaction it happened in was given up.
+/// An ERROR that was caught, after the transaction it happened in was aborted.
 #[derive(Debug, Clone)]
 pub(crate) struct Caught {
     pub(crate) sqlstate: PgSqlErrorCode,
@@ -218,7 +218,7 @@ unsafe extern "C-unwind" fn run_at_exit(_code: i32, _argument: pg_sys::Datum) {
     }
 }
 
-/// Runs work that may raise a PostgreSQL ERROR; on one, whatever transaction is open is given up.
+/// Runs work that may raise a PostgreSQL ERROR; on one, whatever transaction is open is aborted.
 pub(crate) fn catch<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     let outcome = catch_within(work);
     if outcome.is_err() {
@@ -255,7 +255,7 @@ fn caught(error: pg_sys::panic::CaughtError) -> Caught {
 /// Runs read or write work in a transaction of its own; on an error it is rolled back.
 pub(crate) fn in_transaction<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     catch(|| {
-        // SAFETY: outside a transaction (workers' loops); committed below or given up by `catch`.
+        // SAFETY: outside a transaction (workers' loops); committed below or aborted by `catch`.
         unsafe {
             pg_sys::SetCurrentStatementStartTimestamp();
             pg_sys::StartTransactionCommand();

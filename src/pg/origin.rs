@@ -220,7 +220,7 @@ pub(crate) fn unsent<R>(work: impl FnOnce() -> R) -> R {
 
 /// Runs `work` with its writes replicated, in a transaction marked by [`mark_unsent`].
 pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: a variable of this process; after an error the transaction is given up, and what follows it is local.
+    // SAFETY: a variable of this process; after an error the transaction is aborted, and what follows it is local.
     unsafe { pg_sys::replorigin_session_origin = 0 };
     let result = work();
     mark_unsent();

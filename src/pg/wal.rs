@@ -54,7 +54,7 @@ pub(crate) fn end_is_known() -> bool {
     received != 0 || recovery_waits_for_wal()
 }
 
-/// Whether the startup process has nothing to replay, and nobody to stream from; or waits for a stream.
+/// Whether the startup process has nothing to replay, and no upstream to stream from; or waits for a stream.
 fn recovery_waits_for_wal() -> bool {
     const WAITS: [u32; 2] = [
         pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM,
@@ -113,7 +113,7 @@ pub(crate) fn end_of_records() -> u64 {
 /// Asks the walwriter to write and flush up to here, without waiting for it. There must be WAL up to here: else the server
 /// panics.
 pub(crate) fn flush_soon(lsn: Lsn) {
-    // SAFETY: notes the position in shared memory and sets the walwriter's latch.
+    // SAFETY: stores the position in shared memory and sets the walwriter's latch.
     unsafe { pg_sys::XLogSetAsyncXactLSN(lsn.0) };
 }
 
@@ -178,7 +178,7 @@ pub(crate) fn receiver_is_connected() -> bool {
 }
 
 /// Ends the walreceiver, if one runs. The startup process starts another one unless it has read by then that there is
-/// nobody to stream from.
+/// no upstream.
 pub(crate) fn terminate_receiver() {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock: a receiver that has
     // just ended gets no signal, or one that its successor tolerates.
@@ -195,7 +195,7 @@ pub(crate) fn terminate_receiver() {
 /// Cancels what sessions read on a standby, as the server does when a read has kept replay waiting for too long.
 pub(crate) fn cancel_reads() {
     let reason = pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT;
-    // SAFETY: signals the sessions of all databases, under a lock that nobody holds for long. An idle backend
+    // SAFETY: signals the sessions of all databases, under a lock that no process holds for long. An idle backend
     // ignores it.
     let cancelled = bgworker::catch(|| unsafe { pg_sys::CancelDBBackends(pg_sys::InvalidOid, reason, true) });
     if cancelled.is_err() {
@@ -334,8 +334,8 @@ pub(crate) fn slot_position(name: &str) -> Lsn {
 /// The names of all slots that this extension keeps for standbys.
 pub(crate) fn standby_slots() -> Vec<String> {
     let mut found = Vec::new();
-    // SAFETY: the array has max_replication_slots elements and lives as long as the server. A place that is taken or
-    // given up at this moment shows one name or the other; both are looked up again before anything is done.
+    // SAFETY: the array has max_replication_slots elements and lives as long as the server. A slot that is created or
+    // dropped at this moment shows one name or the other; both are looked up again before anything is done.
     unsafe {
         let Some(control) = pg_sys::ReplicationSlotCtl.as_ref() else {
             return found;
@@ -434,7 +434,7 @@ const RESERVED: &str = "# reserved by pg_ha, never used\n";
 
 /// Writes history files for timelines that were reserved and not used, so that a promotion takes the number `next`:
 /// PostgreSQL takes the one after the last file that it finds, counting from its own timeline without a gap. The files
-/// name no ancestors: nobody can follow such a timeline.
+/// name no ancestors: no server can follow such a timeline.
 pub(crate) fn reserve_timeline(current: Timeline, next: Timeline) -> std::io::Result<()> {
     let directory = server::data_directory().join("pg_wal");
     for number in current.0.saturating_add(1)..next.0 {

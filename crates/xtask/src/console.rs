@@ -93,7 +93,7 @@ impl Step {
         self.started.elapsed().as_secs_f64()
     }
 
-    /// Ends without a word: the caller has its own.
+    /// Ends without a message: the caller prints its own.
     pub(crate) fn erase(self) {
         if progress_is_drawn() && !in_background() {
             eprint!("\r\x1b[K");

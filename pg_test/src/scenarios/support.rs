@@ -24,7 +24,7 @@ pub(crate) fn counter(cluster: &Cluster, node: &Node, subscription: &str, column
     Ok(text.parse()?)
 }
 
-/// Everything applied, nothing waiting, by the word of every node's status view.
+/// Everything applied, nothing waiting, according to every node's status view.
 pub(crate) fn wait_no_lag(cluster: &Cluster) -> Result<()> {
     let lagging = "SELECT subscription_name, status, lag_bytes FROM ha.status_subscriptions
                     WHERE status <> 'replicating' OR lag_bytes IS DISTINCT FROM 0";

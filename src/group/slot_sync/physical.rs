@@ -19,7 +19,7 @@ pub(crate) fn is_internal(name: &str) -> bool {
     name == REWIND_SLOT || name == ARCHIVE_SLOT || name.starts_with("ha_standby_")
 }
 
-/// What a member sends about the group's physical slots.
+/// A member's report on the group's physical slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotReport {
     /// Whether the sender listed them as primary.

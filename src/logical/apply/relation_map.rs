@@ -21,7 +21,7 @@ use crate::shmem::table_stats;
 pub(super) enum TableSyncState {
     /// All.
     Open,
-    /// Those that end beyond this provider LSN. The copy includes the earlier ones.
+    /// Transactions that end beyond this provider LSN. The copy includes the earlier ones.
     Beyond(u64),
     /// None: a pending copy will include their changes.
     Closed,
@@ -65,7 +65,7 @@ pub(crate) struct Tables {
     open: Vec<(u32, OpenTarget)>,
     /// The number of cached executor states, at most [`MAX_OPEN`].
     cached: usize,
-    /// Those whose definition changed while they were open.
+    /// The tables whose definition changed while they were open.
     outdated: Vec<u32>,
 }
 
@@ -173,7 +173,7 @@ impl Tables {
         id: u32,
     ) -> Result<(&Target, &mut OpenTarget, Option<&'static TableCounters>), ApplyError> {
         let index = match self.open.iter().position(|(open, _)| *open == id) {
-            // Those in steady use come to the front, where they are found at once.
+            // Tables in steady use come to the front, where they are found at once.
             Some(index) if index >= 8 => {
                 self.open.swap(index, index / 2);
                 index / 2

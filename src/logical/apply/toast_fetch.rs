@@ -399,7 +399,7 @@ fn frame(relation: u32, row: Vec<Column<'_>>) -> Result<Vec<u8>, EncodeError> {
 /// since 2000; NULL if no longer known), the origin node (NULL: the provider), a marker that the row exists, and the
 /// query's snapshot, which is returned even without a row.
 ///
-/// `ha.asked_row` reads the table, as its owner: the role of the link needs no rights on it.
+/// `ha.asked_row` reads the table, as its owner: the connecting role needs no rights on it.
 fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFetchError> {
     let mut keys = Vec::new();
     let mut wanted = Vec::new();

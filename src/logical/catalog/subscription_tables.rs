@@ -342,7 +342,7 @@ pub(crate) fn copy_again_beyond(subscription_id: i32, fork: u64) -> Result<Vec<(
         |row| Ok((row.get(1)?, row.get::<bool>(2)?, row.get(3)?)),
     )
     .map(|tables| {
-        // A copy that was given up holds nothing.
+        // A copy that was cancelled holds nothing.
         let holding = tables.into_iter().filter(|(_, holds, _)| *holds);
         holding.map(|(name, _, again)| (name, again)).collect()
     })

@@ -331,7 +331,7 @@ fn prepare(entry: &'static layout::Subscription, index: usize) -> Result<Option<
 /// and by the copy.
 fn wait_for_applier(entry: &layout::Subscription) {
     let Some(area) = shmem::area() else { return };
-    // What was read of the catalog just now is older than this.
+    // The catalog state that was just read is older than this generation.
     let wanted = area.catalog_generation.fetch_add(1, AcqRel) + 1;
     while entry.sync_state_generation.load(Acquire) < wanted {
         latch::wake(entry.applier_pid.load(Acquire));
@@ -402,7 +402,7 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     connection.command("COMMIT").map_err(Failure::Refused)?;
 
     let end = CatchUp::new(work, &snapshot, &mut progress).run(connection, &slot)?;
-    // What is written here from now on has seen these rows, and has to be newer.
+    // Later local writes have seen these rows, and so need newer versions.
     clock::raise(snapshot.now);
     // The applier is waiting now: restart rather than wait for a session that has locked the catalog row.
     bgworker::set(c"lock_timeout", c"2s");

@@ -8,7 +8,7 @@ use crate::guc;
 use crate::pg::libpq::{self, Connection, InterruptMode, Rows, ServerError};
 use crate::pg::pinned_settings;
 
-/// What the connection is for.
+/// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// SQL.

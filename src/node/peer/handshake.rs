@@ -27,7 +27,7 @@ pub(crate) const FORMAT: u32 = 1;
 /// The logical message by which subscribers learn that the members of their provider's group have changed: all of them.
 pub(crate) const MEMBERS_MESSAGE: &str = "pg_ha.members";
 
-/// What the caller sends.
+/// The caller's request.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub(crate) format: u32,
@@ -48,7 +48,7 @@ pub(crate) struct WriterStatus {
     /// The generation and epoch as known to this server; zero if not known yet.
     pub(crate) generation: u32,
     pub(crate) epoch: u64,
-    /// [`Lineage`] of its WAL.
+    /// The timeline history of its WAL, as text; see [`pg_ha_replication::apply::timeline_history::TimelineHistory`].
     pub(crate) lineage: String,
 }
 
@@ -268,7 +268,7 @@ pub(crate) fn merge(
         ))
         .hint("Increase \"ha.max_nodes\" on that node and restart it."));
     }
-    // An id or a name that was given up may have been given again.
+    // An id or a name that was released may have been reused.
     for node in &plan.gone {
         catalog::delete(node.node_id)?;
     }

@@ -2,10 +2,10 @@
 
 use crate::pg::spi::{Error, read, read_one};
 
-/// What a slot's consumer has confirmed.
+/// The position that a slot's consumer has confirmed.
 pub(crate) struct Confirmed {
     pub(crate) slot_name: String,
-    /// None: nothing yet (a physical slot that nobody has used, or one that the server has ended).
+    /// None: nothing yet (a physical slot that was never used, or one that the server has invalidated).
     pub(crate) position: Option<u64>,
 }
 

@@ -258,7 +258,7 @@ fn domain_defaults(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     one.exec(database, "INSERT INTO t VALUES (1)")?;
     shows(&cluster, "SELECT * FROM t", "1 | new | own | NULL")?;
-    // Domains change without a word to their tables.
+    // Domains change without invalidating their tables.
     two.exec(
         database,
         "ALTER DOMAIN state DROP DEFAULT; ALTER DOMAIN rank SET DEFAULT 5",

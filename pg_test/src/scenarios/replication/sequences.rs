@@ -145,7 +145,7 @@ fn take_over(stage: &Stage) -> Result<()> {
         first.number(db, announced_query)?,
         second.number(db, announced_query)?,
     );
-    // Both look at their sequences every five seconds: past the next look of each.
+    // Both check their sequences every five seconds: wait past the next check of each.
     wait::let_run(std::time::Duration::from_secs(11))?;
     cluster.sync_all()?;
     let after = (

@@ -61,7 +61,7 @@ impl ArchiveTask {
         self.tracker.as_ref().is_some_and(Tracker::is_busy)
     }
 
-    /// What is sent to the other members.
+    /// The report for the other members.
     pub(super) fn report(&self) -> ArchiveReport {
         self.report.clone().unwrap_or_else(ArchiveReport::pending)
     }

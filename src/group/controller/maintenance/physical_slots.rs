@@ -29,9 +29,9 @@ pub(super) struct PhysicalSlotTask {
     due: Option<Instant>,
     /// None until the state file is read.
     shared: Option<SharedSlots>,
-    /// What is sent to the other members.
+    /// The report for the other members.
     pub(super) report: Option<SlotReport>,
-    /// What they have sent since the last step.
+    /// Their reports since the last step.
     pub(super) received: BTreeMap<NodeId, SlotReport>,
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::node::state_dir::{self, Error};
 use crate::pg::server;
 
-/// What a member sends about the archive.
+/// A member's report on the archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ArchiveReport {

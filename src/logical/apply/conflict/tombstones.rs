@@ -501,7 +501,7 @@ pub(crate) fn has_recorded() -> bool {
 /// and may be older. In a transaction.
 pub(crate) fn remove_own_versions(root: pg_sys::Oid, key: &[u8]) {
     let mut tids = Vec::new();
-    // SAFETY: columns are those of the extension's table; nobody else sees the entries yet.
+    // SAFETY: columns are those of the extension's table; no other transaction sees the entries yet.
     unsafe {
         let writer = pg_sys::GetCurrentTransactionIdIfAny();
         let Some(entries) = find(c"row_versions", c"row_versions_key") else {

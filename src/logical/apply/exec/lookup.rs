@@ -143,7 +143,7 @@ pub(crate) struct SavedKey {
     /// The numbers of its columns.
     attributes: Vec<i16>,
     values: Vec<pg_sys::Datum>,
-    /// Those of them that are copies in the transaction's memory.
+    /// The values that are copies in the transaction's memory.
     copies: Vec<pg_sys::Datum>,
 }
 

@@ -231,7 +231,7 @@ impl OpenTable {
             if plans {
                 pg_sys::PopActiveSnapshot();
             }
-            // Those of a partitioned table fire for its partitions, which have copies of their own.
+            // A partitioned table's triggers fire for its partitions, which have copies of their own.
             let has_triggers = !target.partitioned && fires((*result).ri_TrigDesc);
             if !has_triggers && !target.partitioned {
                 (*result).ri_TrigDesc = core::ptr::null_mut();

@@ -381,7 +381,7 @@ impl Target {
         }
     }
 
-    /// Whether the acting user may make this change.
+    /// Whether the apply user may make this change.
     pub(crate) fn check(&self, operation: Operation) -> Result<(), ApplyError> {
         Ok(self.rights.check(self.apply_user, &self.name, operation)?)
     }

@@ -38,7 +38,7 @@ pub(crate) fn is_referenced_by_others(tables: &[&Target]) -> bool {
 /// Truncates tables as one command.
 ///
 /// # Errors
-/// The acting role lacks a privilege. PostgreSQL's own errors arrive as panics.
+/// The apply user lacks a privilege. PostgreSQL's own errors arrive as panics.
 pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<(), ApplyError> {
     for table in tables {
         table.check(Operation::Truncate)?;
