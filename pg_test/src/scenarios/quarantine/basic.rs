@@ -135,7 +135,9 @@ fn transaction(stage: &Stage) -> Result<()> {
     ensure!(counter(&cluster, two, NAME, "exceptions")? == 4);
     let lines = worker_lines(two, since)?;
     ensure!(
-        lines.len() == 1 && lines[0].contains("ha.exceptions"),
+        lines.len() == 1
+            && lines[0].contains("quarantined 4 changes")
+            && two.log_since(since)?.contains("ha.exceptions"),
         "one line should report it:\n{}",
         lines.join("\n")
     );

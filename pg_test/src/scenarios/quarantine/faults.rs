@@ -165,7 +165,7 @@ fn bound(stage: &Stage) -> Result<()> {
         two,
         &cluster,
         &format!(
-            "SELECT last_error LIKE '%too many quarantined changes (currently 4, ha.max_exceptions is 5)%small%' FROM ha.status_subscriptions WHERE subscription_name = '{NAME}'"
+            "SELECT last_error LIKE '%Too many quarantined changes (currently 4, ha.max_exceptions is 5)%small%' FROM ha.status_subscriptions WHERE subscription_name = '{NAME}'"
         ),
         "t",
     )?;

@@ -206,9 +206,9 @@ fn third_node(stage: &Stage) -> Result<()> {
     let theirs = Cluster::subscription_name(third, second);
     second.exec(db, &format!("SELECT ha.sub_drop({})", literal(&theirs)))?;
     third.exec(db, "INSERT INTO rows VALUES (-1, 'between')")?;
-    let said = second.log_since(0)?.matches("may be missing in 1 tables").count();
+    let said = second.log_since(0)?.matches("may be missing in 1 table ").count();
     cluster.subscribe(3, 2)?;
-    let now = second.log_since(0)?.matches("may be missing in 1 tables").count();
+    let now = second.log_since(0)?.matches("may be missing in 1 table ").count();
     ensure!(
         now > said,
         "no message says that the slot is younger than the copy"
