@@ -586,9 +586,8 @@ fn copy(stage: &Stage) -> Result<()> {
     // While the lock is held, the tablesync worker is blocked between the copy and the catch-up.
     two.exec(
         db,
-        "CREATE FUNCTION slow(int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$
-         BEGIN PERFORM pg_advisory_lock_shared(42); PERFORM pg_advisory_unlock_shared(42); RETURN $1; END $$;
-         CREATE INDEX ON t (slow(id))",
+        "CREATE FUNCTION slow(bigint) RETURNS void LANGUAGE internal IMMUTABLE AS 'pg_advisory_xact_lock_shared_int8';
+         CREATE INDEX ON t ((slow(CASE WHEN id = 8000 THEN 42 ELSE 43 END)::text || id))",
     )?;
     session.exec("BEGIN; UPDATE t SET v = 'before' WHERE id = 1; PREPARE TRANSACTION 'before'")?;
     wait_prepared(&cluster, two, "before prepared")?;
