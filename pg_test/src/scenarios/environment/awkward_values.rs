@@ -43,6 +43,8 @@ const CHOSEN: &[(&str, &str)] = &[
     ("session_replication_role", "replica"),
     ("temp_tablespaces", "nowhere"),
     ("timezone_abbreviations", "'India'"),
+    // A connection lifts it with its first statement, which must fit.
+    ("transaction_timeout", "'1s'"),
     ("wal_consistency_checking", "'heap'"),
     ("wal_sender_timeout", "1"),
 ];
