@@ -109,7 +109,7 @@ pub(crate) struct DemoArguments {
     pub(crate) action: Option<DemoAction>,
     #[command(flatten)]
     pub(crate) build: BuildArguments,
-    /// Use the unoptimised build, which `cargo verify` shares
+    /// Use the unoptimised build, which `cargo verify` shares (the default)
     #[arg(long)]
     debug: bool,
     /// Leave the servers running
@@ -121,11 +121,12 @@ pub(crate) struct DemoArguments {
 }
 
 impl DemoArguments {
+    /// Unoptimised by default: it keeps up with the demo's load, and optimising takes minutes.
     pub(crate) fn profile(&self) -> Profile {
-        match (self.debug, self.build.release) {
-            (true, _) => Profile::Debug,
-            (false, true) => Profile::Release,
-            (false, false) => Profile::Demo,
+        if self.build.release && !self.debug {
+            Profile::Release
+        } else {
+            Profile::Debug
         }
     }
 }

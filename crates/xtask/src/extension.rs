@@ -16,7 +16,6 @@ use crate::{layout, process};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
     Debug,
-    Demo,
     Release,
 }
 
@@ -25,7 +24,6 @@ impl Profile {
     fn directory(self) -> &'static str {
         match self {
             Profile::Debug => "debug",
-            Profile::Demo => "demo",
             Profile::Release => "release",
         }
     }
@@ -33,7 +31,7 @@ impl Profile {
     fn cargo_name(self) -> &'static str {
         match self {
             Profile::Debug => "dev",
-            other => other.directory(),
+            Profile::Release => "release",
         }
     }
 }
