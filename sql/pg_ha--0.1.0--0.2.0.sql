@@ -303,6 +303,18 @@ DROP EVENT TRIGGER ha_keep_versions;
 COMMENT ON FUNCTION ha.keep_versions() IS 'internal: no longer used';
 COMMENT ON FUNCTION ha.note_rewrite(oid) IS 'internal: no longer used';
 
+-- Schema mode and replicated DDL -----------------------------------------------------------------------------
+
+-- Sequences that are safe on every group ---------------------------------------------------------------------
+
+-- Joining and parting ----------------------------------------------------------------------------------------
+
+-- Operating a group ------------------------------------------------------------------------------------------
+
+-- Router and HTTP --------------------------------------------------------------------------------------------
+
+-- Backups ----------------------------------------------------------------------------------------------------
+
 -- Reference comments ------------------------------------------------------------------------------------------
 
 -- These replace the comments of 0.1.0. `cargo xtask docs` generates docs/reference/sql.md from them.
