@@ -1,5 +1,5 @@
-//! Building the extension for a version of the server, and installing it: a shared library, a control file and
-//! SQL scripts, all of them handwritten or plain `cargo build` output.
+//! Building the extension for a version of the server, and installing it: a shared library, programs, a control file
+//! and SQL scripts, all of them handwritten or plain `cargo build` output.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::console::Step;
 use crate::server::{self, Major, Prefix, Server};
-use crate::{layout, process};
+use crate::{layout, process, programs};
 
 /// A cargo profile of the root manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,29 +85,47 @@ pub(crate) fn log(part: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Builds the library and returns its path, which the next build for another version overwrites.
+/// Builds the library and the programs. Returns the library's path, which the next build for another version
+/// overwrites; the programs are in the same directory.
 pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
     let words = ["build", "--package", "pg_ha", "--profile", profile.cargo_name()];
-    let profile = profile.directory();
-    let mut step = Step::begin(&format!(
-        "building pg_ha for PostgreSQL {} ({profile}, {})",
-        server.version, server.origin
-    ));
-    let log = log(&format!("build-pg{}-{profile}", server.major))?;
-    let mut crates = 0;
-    let succeeded = process::logged(
+    let directory = profile.directory();
+    compile(
         cargo(server, &words),
-        &log,
-        Duration::from_secs(3600),
-        &mut |line| {
-            if let Some(name) = line.and_then(|line| line.trim_start().strip_prefix("Compiling ")) {
-                crates += 1;
-                step.progress(&format!("{crates} crates, {name}"));
-            } else {
-                step.progress(&format!("{crates} crates"));
-            }
-        },
+        &format!(
+            "pg_ha for PostgreSQL {} ({directory}, {})",
+            server.version, server.origin
+        ),
+        &format!("build-pg{}-{directory}", server.major),
     )?;
+    // Apart from the library: with the programs' features unified, bindgen would be built and run again.
+    let programs = programs::list(&layout::repository())?;
+    if !programs.is_empty() {
+        let mut command = plain_cargo(&["build", "--locked", "--profile", profile.cargo_name()]);
+        for program in &programs {
+            command.args(["--package", &program.package]);
+        }
+        compile(
+            command,
+            &format!("the programs ({directory})"),
+            &format!("build-programs-{directory}"),
+        )?;
+    }
+    Ok(layout::target(Some(directory)).join("libpg_ha.so"))
+}
+
+fn compile(command: Command, what: &str, log_name: &str) -> Result<()> {
+    let mut step = Step::begin(&format!("building {what}"));
+    let log = log(log_name)?;
+    let mut crates = 0;
+    let succeeded = process::logged(command, &log, Duration::from_secs(3600), &mut |line| {
+        if let Some(name) = line.and_then(|line| line.trim_start().strip_prefix("Compiling ")) {
+            crates += 1;
+            step.progress(&format!("{crates} crates, {name}"));
+        } else {
+            step.progress(&format!("{crates} crates"));
+        }
+    })?;
     if !succeeded {
         step.end(&crate::console::red("✗"), "failed");
         bail!(
@@ -117,7 +135,7 @@ pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
         );
     }
     step.done("");
-    Ok(layout::target(Some(profile)).join("libpg_ha.so"))
+    Ok(())
 }
 
 /// Builds, and installs into a copy of the server that this checkout keeps in the cache.
@@ -187,6 +205,13 @@ fn install(pg_config: &Path, library: &Path) -> Result<()> {
     let scripts = ask("--sharedir")?.join("extension");
     let repository = layout::repository();
     put(library, &libraries.join("pg_ha.so"))?;
+    let binaries = ask("--bindir")?;
+    for program in programs::list(&repository)? {
+        put(
+            &library.with_file_name(&program.binary),
+            &binaries.join(&program.binary),
+        )?;
+    }
     put(&repository.join("pg_ha.control"), &scripts.join("pg_ha.control"))?;
     let sql = repository.join("sql");
     let entries = fs::read_dir(&sql).with_context(|| format!("cannot read {}", sql.display()))?;

@@ -24,6 +24,7 @@ mod interrupt;
 mod layout;
 mod prerequisites;
 mod process;
+mod programs;
 mod server;
 mod verify;
 mod writer;

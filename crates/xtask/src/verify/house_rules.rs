@@ -124,10 +124,13 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
 }
 
 fn is_pure(name: &str) -> bool {
-    name.starts_with("crates/")
-        && !name.starts_with("crates/xtask/")
-        && !name.starts_with("crates/testkit/")
-        && !name.starts_with("crates/simulation/")
+    let folder = name
+        .strip_prefix("crates/")
+        .and_then(|rest| rest.split('/').next());
+    folder.is_some_and(|folder| {
+        !["xtask", "testkit", "simulation"].contains(&folder)
+            && !crate::programs::is_program(&crate::layout::repository(), folder)
+    })
 }
 
 /// `feature = "pgNN"`, in whatever form of cfg.

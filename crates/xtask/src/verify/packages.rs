@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::process;
+use crate::{process, programs};
 
 /// The allowed dependencies of a pure crate: data structures, error enums, codecs. None of them does I/O.
 const PURE_MAY_USE: &[&str] = &[
@@ -43,6 +43,8 @@ struct Package {
     /// Without those for tests only.
     dependencies: Vec<String>,
     published: bool,
+    /// A program does I/O, so the rule for pure crates does not apply.
+    program: bool,
 }
 
 fn packages(repository: &Path) -> Result<Vec<Package>> {
@@ -78,6 +80,10 @@ fn packages(repository: &Path) -> Result<Vec<Package>> {
                 .filter_map(|dependency| dependency["name"].as_str().map(str::to_owned))
                 .collect(),
             published: !package["publish"].as_array().is_some_and(Vec::is_empty),
+            program: package["name"]
+                .as_str()
+                .and_then(|name| name.strip_prefix("pg_ha_"))
+                .is_some_and(|name| programs::is_program(repository, name)),
         })
         .collect())
 }
@@ -93,6 +99,7 @@ fn check_package(package: &Package) -> Vec<String> {
         directory,
         dependencies,
         published,
+        program,
     } = package;
     let manifest = directory.join("Cargo.toml").display().to_string();
     let mut found = Vec::new();
@@ -110,7 +117,8 @@ fn check_package(package: &Package) -> Vec<String> {
         }
         let simulation = short == "simulation";
         for dependency in dependencies {
-            let allowed = PURE_MAY_USE.contains(&dependency.as_str())
+            let allowed = *program
+                || PURE_MAY_USE.contains(&dependency.as_str())
                 || (simulation && dependency.starts_with("pg_ha_"));
             if !allowed {
                 found.push(format!(
@@ -143,6 +151,7 @@ mod tests {
             directory: PathBuf::from(directory),
             dependencies: dependencies.iter().map(|name| (*name).to_owned()).collect(),
             published: false,
+            program: false,
         };
         let faults = |dependencies: &[&str]| {
             check_package(&package("pg_ha_routing", "crates/routing", dependencies)).len()
