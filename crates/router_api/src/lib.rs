@@ -1,0 +1,9 @@
+//! The messages between the extension and the program `pg_ha_router`: settings, topology, logins and statistics.
+#![forbid(unsafe_code)]
+
+pub mod config;
+pub mod login;
+pub mod message;
+pub mod statistics;
+pub mod status;
+pub mod topology;

@@ -1,0 +1,58 @@
+//! The status of the router's own server, which the agent sends several times a second.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::topology::Topology;
+
+/// The group, as the controller reports it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GroupStatus {
+    /// The members.
+    pub topology: Topology,
+    /// The other members' connection strings, by id. They may hold passwords.
+    pub dsns: BTreeMap<u32, String>,
+    /// The scheduled switchover: its time in microseconds since 1970, and its target.
+    pub schedule: Option<(i64, Option<String>)>,
+}
+
+/// The server itself. Times are in microseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServerStatus {
+    /// It replays WAL.
+    pub in_recovery: bool,
+    /// It is a primary whose fence is open.
+    pub writable: bool,
+    /// For how long the fence stays open; None if the server needs no lease.
+    pub lease_ms: Option<u64>,
+    /// A shutdown has begun.
+    pub stopping: bool,
+    /// Its WAL replay is paused.
+    pub replay_paused: bool,
+    /// When the postmaster started.
+    pub started_at: i64,
+    /// The commit time of the last replayed transaction.
+    pub replayed_at: Option<i64>,
+    /// When the controller last answered.
+    pub controller_seen_at: i64,
+    /// `server_version_num`.
+    pub version: u32,
+    /// The system identifier.
+    pub system_identifier: String,
+}
+
+/// Both together.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The group.
+    pub group: GroupStatus,
+    /// The server.
+    pub server: ServerStatus,
+}
+
+/// Results of queries for the HTTP server, by section. Each is an array of rows.
+pub type Report = BTreeMap<String, serde_json::Value>;
