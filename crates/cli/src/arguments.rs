@@ -1,0 +1,242 @@
+//! The command line. The manual page and the shell completions are generated from it.
+
+use std::path::PathBuf;
+
+use clap::{ArgAction, CommandFactory, Parser, Subcommand};
+
+use crate::error::{Context, Result};
+use crate::hba::Network;
+use crate::session::Target;
+use crate::{backup, setup, status};
+
+const EXAMPLES: &str = "Examples:
+  pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
+  pg_ha standby -D data --name n2 --from db1.example.com
+  pg_ha status
+
+Exit status: 0 done; 1 failed, or something was found; 2 wrong usage.";
+
+/// Set up and operate PostgreSQL servers with failover and multi-master replication
+#[derive(Debug, Parser)]
+// As in psql, -h is the host.
+#[command(name = "pg_ha", version, disable_help_flag = true, after_help = EXAMPLES)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+    /// Print help
+    #[arg(short = '?', long, global = true, action = ArgAction::Help)]
+    help: Option<bool>,
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create the first server of a cluster, or adopt an existing server
+    Init(setup::init::Options),
+    /// Add a physical standby to a group, or adopt an existing standby
+    Standby(setup::standby::Options),
+    /// Add a small server that votes but has no data
+    Witness(setup::MemberOptions),
+    /// Add a new writable group to the cluster
+    Join(setup::MemberOptions),
+    /// Start a server on this machine
+    Start {
+        #[command(flatten)]
+        server: LocalServer,
+        /// Become the server instead of starting it in the background, for systemd or a container
+        #[arg(long)]
+        foreground: bool,
+    },
+    /// Stop a server on this machine; if it is a primary, its group fails over
+    Stop(LocalServer),
+    #[command(flatten)]
+    Client(ClientCommand),
+    /// Print the manual page or a completion script
+    #[command(hide = true)]
+    Generate {
+        #[arg(value_parser = ["man", "bash", "zsh", "fish"])]
+        what: String,
+        /// The directory for the manual pages
+        directory: Option<PathBuf>,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct LocalServer {
+    /// Data directory
+    #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
+    pub(crate) data_directory: PathBuf,
+    /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) bindir: Option<PathBuf>,
+}
+
+/// The commands that connect to a running member.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClientCommand {
+    /// Show nodes, subscriptions and findings
+    Status {
+        #[command(flatten)]
+        options: status::Options,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Check everything that could break replication or a failover
+    Doctor {
+        /// Also show the checks that passed
+        #[arg(long)]
+        all: bool,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Show who was the group's primary when, and why
+    History {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Change the primary without losing anything
+    Switchover {
+        /// The new primary [default: the best standby]
+        node: Option<String>,
+        /// Do it at this time instead; "infinity" cancels a scheduled one
+        #[arg(long, value_name = "TIME")]
+        at: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Make a standby the primary, whether or not the old one is alive
+    Promote {
+        /// The new primary [default: the member that is connected to]
+        node: Option<String>,
+        /// Continue without a majority; this can lose commits
+        #[arg(long)]
+        force: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Turn the group's automatic failover off
+    Pause(Target),
+    /// Turn the group's automatic failover on again
+    Resume(Target),
+    /// Restart one member, or all of the group in a safe order, without a failover
+    Restart {
+        /// The member [default: all]
+        node: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Replace a standby's data with a new base backup
+    Reinit {
+        /// The standby
+        node: String,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove a standby or witness, or a primary with its whole group
+    Part {
+        /// The node
+        node: String,
+        /// The node's group is gone for good; this can lose its last changes
+        #[arg(long)]
+        force: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Admit members and clients from more networks, in pg_hba.conf of every member
+    Allow {
+        /// An IP address, or a network such as 10.2.0.0/16
+        #[arg(required = true, value_name = "NETWORK", value_parser = Network::parse)]
+        networks: Vec<Network>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Take a backup now, or list or verify backups
+    Backup {
+        #[command(subcommand)]
+        action: Option<backup::Action>,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+impl ClientCommand {
+    /// The connection options from the innermost position to the outermost, except those before the subcommand.
+    pub(crate) fn targets(&self) -> Vec<&Target> {
+        use ClientCommand::*;
+        match self {
+            Backup { action, target } => action
+                .iter()
+                .map(backup::Action::target)
+                .chain([target])
+                .collect(),
+            Status { target, .. }
+            | Doctor { target, .. }
+            | History { target, .. }
+            | Switchover { target, .. }
+            | Promote { target, .. }
+            | Pause(target)
+            | Resume(target)
+            | Restart { target, .. }
+            | Reinit { target, .. }
+            | Part { target, .. }
+            | Allow { target, .. } => vec![target],
+        }
+    }
+}
+
+/// Writes the manual pages into a directory, or a completion script to stdout.
+pub(crate) fn generate(what: &str, directory: Option<&PathBuf>) -> Result<()> {
+    let mut command = Arguments::command();
+    match what.parse::<clap_complete::Shell>() {
+        Ok(shell) => {
+            clap_complete::generate(shell, &mut command, "pg_ha", &mut std::io::stdout());
+            Ok(())
+        }
+        Err(_) => clap_mangen::generate_to(command, directory.cloned().unwrap_or_else(|| ".".into()))
+            .context(|| "could not write the manual pages".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_definition_is_consistent() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn the_reference_page_has_every_subcommand_and_option() {
+        let page = include_str!("../../../docs/reference/command.md");
+        for command in Arguments::command()
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+        {
+            assert!(
+                page.contains(&format!("pg_ha {}", command.get_name())),
+                "{}",
+                command.get_name()
+            );
+            for option in command.get_arguments().filter_map(clap::Arg::get_long) {
+                assert!(page.contains(&format!("--{option}")), "--{option}");
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Debian's cluster layout: the configuration is under /etc/postgresql, and pg_ctlcluster starts the server.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use pg_ha_model::{auto_conf, raw_text};
+
+use crate::error::Result;
+use crate::{host, programs};
+
+const CONFIGURATION: &str = "/etc/postgresql";
+const DATA: &str = "/var/lib/postgresql";
+const CREATE_CLUSTER: &str = "/usr/bin/pg_createcluster";
+
+/// A cluster as pg_lsclusters lists it.
+pub(crate) struct Cluster {
+    pub(crate) major: u32,
+    pub(crate) name: String,
+}
+
+impl Cluster {
+    /// The registered cluster that has this data directory.
+    pub(crate) fn find(data_directory: &Path, major: u32) -> Option<Cluster> {
+        let wanted = data_directory.canonicalize().ok()?;
+        let entries = fs::read_dir(format!("{CONFIGURATION}/{major}")).ok()?;
+        entries.flatten().find_map(|entry| {
+            let text = raw_text::decode(&fs::read(entry.path().join("postgresql.conf")).ok()?);
+            let found = Path::new(&auto_conf::value(&text, "data_directory")?)
+                .canonicalize()
+                .ok()?;
+            let name = entry.file_name().into_string().ok()?;
+            (found == wanted).then_some(Cluster { major, name })
+        })
+    }
+
+    /// The cluster that a new data directory should become, if it is where Debian keeps them and the name is free.
+    pub(crate) fn suggested_by(data_directory: &Path, major: u32) -> Option<Cluster> {
+        let name = data_directory
+            .strip_prefix(format!("{DATA}/{major}"))
+            .ok()?
+            .to_str()?;
+        let valid = !name.is_empty()
+            && name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+        let cluster = Cluster {
+            major,
+            name: name.to_owned(),
+        };
+        let possible = Path::new(CREATE_CLUSTER).exists()
+            && host::is_writable(host::existing_ancestor(&cluster.configuration_directory()))
+            && !cluster.configuration_directory().join("postgresql.conf").exists();
+        (valid && possible).then_some(cluster)
+    }
+
+    /// The major version that a path such as /var/lib/postgresql/15/main stands for.
+    pub(crate) fn major_in(data_directory: &Path) -> Option<u32> {
+        data_directory
+            .strip_prefix(DATA)
+            .ok()?
+            .iter()
+            .next()?
+            .to_str()?
+            .parse()
+            .ok()
+    }
+
+    /// Moves the configuration of a data directory that was just built to /etc/postgresql.
+    ///
+    /// Never for a server that has run: when pg_createcluster fails, it removes the data directory.
+    pub(crate) fn register(&self, data_directory: &Path, port: u16) -> Result<()> {
+        let mut command = programs::command(Path::new(CREATE_CLUSTER));
+        command
+            .args(["--quiet", "--port", &port.to_string(), "--datadir"])
+            .arg(data_directory);
+        programs::run(command.args([&self.major.to_string(), &self.name])).map(drop)
+    }
+
+    pub(crate) fn configuration_directory(&self) -> PathBuf {
+        format!("{CONFIGURATION}/{}/{}", self.major, self.name).into()
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        let link = self.configuration_directory().join("log");
+        fs::canonicalize(link).unwrap_or_else(|_| {
+            format!("/var/log/postgresql/postgresql-{}-{}.log", self.major, self.name).into()
+        })
+    }
+
+    pub(crate) fn control(&self, action: &str) -> Command {
+        let mut command = programs::command(Path::new("/usr/bin/pg_ctlcluster"));
+        command.args([&self.major.to_string(), &self.name, action]);
+        command
+    }
+}

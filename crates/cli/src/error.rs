@@ -1,0 +1,67 @@
+//! The command's error: a message with detail and hint, as PostgreSQL's programs print them.
+
+use std::fmt;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// What a caller may want to react to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The server asked for a password, and libpq had none.
+    PasswordNeeded,
+    /// The connection broke, so the statement's outcome is unknown.
+    ConnectionLost,
+    Other,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Error {
+    pub(crate) message: String,
+    pub(crate) detail: Option<String>,
+    pub(crate) hint: Option<String>,
+    pub(crate) cause: Cause,
+}
+
+impl Error {
+    pub(crate) fn new(message: impl Into<String>) -> Error {
+        Error {
+            message: message.into(),
+            detail: None,
+            hint: None,
+            cause: Cause::Other,
+        }
+    }
+
+    pub(crate) fn detail(mut self, detail: impl Into<String>) -> Error {
+        self.detail = Some(detail.into()).filter(|text| !text.is_empty());
+        self
+    }
+
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Error {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "pg_ha: error: {}", self.message)?;
+        for (label, text) in [("detail", &self.detail), ("hint", &self.hint)] {
+            if let Some(text) = text {
+                write!(f, "\npg_ha: {label}: {}", text.replace('\n', "\n    "))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Turns another library's error into ours: "what failed: why".
+pub(crate) trait Context<T> {
+    fn context(self, what: impl FnOnce() -> String) -> Result<T>;
+}
+
+impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
+    fn context(self, what: impl FnOnce() -> String) -> Result<T> {
+        self.map_err(|error| Error::new(format!("{}: {error}", what())))
+    }
+}

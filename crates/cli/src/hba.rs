@@ -1,0 +1,278 @@
+//! The lines of `pg_hba.conf` that admit the cluster's networks.
+//!
+//! Each network has two lines. The link role's is at the top of the file, so that no other rule hides it. The
+//! clients' is at the bottom, so that it overrides no rule of the administrator. A comment marks both.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use pg_ha_model::raw_text;
+
+use crate::connection::{Connection, quote_identifier, quote_literal};
+use crate::error::{Error, Result};
+use crate::host;
+use crate::output::{self, shell_word};
+use crate::session::{Node, Session};
+
+pub(crate) const LINK_ROLE: &str = "ha_link";
+const MARK: &str = "# pg_ha";
+
+/// A range of addresses in CIDR notation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Network {
+    address: IpAddr,
+    prefix: u32,
+}
+
+impl Network {
+    /// The network of this size that has `address`.
+    pub(crate) fn around(address: IpAddr, prefix: u32) -> Option<Network> {
+        let address = match address {
+            IpAddr::V4(address) => {
+                let mask = u32::MAX.checked_shl(32u32.checked_sub(prefix)?).unwrap_or(0);
+                Ipv4Addr::from(address.to_bits() & mask).into()
+            }
+            IpAddr::V6(address) => {
+                let mask = u128::MAX.checked_shl(128u32.checked_sub(prefix)?).unwrap_or(0);
+                Ipv6Addr::from(address.to_bits() & mask).into()
+            }
+        };
+        Some(Network { address, prefix })
+    }
+
+    pub(crate) fn only(address: IpAddr) -> Network {
+        let prefix = if address.is_ipv4() { 32 } else { 128 };
+        Network { address, prefix }
+    }
+
+    /// Reads `10.1.0.0/16` or a single address.
+    pub(crate) fn parse(text: &str) -> std::result::Result<Network, String> {
+        let network = match text.split_once('/') {
+            Some((address, prefix)) => {
+                let parts = address.parse().ok().zip(prefix.parse().ok());
+                parts.and_then(|(address, prefix)| Network::around(address, prefix))
+            }
+            None => text.parse().ok().map(Network::only),
+        };
+        network.ok_or_else(|| "expected an IP address or a network such as 10.1.0.0/16".to_owned())
+    }
+
+    fn contains(self, other: Network) -> bool {
+        other.prefix >= self.prefix && Network::around(other.address, self.prefix) == Some(self)
+    }
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix)
+    }
+}
+
+pub(crate) fn list(networks: &[Network]) -> String {
+    networks
+        .iter()
+        .map(Network::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// The networks that a first member admits: loopback, and the subnet of its own address.
+pub(crate) fn first_networks(own_host: &str, allowed: &[Network]) -> Result<Vec<Network>> {
+    let loopback = [
+        Network::around(Ipv4Addr::LOCALHOST.into(), 8),
+        Network::around(Ipv6Addr::LOCALHOST.into(), 128),
+    ];
+    let mut networks: Vec<Network> = loopback
+        .into_iter()
+        .flatten()
+        .chain(allowed.iter().copied())
+        .collect();
+    let addresses = host::resolve(own_host)?;
+    if !host::is_loopback(own_host) && allowed.is_empty() {
+        let interfaces = host::interfaces();
+        // Behind NAT, or if the name resolves to loopback here, any interface may be the one.
+        let named = |address: &IpAddr| !address.is_loopback() && addresses.contains(address);
+        let known = interfaces.iter().any(|(address, _)| named(address));
+        let own = interfaces.into_iter().filter(|(address, _)| match address {
+            _ if known => named(address),
+            IpAddr::V4(_) => true,
+            IpAddr::V6(address) => !address.is_unicast_link_local(),
+        });
+        networks.extend(own.filter_map(|(address, prefix)| Network::around(address, prefix)));
+    }
+    networks.extend(addresses.into_iter().map(Network::only));
+    Ok(missing(&[], &networks))
+}
+
+/// The networks that a file admits with marked lines.
+pub(crate) fn networks_in(text: &str) -> Vec<Network> {
+    let marked = text
+        .lines()
+        .filter(|line| line.starts_with("host") && line.trim_end().ends_with(MARK));
+    // From the right, because the database's name may contain spaces.
+    let fields = marked.filter_map(|line| {
+        line.split_whitespace()
+            .rev()
+            .find_map(|field| Network::parse(field).ok())
+    });
+    missing(&[], &fields.collect::<Vec<_>>())
+}
+
+/// Those of `wanted` that neither `present` nor an earlier one covers.
+pub(crate) fn missing(present: &[Network], wanted: &[Network]) -> Vec<Network> {
+    let mut missing: Vec<Network> = Vec::new();
+    for network in wanted {
+        if !present
+            .iter()
+            .chain(&missing)
+            .any(|other| other.contains(*network))
+        {
+            missing.push(*network);
+        }
+    }
+    missing
+}
+
+/// The lines for the top and for the bottom of the file.
+fn lines(database: &str, networks: &[Network]) -> [String; 2] {
+    // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
+    [("replication", LINK_ROLE), ("postgres", "all")].map(|(other, role)| {
+        let databases = format!("{},{other}", quote_identifier(database));
+        let line = |network| format!("host  {databases}  {role}  {network}  scram-sha-256  {MARK}\n");
+        networks.iter().map(line).collect()
+    })
+}
+
+/// The file's text with lines for the networks that it lacks.
+pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) -> String {
+    let [top, bottom] = lines(database, &missing(&networks_in(text), networks));
+    let newline = if text.is_empty() || text.ends_with('\n') {
+        ""
+    } else {
+        "\n"
+    };
+    format!("{top}{text}{newline}{bottom}")
+}
+
+/// The server's `hba_file` or `ident_file`. Needs a superuser.
+pub(crate) fn read(connection: &Connection, setting: &str) -> Result<String> {
+    let sql = "SELECT encode(pg_read_binary_file(current_setting($1), 0, 1 << 28, true), 'hex')";
+    let hex = connection.value(sql, &[&setting])?.unwrap_or_default();
+    let bytes = hex.as_bytes().chunks(2);
+    let bytes = bytes.filter_map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
+    Ok(raw_text::decode(&bytes.collect::<Vec<_>>()))
+}
+
+/// Admits the networks on one member, whatever its role. Returns those that were new there.
+fn allow(connection: &Connection, networks: &[Network]) -> Result<Vec<Network>> {
+    let present = networks_in(&read(connection, "hba_file")?);
+    if present.is_empty() {
+        return Err(Error::new(
+            "its pg_hba.conf has no lines by pg_ha; edit that file yourself",
+        ));
+    }
+    let networks = missing(&present, networks);
+    if !networks.is_empty() {
+        let file = connection.value("SHOW hba_file", &[])?.unwrap_or_default();
+        let program = edit_program(&file, &lines(&connection.database(), &networks));
+        // COPY TO PROGRAM is the one way to replace a file atomically that a standby allows too.
+        connection.execute(
+            &format!("COPY (SELECT WHERE false) TO PROGRAM {}", quote_literal(&program)),
+            &[],
+        )?;
+    }
+    connection.execute("SELECT pg_reload_conf()", &[])?;
+    Ok(networks)
+}
+
+/// A shell command that puts lines before and after a file's contents, and keeps its mode.
+fn edit_program(file: &str, [top, bottom]: &[String; 2]) -> String {
+    let [file, top, bottom] = [file, top.as_str(), bottom.as_str()].map(shell_word);
+    format!(
+        "f=$(readlink -f {file}) && t=$f.pg_ha_$$ && cp -p \"$f\" \"$t\" && \
+         {{ printf %s {top} && awk 1 \"$f\" && printf %s {bottom}; }} >\"$t\" && sync \"$t\" && mv \"$t\" \"$f\" \
+         || {{ rm -f \"$t\"; exit 1; }}"
+    )
+}
+
+/// Admits the networks on all members of all groups. Fails at the end if some member could not be changed.
+pub(crate) fn allow_everywhere(session: &Session, networks: &[Network]) -> Result<()> {
+    let change = |node: &Node| match node.name == session.name {
+        true => allow(&session.connection, networks),
+        false => allow(&session.login.connect(node)?, networks),
+    };
+    let mut failures = Vec::new();
+    for node in &session.nodes {
+        match change(node) {
+            Ok(added) if added.is_empty() => output::step(&format!("  {}: admitted already", node.name)),
+            Ok(added) => output::step(&format!("  {}: added {}", node.name, list(&added))),
+            Err(error) => failures.push(format!("{}: {}", node.name, error.message)),
+        }
+    }
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let networks = list(networks).replace(',', "");
+    Err(Error::new("could not change pg_hba.conf on every member")
+        .detail(failures.join("\n"))
+        .hint(format!(
+            "When they are back, run this on any member: pg_ha allow {networks}"
+        )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn networks(texts: &[&str]) -> Vec<Network> {
+        texts.iter().map(|text| Network::parse(text).unwrap()).collect()
+    }
+
+    #[test]
+    fn networks_are_normalized_and_checked() {
+        let read = networks(&["10.1.2.3/16", "10.1.2.3", "1.2.3.4/0", "fd00::1:2/112"]);
+        assert_eq!(list(&read), "10.1.0.0/16, 10.1.2.3/32, 0.0.0.0/0, fd00::1:0/112");
+        for bad in [
+            "",
+            "samenet",
+            "10.0.0.0/33",
+            "10.0.0.0/",
+            "::/129",
+            "10.0.0.0/8 trust",
+        ] {
+            assert!(Network::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn lines_surround_the_file_and_are_added_once() {
+        let wanted = networks(&["10.1.0.0/16", "10.1.2.3"]);
+        let text = with_networks("host all all 0.0.0.0/0 reject", "a \"b 1.1.1.1 c", &wanted);
+        assert_eq!(
+            text,
+            "host  \"a \"\"b 1.1.1.1 c\",replication  ha_link  10.1.0.0/16  scram-sha-256  # pg_ha\n\
+             host all all 0.0.0.0/0 reject\n\
+             host  \"a \"\"b 1.1.1.1 c\",postgres  all  10.1.0.0/16  scram-sha-256  # pg_ha\n"
+        );
+        assert_eq!(networks_in(&text), networks(&["10.1.0.0/16"]));
+        assert_eq!(with_networks(&text, "a", &wanted), text);
+    }
+
+    #[test]
+    fn the_shell_command_writes_what_a_local_edit_would() {
+        let file = std::env::temp_dir().join(format!("pg_ha's $hba {}", std::process::id()));
+        std::fs::write(&file, "local all all peer").unwrap();
+        let (database, wanted) = ("it's $(a) `b` \\n %s", networks(&["10.0.0.1"]));
+        let program = edit_program(file.to_str().unwrap(), &lines(database, &wanted));
+        assert!(
+            std::process::Command::new("sh")
+                .args(["-c", &program])
+                .status()
+                .unwrap()
+                .success()
+        );
+        let expected = with_networks("local all all peer", database, &wanted);
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), expected);
+        std::fs::remove_file(file).unwrap();
+    }
+}

@@ -1,0 +1,112 @@
+//! The `pg_ha` command. It sets servers up, and is otherwise a thin client of the SQL API: policy lives in the server.
+
+#[macro_use]
+mod output;
+
+mod arguments;
+mod backup;
+mod connection;
+mod debian;
+mod directory;
+mod error;
+mod group;
+mod hba;
+mod host;
+mod interrupt;
+mod password;
+mod programs;
+mod server;
+mod session;
+mod settings;
+mod setup;
+mod status;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser};
+use pg_ha_model::Conninfo;
+
+use arguments::{Arguments, ClientCommand, Command, LocalServer};
+use error::Result;
+use server::Server;
+use session::Session;
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    interrupt::install();
+    match run(&arguments) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            output::step(&error.to_string());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns false if the command worked, but found something.
+fn run(arguments: &Arguments) -> Result<bool> {
+    match &arguments.command {
+        Command::Client(command) => {
+            let mut targets = command.targets();
+            targets.push(&arguments.target);
+            return run_client(command, &session::parameters(&targets)?);
+        }
+        _ if !arguments.target.is_empty() => {
+            let message = "this subcommand takes no connection options before its name";
+            Arguments::command()
+                .error(clap::error::ErrorKind::ArgumentConflict, message)
+                .exit()
+        }
+        Command::Init(options) => setup::init::run(options)?,
+        Command::Standby(options) => setup::standby::run(options)?,
+        Command::Witness(options) => setup::join::witness(options)?,
+        Command::Join(options) => setup::join::join(options)?,
+        Command::Start { server, foreground } => match open(server)? {
+            server if *foreground => return Err(server.exec()),
+            server if server.is_running() => say!("The server is running already."),
+            server => server.start()?,
+        },
+        Command::Stop(server) => match open(server)? {
+            server if server.is_running() => server.stop()?,
+            _ => say!("The server is not running."),
+        },
+        Command::Generate { what, directory } => arguments::generate(what, directory.as_ref())?,
+    }
+    Ok(true)
+}
+
+fn open(server: &LocalServer) -> Result<Server> {
+    host::refuse_root()?;
+    Server::open(&server.data_directory, server.bindir.as_deref())
+}
+
+fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
+    let session = || Session::open(parameters);
+    match command {
+        ClientCommand::Status { options, .. } => status::run(parameters, options)?,
+        ClientCommand::Doctor { all, json, .. } => {
+            // This must work on a server that is no node yet.
+            return status::doctor(
+                &session::connect_to_extension(&mut parameters.clone())?,
+                *all,
+                *json,
+            );
+        }
+        ClientCommand::History { json, .. } => group::history(&session()?, *json)?,
+        ClientCommand::Switchover { node, at, .. } => {
+            group::switchover(session()?, node.as_deref(), at.as_deref())?
+        }
+        ClientCommand::Promote { node, force, yes, .. } => {
+            group::promote(session()?, node.as_deref(), *force, *yes)?
+        }
+        ClientCommand::Pause(_) => group::set_paused(&session()?, true)?,
+        ClientCommand::Resume(_) => group::set_paused(&session()?, false)?,
+        ClientCommand::Restart { node, .. } => group::restart(session()?, node.as_deref())?,
+        ClientCommand::Reinit { node, yes, .. } => group::reinit(session()?, node, *yes)?,
+        ClientCommand::Part { node, force, yes, .. } => group::part(session()?, node, *force, *yes)?,
+        ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&session()?, networks)?,
+        ClientCommand::Backup { action, .. } => backup::run(session()?, action.as_ref())?,
+    }
+    Ok(true)
+}

@@ -1,0 +1,198 @@
+//! A server on this machine, known by its data directory.
+
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use pg_ha_model::Conninfo;
+
+use crate::connection::{self, Connection};
+use crate::error::{Context, Error, Result};
+use crate::programs::{self, Programs};
+use crate::{debian, directory, host, session};
+
+/// Recovery and a shutdown checkpoint take as long as they take; Ctrl-C ends the wait.
+const WAIT_SECONDS: &str = "86400";
+
+pub(crate) struct Server {
+    pub(crate) programs: Programs,
+    pub(crate) data_directory: PathBuf,
+    pub(crate) debian: Option<debian::Cluster>,
+}
+
+impl Server {
+    pub(crate) fn open(data_directory: &Path, bindir: Option<&Path>) -> Result<Server> {
+        let data_directory = directory::absolute(data_directory)?;
+        let shown = data_directory.display().to_string();
+        let version = fs::read_to_string(data_directory.join("PG_VERSION"));
+        let version =
+            version.context(|| format!("\"{shown}\" is not a data directory: could not read PG_VERSION"))?;
+        let major = version.trim().parse();
+        let major =
+            major.context(|| format!("\"{shown}\" has the unsupported version {}", version.trim()))?;
+        let server = Server {
+            programs: Programs::find(bindir, Some(major))?,
+            debian: debian::Cluster::find(&data_directory, major),
+            data_directory,
+        };
+        if !server.configuration_file().is_file() {
+            return Err(
+                Error::new(format!("could not find the configuration of \"{shown}\"")).detail(
+                    "postgresql.conf is neither in the data directory nor in one of Debian's clusters.",
+                ),
+            );
+        }
+        Ok(server)
+    }
+
+    pub(crate) fn configuration_file(&self) -> PathBuf {
+        let directory = self.debian.as_ref().map(debian::Cluster::configuration_directory);
+        directory
+            .as_ref()
+            .unwrap_or(&self.data_directory)
+            .join("postgresql.conf")
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        match &self.debian {
+            Some(cluster) => cluster.log(),
+            // Outside the data directory if possible, so that base backups do not copy it.
+            None if self.data_directory.parent().is_some_and(host::is_writable) => {
+                directory::with_suffix(&self.data_directory, ".log")
+            }
+            None => self.data_directory.join("postgres.log"),
+        }
+    }
+
+    pub(crate) fn state_directory(&self) -> PathBuf {
+        match self.setting("ha.state_directory").filter(|path| !path.is_empty()) {
+            Some(path) => self.data_directory.join(path),
+            None => directory::with_suffix(&self.data_directory, ".ha"),
+        }
+    }
+
+    fn postgres(&self) -> Command {
+        let mut command = self.programs.command("postgres");
+        command.arg("-D").arg(&self.data_directory);
+        if self.debian.is_some() {
+            command
+                .arg("-c")
+                .arg(format!("config_file={}", self.configuration_file().display()));
+        }
+        command
+    }
+
+    /// A setting as the configuration files give it. `None` if it is unknown or the files have an error.
+    pub(crate) fn setting(&self, name: &str) -> Option<String> {
+        programs::run(self.postgres().args(["-C", name])).ok()
+    }
+
+    /// Fails if the configuration files have an error.
+    pub(crate) fn check_configuration(&self) -> Result<()> {
+        programs::run(self.postgres().args(["-C", "port"]))
+            .map(drop)
+            .map_err(|error| Error {
+                message: "the configuration is invalid".to_owned(),
+                ..error
+            })
+    }
+
+    fn pg_ctl(&self, action: &str) -> Command {
+        let mut command = self.programs.command("pg_ctl");
+        command
+            .args([action, "--silent", "--timeout", WAIT_SECONDS, "-D"])
+            .arg(&self.data_directory);
+        command
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        // A postmaster that was killed may linger as a zombie, which pg_ctl takes for a running server.
+        let state = self
+            .pid_file_line(0)
+            .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok());
+        state.is_some_and(|state| !state.contains(") Z "))
+            && programs::run(&mut self.pg_ctl("status")).is_ok()
+    }
+
+    /// Starts the server and waits until it accepts connections.
+    pub(crate) fn start(&self) -> Result<()> {
+        let log = self.log();
+        let offset = fs::metadata(&log).map_or(0, |metadata| metadata.len());
+        let started = match &self.debian {
+            Some(cluster) => programs::run(cluster.control("start").args(["--", "--timeout", WAIT_SECONDS])),
+            None => programs::run(self.pg_ctl("start").arg("--log").arg(&log)),
+        };
+        started.map(drop).map_err(|error| {
+            Error::new("could not start the server")
+                .detail(last_lines(&log, offset).or(error.detail).unwrap_or(error.message))
+                .hint(format!("The log is \"{}\".", log.display()))
+        })
+    }
+
+    /// Becomes the server, for a service manager or a container. Returns only if that fails.
+    pub(crate) fn exec(&self) -> Error {
+        Error::new(format!("could not run postgres: {}", self.postgres().exec()))
+    }
+
+    pub(crate) fn stop(&self) -> Result<()> {
+        programs::run(self.pg_ctl("stop").args(["--mode", "fast"])).map(drop)
+    }
+
+    fn pid_file_line(&self, index: usize) -> Option<String> {
+        let text = fs::read_to_string(self.data_directory.join("postmaster.pid")).ok()?;
+        Some(text.lines().nth(index)?.trim().to_owned()).filter(|line| !line.is_empty())
+    }
+
+    /// The port of the running server, or else the configured one.
+    pub(crate) fn port(&self) -> Option<u16> {
+        let running = self.pid_file_line(3).filter(|_| self.is_running());
+        running.or_else(|| self.setting("port"))?.parse().ok()
+    }
+
+    /// How this user reaches the running server: through its Unix socket if it has one.
+    pub(crate) fn parameters(&self, database: &str) -> Result<Conninfo> {
+        let listens = self
+            .pid_file_line(5)
+            .filter(|address| !["*", "0.0.0.0", "::"].contains(&address.as_str()));
+        let host = self
+            .pid_file_line(4)
+            .or(listens)
+            .unwrap_or_else(|| "localhost".to_owned());
+        let port = self
+            .pid_file_line(3)
+            .ok_or_else(|| Error::new("the server is not running"))?;
+        let settings = [
+            ("host", host.as_str()),
+            ("hostaddr", ""),
+            ("port", port.as_str()),
+            ("dbname", database),
+            ("user", &host::account().name),
+            ("target_session_attrs", "any"),
+        ];
+        connection::with(&Conninfo::default(), &settings)
+    }
+
+    /// Connects as the role that is named after this user, or else as PGUSER or postgres.
+    pub(crate) fn connect(&self, database: &str) -> Result<Connection> {
+        let parameters = self.parameters(database)?;
+        Connection::open(&parameters).or_else(|_| {
+            let user = std::env::var("PGUSER").unwrap_or_else(|_| "postgres".to_owned());
+            session::connect_or_ask(&mut connection::with(&parameters, &[("user", &user)])?)
+        })
+    }
+}
+
+/// The last lines that were appended to a log after `offset`.
+fn last_lines(log: &Path, offset: u64) -> Option<String> {
+    let mut file = File::open(log).ok()?;
+    let length = file.metadata().ok()?.len();
+    file.seek(SeekFrom::Start(offset.max(length.saturating_sub(8192))))
+        .ok()?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    Some(lines.get(lines.len().saturating_sub(8)..)?.join("\n")).filter(|text| !text.is_empty())
+}

@@ -1,0 +1,338 @@
+//! A session with a cluster: a connection to one member, and the means to reach the others.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Conninfo;
+
+use crate::connection::{self, Connection};
+use crate::error::{Cause, Error, Result};
+use crate::password;
+
+/// How long polling goes on while no member answers.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// libpq's connection options.
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Connection options")]
+pub(crate) struct Target {
+    /// Database name, connection string or URI of any member [default: the server's ha.database]
+    #[arg(short, long, value_name = "DSN")]
+    dbname: Option<String>,
+    /// Server host or socket directory
+    #[arg(short, long)]
+    host: Option<String>,
+    /// Server port
+    #[arg(short, long)]
+    port: Option<String>,
+    /// Role to connect as
+    #[arg(short = 'U', long, value_name = "ROLE")]
+    username: Option<String>,
+}
+
+impl Target {
+    pub(crate) fn is_empty(&self) -> bool {
+        [&self.dbname, &self.host, &self.port, &self.username]
+            .iter()
+            .all(|option| option.is_none())
+    }
+}
+
+/// The parameters that the options give; an earlier target wins. As in psql, a connection string wins over the rest.
+pub(crate) fn parameters(targets: &[&Target]) -> Result<Conninfo> {
+    let first =
+        |option: fn(&Target) -> &Option<String>| targets.iter().find_map(|target| option(target).as_deref());
+    let mut parameters = Conninfo::default();
+    for (keyword, value) in [
+        ("host", first(|target| &target.host)),
+        ("port", first(|target| &target.port)),
+        ("user", first(|target| &target.username)),
+        ("dbname", first(|target| &target.dbname)),
+    ] {
+        parameters = match value {
+            Some(dsn) if keyword == "dbname" && connection::is_dsn(dsn) => {
+                connection::with(&parameters, &connection::parse(dsn)?.iter().collect::<Vec<_>>())?
+            }
+            Some(value) => connection::with(&parameters, &[(keyword, value)])?,
+            None => continue,
+        };
+    }
+    Ok(parameters)
+}
+
+/// A row of `ha.nodes`.
+#[derive(Clone)]
+pub(crate) struct Node {
+    pub(crate) name: String,
+    pub(crate) group: String,
+    pub(crate) is_witness: bool,
+    /// Its password is masked.
+    pub(crate) dsn: Conninfo,
+}
+
+impl Node {
+    pub(crate) fn host(&self) -> &str {
+        self.dsn
+            .get("host")
+            .or(self.dsn.get("hostaddr"))
+            .unwrap_or("localhost")
+    }
+
+    pub(crate) fn port(&self) -> &str {
+        self.dsn.get("port").unwrap_or("5432")
+    }
+
+    pub(crate) fn address(&self) -> String {
+        address(self.host(), self.port())
+    }
+}
+
+pub(crate) fn address(host: &str, port: &str) -> String {
+    match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
+}
+
+/// The user's login, for use on any member. Unlike a connection, it can go to another thread.
+#[derive(Clone)]
+pub(crate) struct Login {
+    parameters: Conninfo,
+    /// For members that libpq has no password for. All members share their roles.
+    pub(crate) password: Option<String>,
+}
+
+impl Login {
+    pub(crate) fn connect(&self, node: &Node) -> Result<Connection> {
+        let mut parameters = self.parameters.with_address_of(&node.dsn);
+        let settings = [
+            ("host", node.host()),
+            ("hostaddr", node.dsn.get("hostaddr").unwrap_or_default()),
+            ("port", node.port()),
+            ("target_session_attrs", "any"),
+            (
+                "connect_timeout",
+                self.parameters.get("connect_timeout").unwrap_or("3"),
+            ),
+        ];
+        parameters = connection::with(&parameters, &settings)?;
+        if let Some(database) = node.dsn.get("dbname") {
+            parameters = connection::with(&parameters, &[("dbname", database)])?;
+        }
+        match (Connection::open(&parameters), &self.password) {
+            (Err(error), Some(password)) if error.cause == Cause::PasswordNeeded => {
+                Connection::open(&connection::with(&parameters, &[("password", password)])?)
+            }
+            (result, _) => result,
+        }
+    }
+}
+
+pub(crate) struct Session {
+    pub(crate) connection: Connection,
+    pub(crate) login: Login,
+    /// The connected member's name and group.
+    pub(crate) name: String,
+    pub(crate) group: String,
+    /// All nodes of the cluster, as of the start. A witness knows none.
+    pub(crate) nodes: Vec<Node>,
+}
+
+impl Session {
+    pub(crate) fn open(parameters: &Conninfo) -> Result<Session> {
+        let mut parameters = parameters.clone();
+        let connection = connect_to_extension(&mut parameters)?;
+        Session::on(connection, parameters)
+    }
+
+    /// A session on a connection that was made with these parameters.
+    pub(crate) fn on(connection: Connection, parameters: Conninfo) -> Result<Session> {
+        let local = connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
+        let Some(local) = local.iter().next() else {
+            return Err(Error::new("the server is not a member of a cluster")
+                .detail(format!(
+                    "Database \"{}\" has the extension, but no node.",
+                    connection.database()
+                ))
+                .hint("Create a cluster with \"pg_ha init\", or run \"pg_ha doctor\"."));
+        };
+        let (name, group) = (
+            local.text("node_name").to_owned(),
+            local.text("group_name").to_owned(),
+        );
+        let nodes = read_nodes(&connection)?;
+        let user = connection.user();
+        // A login through the Unix socket has no password, but the password file may have one for this member.
+        let saved = nodes.iter().filter(|node| node.name == name);
+        let mut saved = saved.flat_map(|node| password::saved_for(node.host(), node.port()));
+        let password = connection
+            .password()
+            .or_else(|| Some(saved.find(|entry| entry.role == user)?.password));
+        let parameters = connection::with(
+            &parameters,
+            &[("user", &user), ("dbname", &connection.database())],
+        )?;
+        Ok(Session {
+            connection,
+            login: Login { parameters, password },
+            name,
+            group,
+            nodes,
+        })
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Result<&Node> {
+        self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
+            let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
+            Error::new(format!("node \"{name}\" does not exist")).detail(match names.is_empty() {
+                true => {
+                    "A witness does not know the cluster's nodes; connect to a member with data.".to_owned()
+                }
+                false => format!("The nodes are: {}.", names.join(", ")),
+            })
+        })
+    }
+
+    /// A session with the first member of `group` that answers, unless this one is in it.
+    pub(crate) fn into_group(self, group: &str) -> Result<Session> {
+        if self.group == group {
+            return Ok(self);
+        }
+        let mut failure = Error::new(format!("group \"{group}\" has no member"));
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| node.group == group && !node.is_witness)
+        {
+            match self.move_to(node) {
+                Ok(session) => return Ok(session),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// A session with the group that the node is in; without a name, this one.
+    pub(crate) fn into_group_of(self, name: Option<&str>) -> Result<Session> {
+        match name.filter(|_| !self.nodes.is_empty()) {
+            Some(name) => {
+                let group = self.node(name)?.group.clone();
+                self.into_group(&group)
+            }
+            None => Ok(self),
+        }
+    }
+
+    /// A session with this group's primary.
+    pub(crate) fn into_primary(self) -> Result<Session> {
+        let sql = "SELECT node_name FROM ha.status WHERE role = 'primary' AND group_name = $1";
+        match self.connection.value(sql, &[&self.group])? {
+            Some(primary) if primary == self.name => Ok(self),
+            Some(primary) => self.move_to(self.node(&primary)?),
+            None => Err(Error::new(format!("group \"{}\" has no primary", self.group))
+                .hint("\"pg_ha status\" shows why.")),
+        }
+    }
+
+    pub(crate) fn move_to(&self, node: &Node) -> Result<Session> {
+        let mut session = Session::on(
+            self.login.connect(node)?,
+            self.login.parameters.with_address_of(&node.dsn),
+        )?;
+        session.login.password = session.login.password.or(self.login.password.clone());
+        Ok(session)
+    }
+
+    /// Calls `check` until it returns something. If the member goes away, another one of its group takes its place.
+    pub(crate) fn poll<T>(&mut self, mut check: impl FnMut(&Connection) -> Result<Option<T>>) -> Result<T> {
+        loop {
+            match check(&self.connection) {
+                Ok(Some(value)) => return Ok(value),
+                Ok(None) => std::thread::sleep(POLL_INTERVAL),
+                Err(error) if error.cause == Cause::ConnectionLost => {
+                    let deadline = Instant::now() + RECONNECT_TIMEOUT;
+                    while let Err(error) = self.reconnect() {
+                        if Instant::now() > deadline {
+                            return Err(error);
+                        }
+                        std::thread::sleep(POLL_INTERVAL);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Connects again, to the same member or to another one of its group.
+    pub(crate) fn reconnect(&mut self) -> Result<()> {
+        let mut members = self
+            .nodes
+            .iter()
+            .filter(|node| node.group == self.group && !node.is_witness);
+        self.connection = Connection::open(&self.login.parameters).or_else(|error| {
+            members
+                .find_map(|node| self.login.connect(node).ok())
+                .ok_or(error)
+        })?;
+        Ok(())
+    }
+}
+
+pub(crate) fn read_nodes(connection: &Connection) -> Result<Vec<Node>> {
+    let sql =
+        "SELECT node_name, group_name, kind, dsn FROM ha.nodes WHERE kind <> 'former' ORDER BY node_name";
+    let rows = connection.query(sql, &[])?;
+    let nodes = rows.iter().map(|row| Node {
+        name: row.text("node_name").to_owned(),
+        group: row.text("group_name").to_owned(),
+        is_witness: row.text("kind") == "witness",
+        dsn: Conninfo::parse(row.text("dsn")).unwrap_or_default(),
+    });
+    Ok(nodes.collect())
+}
+
+/// Connects, and asks for a password if the server wants one. The answer is added to the parameters.
+pub(crate) fn connect_or_ask(parameters: &mut Conninfo) -> Result<Connection> {
+    match Connection::open(parameters) {
+        Err(error) if error.cause == Cause::PasswordNeeded => {
+            let user = parameters
+                .get("user")
+                .map(str::to_owned)
+                .or_else(|| std::env::var("PGUSER").ok());
+            let user = user.unwrap_or_else(|| crate::host::account().name);
+            let password = password::ask(&format!("Password for user {user}: ")).ok_or(error)?;
+            *parameters = connection::with(parameters, &[("password", &password)])?;
+            Connection::open(parameters)
+        }
+        result => result,
+    }
+}
+
+/// Connects to the database that has the extension: the given one, or else the server's `ha.database`.
+pub(crate) fn connect_to_extension(parameters: &mut Conninfo) -> Result<Connection> {
+    let named = ["dbname", "service"]
+        .iter()
+        .any(|keyword| parameters.get(keyword).is_some())
+        || ["PGDATABASE", "PGSERVICE"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some());
+    if !named {
+        // libpq's default, the user's name, rarely exists.
+        *parameters = connection::with(parameters, &[("dbname", "postgres")])?;
+    }
+    let mut connection = connect_or_ask(parameters)?;
+    let database = connection.value("SELECT current_setting('ha.database', true)", &[])?;
+    if let Some(database) = database.filter(|name| !name.is_empty() && *name != connection.database()) {
+        *parameters = connection::with(parameters, &[("dbname", &database)])?;
+        connection = connect_or_ask(parameters)?;
+    }
+    if connection.exists("SELECT FROM pg_extension WHERE extname = 'pg_ha'", &[])? {
+        return Ok(connection);
+    }
+    Err(Error::new(format!(
+        "database \"{}\" at {} does not have extension \"pg_ha\"",
+        connection.database(),
+        address(&connection.host(), &connection.port())
+    ))
+    .hint("Name the cluster's database in the connection string, or set the server up with \"pg_ha init\"."))
+}

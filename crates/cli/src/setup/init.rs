@@ -1,0 +1,242 @@
+//! `pg_ha init`: the first server of a cluster, new or adopted.
+
+use std::path::PathBuf;
+
+use pg_ha_model::Conninfo;
+
+use super::local::{self, Found, Local};
+use super::{ServerOptions, parse_object_name, roles};
+use crate::connection::{self, Connection};
+use crate::error::{Context, Error, Result};
+use crate::hba::{self, LINK_ROLE};
+use crate::output::shell_word;
+use crate::settings::Settings;
+use crate::{directory, host, password};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    server: ServerOptions,
+    /// The database that is replicated; it is created if it does not exist
+    #[arg(short, long, value_name = "DB", default_value = "postgres", value_parser = parse_object_name)]
+    dbname: String,
+    /// The application's login role, which owns a new database [default: the database's name]
+    #[arg(long, value_name = "ROLE", value_parser = parse_object_name)]
+    owner: Option<String>,
+    /// Leave tables, sequences and DDL as they are: for failover alone, or to choose what other groups get
+    #[arg(long)]
+    manual_schema: bool,
+    /// Archive the WAL and take a daily backup into this directory, which all members must share
+    #[arg(long, value_name = "DIR")]
+    backup_to: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let common = &options.server;
+    let found = Found::inspect(common)?;
+    if let Some((server, connection)) = found.resume_member(common)? {
+        // A crash during the last step can leave the identity without the node.
+        if roles::is_node(&connection)? {
+            configure_backups(options, &connection)?;
+            return local::show(server, connection);
+        }
+    } else if found.is_member {
+        return Ok(());
+    }
+    if found.path.join("standby.signal").exists() {
+        return Err(
+            Error::new(format!("the server in \"{}\" is a standby", found.path.display()))
+                .hint("Run \"pg_ha init\" on its primary, and then \"pg_ha standby\" here."),
+        );
+    }
+    check_database(options, &found)?;
+    let mut local = Local::plan(common, found, &options.dbname, None, None, Settings::default())?;
+    if let Some(location) = &options.backup_to {
+        let location = directory::absolute(location)?;
+        if !host::is_writable(host::existing_ancestor(&location)) || location.starts_with(&local.found.path) {
+            return Err(
+                Error::new(format!("cannot write backups to \"{}\"", location.display()))
+                    .hint("Name a directory outside the data directory that this user can write to."),
+            );
+        }
+        local.choose("archive_mode", "on");
+    }
+    let networks = hba::first_networks(&local.host, &common.allow)?;
+    local.prepare(
+        "create a server",
+        |staging| local.initdb(staging),
+        |text| hba::with_networks(text, &options.dbname, &networks),
+    )?;
+    local.start()?;
+    let what = format!(
+        "create what is missing of database \"{}\", its owner and the superuser's password",
+        options.dbname
+    );
+    common.step(&what, || create_logins(options, &local))?;
+    let what = format!(
+        "create node \"{}\", open to {}",
+        common.name,
+        hba::list(&networks)
+    );
+    common.step(&what, || create_node(options, &local))?;
+    if common.dry_run {
+        return options
+            .backup_to
+            .as_ref()
+            .map_or(Ok(()), |_| common.step("schedule daily backups", || Ok(())));
+    }
+    let server = local.server()?;
+    let connection = server.connect(&options.dbname)?;
+    configure_backups(options, &connection)?;
+    let advice = advice(&local, &connection)?;
+    local::show(&server, connection)?;
+    say!("\n{advice}");
+    Ok(())
+}
+
+/// Catches a forgotten `--dbname` on a server that is in use, before the restart.
+fn check_database(options: &Options, found: &Found) -> Result<()> {
+    let Some(server) = found.server.as_ref().filter(|server| server.is_running()) else {
+        return Ok(());
+    };
+    let sql = "SELECT string_agg(quote_ident(datname), ', ' ORDER BY datname) FROM pg_database \
+                WHERE NOT datistemplate AND datname <> 'postgres' HAVING NOT bool_or(datname = $1)";
+    if let Some(others) = server.connect("postgres")?.value(sql, &[&options.dbname])? {
+        crate::output::warn(&format!(
+            "the cluster's database will be \"{}\"; standbys get all databases, but other groups will not get {others}",
+            options.dbname
+        ));
+    }
+    Ok(())
+}
+
+/// Each password is saved before it is set, so an interruption cannot leave one that nobody knows.
+fn create_logins(options: &Options, local: &Local<'_>) -> Result<()> {
+    let connection = local.server()?.connect("postgres")?;
+    roles::require_superuser(&connection)?;
+    let put = |role: &str, password: String| {
+        local.save_passwords(&[(role.to_owned(), password.clone())])?;
+        roles::put(
+            &connection,
+            role,
+            "",
+            Some(&connection.verifier(role, &password)?),
+        )
+    };
+    let superuser = connection.user();
+    if roles::verifier(&connection, &superuser)?.is_none() {
+        let given = std::env::var("PGPASSWORD")
+            .ok()
+            .filter(|password| !password.is_empty());
+        if given
+            .as_ref()
+            .is_some_and(|password| password.contains(['\n', '\r']))
+        {
+            return Err(Error::new("PGPASSWORD cannot contain a line break"));
+        }
+        put(&superuser, given.map_or_else(password::generate, Ok)?)?;
+    }
+    let has_database = roles::has_database(&connection, &options.dbname)?;
+    let owner = options
+        .owner
+        .as_ref()
+        .or((!has_database).then_some(&options.dbname));
+    let Some(owner) = owner else {
+        return Ok(());
+    };
+    if !roles::exists(&connection, owner)? {
+        put(owner, password::generate()?)?;
+    }
+    match has_database {
+        true => Ok(()),
+        false => roles::create_database(&connection, &options.dbname, owner, ""),
+    }
+}
+
+fn create_node(options: &Options, local: &Local<'_>) -> Result<()> {
+    let connection = local.server()?.connect(&options.dbname)?;
+    roles::require_superuser(&connection)?;
+    // Only the catalog keeps this password. New members read it there.
+    let password = password::generate()?;
+    roles::put_link(
+        &connection,
+        LINK_ROLE,
+        Some(&connection.verifier(LINK_ROLE, &password)?),
+    )?;
+    let dsn = [
+        ("host", local.host.as_str()),
+        ("port", &local.port.to_string()),
+        ("dbname", &options.dbname),
+        ("user", LINK_ROLE),
+        ("password", &password),
+    ];
+    let dsn = connection::with(&Conninfo::default(), &dsn)?.to_conninfo();
+    let function = if options.manual_schema {
+        "node_create"
+    } else {
+        "cluster_create"
+    };
+    let sql = format!("SELECT ha.{function}($1, $2, region => $3)");
+    connection.cancelable(|connection| {
+        connection.execute(&sql, &[&options.server.name, &dsn, &options.server.region])
+    })
+}
+
+fn configure_backups(options: &Options, connection: &Connection) -> Result<()> {
+    let Some(location) = &options.backup_to else {
+        return Ok(());
+    };
+    if connection.exists("SELECT FROM ha.status_archive WHERE driver IS NOT NULL", &[])? {
+        return Ok(());
+    }
+    let location = directory::absolute(location)?;
+    let shown = location.display().to_string();
+    options
+        .server
+        .step(&format!("schedule daily backups to {shown}"), || {
+            use std::os::unix::fs::DirBuilderExt;
+            let created = std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&location);
+            created.context(|| format!("could not create directory \"{shown}\""))?;
+            connection.execute("SELECT ha.backup_configure('directory', $1, '@daily')", &[&shown])
+        })
+}
+
+/// How to connect, and what to run next.
+fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
+    let owner = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = current_database()";
+    let owner = connection.value(owner, &[])?.unwrap_or_default();
+    let dsn = |settings: &[(&str, &str)]| -> Result<String> {
+        Ok(shell_word(
+            &connection::with(&Conninfo::default(), settings)?.to_conninfo(),
+        ))
+    };
+    let (client_port, port) = (local.client_port()?.to_string(), local.port.to_string());
+    let database = connection.database();
+    let client = dsn(&[
+        ("host", &local.host),
+        ("port", &client_port),
+        ("dbname", &database),
+        ("user", &owner),
+    ])?;
+    let from = dsn(&[
+        ("host", &local.host),
+        ("port", &port),
+        ("user", &connection.user()),
+    ])?;
+    let place = match host::is_loopback(&local.host) {
+        true => format!(
+            "Only this machine can reach the cluster, because its --host is {}. Add a standby:\n  \
+             pg_ha standby -D DIR --name NAME --port {} --from {from}",
+            local.host,
+            local.port.saturating_add(10)
+        ),
+        false => format!("Add a standby on another host:\n  pg_ha standby -D DIR --name NAME --from {from}"),
+    };
+    Ok(format!(
+        "Applications connect with:\n  psql {client}\nGenerated passwords are in {}.\n{place}",
+        password::file().display()
+    ))
+}

@@ -1,0 +1,214 @@
+//! `pg_ha join` and `pg_ha witness`: a server with a data directory of its own, which shares the cluster's logins.
+
+use std::path::Path;
+
+use super::local::{self, Found, Local};
+use super::source::Source;
+use super::{MemberOptions, roles, standby};
+use crate::connection::{Connection, quote_identifier, quote_literal};
+use crate::error::{Error, Result};
+use crate::output::{self, Progress};
+use crate::session::POLL_INTERVAL;
+use crate::settings::Settings;
+use crate::{debian, hba, host};
+
+pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
+    let common = &options.server;
+    let found = Found::inspect(common)?;
+    if found.is_member {
+        return standby::resume(&found, options);
+    }
+    let mut source = Source::open(&options.from)?;
+    // A witness is small, and has no clients. It needs only what pg_hba.conf relies on.
+    let mut inherited = source.settings(true)?;
+    inherited.retain(|name| {
+        name.starts_with("ssl") || ["fsync", "unix_socket_directories", "ha.http"].contains(&name)
+    });
+    inherited.set("ha.router", "off");
+    inherited.set("shared_buffers", "16MB");
+    let (local, registered) = create_server(options, found, &source, inherited)?;
+    if !registered {
+        common.step(
+            &format!(
+                "add witness \"{}\" to group \"{}\"",
+                common.name, source.session.group
+            ),
+            || {
+                let sql = "SELECT ha.witness_create($1, $2, $3)";
+                source
+                    .connection()
+                    .execute(sql, &[&common.name, &source.dsn_of(&local)?, &common.region])
+            },
+        )?;
+    }
+    common.step("wait until it votes", || {
+        standby::wait_for_member(&mut source.session, &common.name)
+    })?;
+    if common.dry_run {
+        return Ok(());
+    }
+    standby::show_group(&source.session, &local.server()?)
+}
+
+pub(crate) fn join(options: &MemberOptions) -> Result<()> {
+    let common = &options.server;
+    let mut found = Found::inspect(common)?;
+    if let Some((server, connection)) = found.resume_member(common)? {
+        if !connection.exists(
+            "SELECT FROM ha.status_join WHERE node_name = $1 AND state = 'failed'",
+            &[&common.name],
+        )? {
+            common.step("wait until the join is complete", || {
+                wait_for_join(&connection, &common.name)
+            })?;
+            return local::show(server, connection);
+        }
+        common.step("undo the join that failed", || {
+            connection.execute("SELECT ha.node_join_cancel()", &[])
+        })?;
+        found = Found::inspect(common)?;
+    } else if found.is_member {
+        return Ok(());
+    }
+    let source = Source::open(&options.from)?;
+    // The new group has a WAL of its own, which must not reach the other group's archive.
+    let mut inherited = source.settings(true)?;
+    inherited.retain(|name| {
+        !name.starts_with("archive_") && !name.starts_with("recovery_") && name != "restore_command"
+    });
+    let (local, _) = create_server(options, found, &source, inherited)?;
+    common.step(
+        &format!("join through \"{}\" and copy the database", source.node.name),
+        || {
+            let connection = local.server()?.connect(&source.database)?;
+            roles::require_superuser(&connection)?;
+            let (existing, own) = (source.link.to_conninfo(), source.dsn_of(&local)?);
+            connection.execute(
+                "SELECT ha.node_join($1, $2, $3, $4)",
+                &[&existing, &common.name, &own, &common.region],
+            )?;
+            wait_for_join(&connection, &common.name)
+        },
+    )?;
+    if common.dry_run {
+        return Ok(());
+    }
+    let server = local.server()?;
+    local::show(&server, server.connect(&source.database)?)
+}
+
+/// Creates and starts the server, up to the point where it can be registered. Also returns whether it is already.
+fn create_server<'a>(
+    options: &'a MemberOptions,
+    found: Found,
+    source: &Source,
+    inherited: Settings,
+) -> Result<(Local<'a>, bool)> {
+    let common = &options.server;
+    if let Some(server) = found.server.as_ref().filter(|_| !found.is_prepared(common)) {
+        return Err(standby::other_server(server).detail("It holds another PostgreSQL server."));
+    }
+    // Another major version works too, but only if the user asks for it.
+    let major =
+        (common.bindir.is_none() && debian::Cluster::major_in(&found.path).is_none()).then_some(source.major);
+    let local = Local::plan(common, found, &source.database, Some(source), major, inherited)?;
+    let registered = source.check_newcomer(&local)?;
+    let networks = source.admit(&local)?;
+    let fill = |staging: &Path| {
+        local.initdb(staging)?;
+        source.copy_access_files(staging)
+    };
+    local.prepare("create a server", fill, |text| {
+        let text = hba::with_networks(text, &source.database, &networks);
+        // The cluster's rules need not admit this host's user, who has no password yet.
+        let own = format!("local  all  {}  peer\n", quote_identifier(&host::account().name));
+        if text.contains(&own) { text } else { own + &text }
+    })?;
+    source.share_passwords(&local)?;
+    local.start()?;
+    common.step(
+        &format!("create database \"{}\" and the cluster's logins", source.database),
+        || copy_logins(&local, source),
+    )?;
+    Ok((local, registered))
+}
+
+/// Creates the superuser, the link role, the database and its owner as the cluster has them.
+fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
+    let server = local.server()?;
+    let (here, there) = (server.connect("postgres")?, source.connection());
+    roles::require_superuser(&here)?;
+    let verifier = |role: &str| roles::verifier(there, role);
+    roles::put(
+        &here,
+        &there.user(),
+        "SUPERUSER",
+        verifier(&there.user())?.as_deref(),
+    )?;
+    if !roles::has_database(&here, &source.database)? {
+        let sql = "SELECT pg_get_userbyid(datdba) AS owner, pg_encoding_to_char(encoding) AS encoding, datcollate, \
+                          datctype, datlocprovider, coalesce(j->>'datlocale', j->>'daticulocale') AS locale \
+                     FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
+        let rows = there.query(sql, &[])?;
+        let row = rows
+            .iter()
+            .next()
+            .ok_or_else(|| Error::new("could not read the database's properties"))?;
+        let literal = |column| quote_literal(row.text(column));
+        let provider = match row.text("datlocprovider") {
+            "i" => format!("icu ICU_LOCALE {}", literal("locale")),
+            "b" => format!("builtin BUILTIN_LOCALE {}", literal("locale")),
+            _ => "libc".to_owned(),
+        };
+        let properties = format!(
+            "TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {} LOCALE_PROVIDER {provider}",
+            literal("encoding"),
+            literal("datcollate"),
+            literal("datctype")
+        );
+        let owner = row.text("owner");
+        if !roles::exists(&here, owner)? {
+            roles::put(&here, owner, "", verifier(owner)?.as_deref())?;
+        }
+        roles::create_database(&here, &source.database, owner, &properties)?;
+    }
+    let here = server.connect(&source.database)?;
+    roles::require_superuser(&here)?;
+    let link = source
+        .link
+        .get("user")
+        .map_or_else(|| there.user(), str::to_owned);
+    roles::put_link(&here, &link, verifier(&link)?.as_deref())
+}
+
+fn wait_for_join(connection: &Connection, name: &str) -> Result<()> {
+    let mut progress = Progress::new("joining");
+    let mut reported = String::new();
+    loop {
+        let rows = connection.query("SELECT * FROM ha.status_join WHERE node_name = $1", &[&name])?;
+        let Some(row) = rows.iter().next().filter(|row| row.text("state") != "ready") else {
+            return Ok(());
+        };
+        let error = row.text("last_error");
+        if !["waiting", "joining"].contains(&row.text("state")) {
+            return Err(Error::new(format!(
+                "could not join the cluster: the state is \"{}\"",
+                row.text("state")
+            ))
+            .detail(error)
+            .hint(
+                "Fix the cause and run this command again, or give up with SELECT ha.node_join_cancel().",
+            ));
+        }
+        if !error.is_empty() && error != reported {
+            output::warn(&format!("retrying after: {error}"));
+            error.clone_into(&mut reported);
+        }
+        let mut detail = row.text("step").to_owned();
+        if let (Some(done), Some(total)) = (row.get("tables_done"), row.get("tables_total")) {
+            detail.push_str(&format!(", {done} of {total} tables"));
+        }
+        progress.update(row.text("percent").parse().ok(), &detail);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

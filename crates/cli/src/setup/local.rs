@@ -1,0 +1,541 @@
+//! The server that is being set up: checks of this machine, its files, and its start.
+
+use std::path::{Path, PathBuf};
+
+use super::ServerOptions;
+use super::source::Source;
+use crate::connection::Connection;
+use crate::directory::{self, Contents, NewDirectory};
+use crate::error::{Context, Error, Result};
+use crate::output::{self, shell_word};
+use crate::programs::{self, Programs};
+use crate::server::Server;
+use crate::session::{self, Session};
+use crate::settings::{self, Settings};
+use crate::{debian, hba, host, password, status};
+
+/// The ports beside the server's: the setting that moves each, the one that turns it off, and its default distance.
+const SERVICE_PORTS: [(&str, &str, u16); 3] = [
+    ("ha.router_port", "ha.router", 1000),
+    ("ha.router_read_port", "ha.router", 1001),
+    ("ha.http_port", "ha.http", 1002),
+];
+
+/// What was found at the path of the data directory.
+pub(super) struct Found {
+    pub(super) path: PathBuf,
+    pub(super) server: Option<Server>,
+    /// Whether the server is already the node of the requested name.
+    pub(super) is_member: bool,
+}
+
+impl Found {
+    pub(super) fn inspect(options: &ServerOptions) -> Result<Found> {
+        host::refuse_root()?;
+        let path = directory::absolute(&options.data_directory)?;
+        let mut contents = directory::inspect(&path)?;
+        if contents == Contents::Committed && !options.dry_run {
+            directory::finish_commit(&path)?;
+            contents = Contents::DataDirectory;
+        }
+        let server = match contents {
+            Contents::DataDirectory => Some(Server::open(&path, options.bindir.as_deref())?),
+            Contents::Nothing | Contents::Committed => None,
+        };
+        let given = options
+            .settings
+            .iter()
+            .rfind(|(name, _)| name == "ha.state_directory");
+        let state = match (given, &server) {
+            (Some((_, state)), _) => path.join(state),
+            (None, Some(server)) => server.state_directory(),
+            (None, None) => directory::with_suffix(&path, ".ha"),
+        };
+        let is_member = ["identity", "member"]
+            .iter()
+            .any(|file| state.join(file).exists());
+        match &server {
+            None if is_member => {
+                return Err(Error::new(format!(
+                    "state directory \"{}\" belongs to an earlier server",
+                    state.display()
+                ))
+                .hint("If that server's data is gone for good, remove the directory."));
+            }
+            Some(server) if is_member => {
+                let name = server.setting("ha.node_name").filter(|name| !name.is_empty());
+                if name.as_ref() != Some(&options.name) {
+                    return Err(Error::new(format!(
+                        "the server in \"{}\" is a node already",
+                        path.display()
+                    ))
+                    .detail(name.map_or_else(String::new, |name| format!("Its name is \"{name}\"."))));
+                }
+            }
+            _ => {}
+        }
+        for needed in [&path, &state] {
+            let ancestor = host::existing_ancestor(needed);
+            if !host::is_writable(ancestor) {
+                return Err(Error::new(format!("cannot create \"{}\"", needed.display()))
+                    .detail(format!("This user may not write to \"{}\".", ancestor.display()))
+                    .hint("Choose a data directory whose parent this user owns: the state directory goes beside it."));
+            }
+        }
+        Ok(Found {
+            path,
+            server,
+            is_member,
+        })
+    }
+
+    /// Whether the data directory was prepared by an earlier run for this name.
+    pub(super) fn is_prepared(&self, options: &ServerOptions) -> bool {
+        self.server.as_ref().is_some_and(|server| {
+            server
+                .configuration_file()
+                .with_file_name(settings::FILE)
+                .exists()
+                && server.setting("ha.node_name").as_ref() == Some(&options.name)
+        })
+    }
+
+    /// Starts a server that is a member already, and connects to it. `None` in a dry run or for any other server.
+    pub(super) fn resume_member(&self, options: &ServerOptions) -> Result<Option<(&Server, Connection)>> {
+        let Some(server) = self.server.as_ref().filter(|_| self.is_member) else {
+            return Ok(None);
+        };
+        output::step(&format!(
+            "The server is node \"{}\" already; its settings stay as they are.",
+            options.name
+        ));
+        if !server.is_running() {
+            options.step("start the server", || server.start())?;
+        }
+        if options.dry_run {
+            return Ok(None);
+        }
+        let database = server.setting("ha.database").filter(|name| !name.is_empty());
+        Ok(Some((
+            server,
+            server.connect(database.as_deref().unwrap_or("postgres"))?,
+        )))
+    }
+}
+
+/// The plan for the local server.
+pub(super) struct Local<'a> {
+    pub(super) options: &'a ServerOptions,
+    pub(super) found: Found,
+    pub(super) programs: Programs,
+    pub(super) host: String,
+    pub(super) port: u16,
+    database: String,
+    /// Settings for `pg_ha.conf` that do not depend on the configuration files.
+    chosen: Settings,
+    /// The settings that a new server gets in its `postgresql.conf`.
+    inherited: Settings,
+}
+
+impl<'a> Local<'a> {
+    /// Chooses programs, address and ports, and checks them.
+    pub(super) fn plan(
+        options: &'a ServerOptions,
+        found: Found,
+        database: &str,
+        source: Option<&Source>,
+        major: Option<u32>,
+        inherited: Settings,
+    ) -> Result<Local<'a>> {
+        let programs = match &found.server {
+            Some(server) => server.programs.clone(),
+            None => Programs::find(
+                options.bindir.as_deref(),
+                major.or(debian::Cluster::major_in(&found.path)),
+            )?,
+        };
+        let host = options.host.clone().or_else(|| source.map(Source::default_host));
+        let host = host.unwrap_or_else(|| "127.0.0.1".to_owned());
+        host::resolve(&host)?;
+        let port = options.port.or_else(|| found.server.as_ref()?.port());
+        let port = port.or_else(|| source?.node.port().parse().ok()).unwrap_or(5432);
+        let mut local = Local {
+            options,
+            found,
+            programs,
+            host,
+            port,
+            database: database.to_owned(),
+            chosen: Settings::default(),
+            inherited,
+        };
+        local.keep_command_line()?;
+        for (name, value) in &options.settings {
+            local.chosen.set(name, value);
+        }
+        local.check_ports()?;
+        password::require_writable_file()?;
+        Ok(local)
+    }
+
+    fn running(&self) -> Option<&Server> {
+        self.found.server.as_ref().filter(|server| server.is_running())
+    }
+
+    /// A restart would lose the settings on a running server's command line. This also proves that we can log in.
+    fn keep_command_line(&mut self) -> Result<()> {
+        let Some(server) = self.running() else {
+            return Ok(());
+        };
+        let connection = server.connect("postgres")?;
+        super::roles::require_superuser(&connection)?;
+        let sql =
+            "SELECT name, current_setting(name) AS value FROM pg_settings WHERE source = 'command line'";
+        for row in connection.query(sql, &[])?.iter() {
+            self.chosen.set(row.text("name"), row.text("value"));
+        }
+        Ok(())
+    }
+
+    /// The value that a setting would have without this command's defaults.
+    fn configured(&self, name: &str) -> Option<String> {
+        let known = self.chosen.get(name).map(str::to_owned);
+        known.or_else(|| match &self.found.server {
+            Some(server) => server.setting(name),
+            None => self.inherited.get(name).map(str::to_owned),
+        })
+    }
+
+    /// The ports of the router and of HTTP that are on, each with its setting.
+    fn service_ports(&self) -> Result<Vec<(&'static str, u16)>> {
+        let mut ports = Vec::new();
+        for (setting, switch, distance) in SERVICE_PORTS {
+            if self.configured(switch).is_some_and(|value| is_off(&value)) {
+                continue;
+            }
+            let port = self
+                .configured(setting)
+                .and_then(|port| port.parse().ok())
+                .filter(|port| *port != 0);
+            let port = port.or(self.port.checked_add(distance)).ok_or_else(|| {
+                Error::new(format!("port {} leaves no room for {setting}", self.port))
+                    .hint(format!("Choose a lower --port, or add --set {setting}=PORT."))
+            })?;
+            ports.push((setting, port));
+        }
+        Ok(ports)
+    }
+
+    fn check_ports(&self) -> Result<()> {
+        let address = if host::is_loopback(&self.host) {
+            &self.host
+        } else {
+            "*"
+        };
+        if self.running().and_then(Server::port) != Some(self.port) {
+            host::require_free_port(address, self.port)?;
+        }
+        // A server that an earlier run has started has these ports itself.
+        if self.running().is_some() && self.found.is_prepared(self.options) {
+            return Ok(());
+        }
+        for (setting, port) in self.service_ports()? {
+            host::require_free_port(address, port).map_err(|error| {
+                error
+                    .detail(format!("This is {setting}, which by default follows from the server's port."))
+                    .hint(format!(
+                        "Give servers on one machine ports that are at least 3 apart, or add --set {setting}=PORT."
+                    ))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The contents of `pg_ha.conf`, given the rest of the server's configuration.
+    fn settings(&self, server: &Server) -> Result<Settings> {
+        server.check_configuration()?;
+        let mut settings = self.chosen.clone();
+        let current = |name: &str| {
+            self.chosen
+                .get(name)
+                .map(str::to_owned)
+                .or_else(|| server.setting(name))
+        };
+        settings.set("ha.node_name", &self.options.name);
+        settings.set("ha.database", &self.database);
+        settings.set("port", &self.port.to_string());
+        let explicit = self
+            .options
+            .settings
+            .iter()
+            .any(|(name, _)| name == "listen_addresses");
+        if !explicit {
+            let adopted = self
+                .found
+                .server
+                .as_ref()
+                .and_then(|_| current("listen_addresses"));
+            settings.set(
+                "listen_addresses",
+                &listen_addresses(&adopted.unwrap_or_default(), &self.host),
+            );
+        }
+        for (name, default) in [("ha.router", "session"), ("ha.http", "on")] {
+            let value = current(name).unwrap_or_else(|| default.to_owned());
+            settings.set(name, &value);
+        }
+        // Only recent minor releases have the second list, and only PostgreSQL 18 the last minimum.
+        for name in ["shared_preload_libraries", "output_plugin_libraries"] {
+            if let Some(list) = current(name) {
+                settings.set(name, &settings::list_with(&list, "pg_ha"));
+            }
+        }
+        settings.set("wal_level", "logical");
+        for name in [
+            "track_commit_timestamp",
+            "wal_log_hints",
+            "hot_standby",
+            "hot_standby_feedback",
+        ] {
+            settings.set(name, "on");
+        }
+        for (name, minimum) in settings::MINIMUMS {
+            if let Some(value) = current(name).and_then(|value| value.parse::<u32>().ok()) {
+                let explicit = self.options.settings.iter().any(|(other, _)| other == name);
+                settings.set(
+                    name,
+                    &if explicit { value } else { value.max(minimum) }.to_string(),
+                );
+            }
+        }
+        // The default is a directory that only the user postgres may write to, and a missing socket stops peer logins.
+        let sockets = current("unix_socket_directories").unwrap_or_default();
+        let usable = |path: &str| path.starts_with('@') || host::is_writable(Path::new(path));
+        if self.found.server.is_none()
+            && !sockets
+                .split(',')
+                .all(|path| usable(path.trim().trim_matches('"')))
+        {
+            settings.set("unix_socket_directories", "/tmp");
+        } else if self.found.is_prepared(self.options) {
+            settings.set("unix_socket_directories", &sockets);
+        }
+        Ok(settings)
+    }
+
+    pub(super) fn choose(&mut self, name: &str, value: &str) {
+        self.chosen.set(name, value);
+    }
+
+    pub(super) fn initdb(&self, staging: &Path) -> Result<()> {
+        let mut initdb = self.programs.command("initdb");
+        initdb.args([
+            "--auth-local=peer",
+            "--auth-host=scram-sha-256",
+            "--data-checksums",
+            "--encoding=UTF8",
+        ]);
+        if self.skips_sync() {
+            initdb.arg("--no-sync");
+        }
+        programs::run(initdb.arg("-D").arg(staging)).map(drop)
+    }
+
+    pub(super) fn skips_sync(&self) -> bool {
+        self.configured("fsync").is_some_and(|value| is_off(&value))
+    }
+
+    /// Builds the data directory with `fill` and configures it, or configures the existing server.
+    /// `edit_hba` gets the text of `pg_hba.conf` and returns the new one.
+    pub(super) fn prepare(
+        &self,
+        what: &str,
+        fill: impl FnOnce(&Path) -> Result<()>,
+        edit_hba: impl FnOnce(&str) -> String,
+    ) -> Result<()> {
+        let path = &self.found.path;
+        if let Some(server) = &self.found.server {
+            let file = server.configuration_file().with_file_name(settings::FILE);
+            return self.options.step(
+                &format!("write {} and add lines to pg_hba.conf", file.display()),
+                || self.configure(server, edit_hba),
+            );
+        }
+        self.options.step(&format!("{what} in {}", path.display()), || {
+            let directory = NewDirectory::claim(path)?;
+            let staged = Server {
+                programs: self.programs.clone(),
+                data_directory: directory.staging(),
+                debian: None,
+            };
+            fill(&staged.data_directory)?;
+            directory::edit_file(&staged.configuration_file(), |text| {
+                format!("{text}{}", self.inherited.text())
+            })?;
+            self.configure(&staged, edit_hba)?;
+            directory.commit()
+        })?;
+        let Some(cluster) = debian::Cluster::suggested_by(path, self.programs.major) else {
+            return Ok(());
+        };
+        self.options.step(
+            &format!("register Debian's cluster {}/{}", cluster.major, cluster.name),
+            || {
+                // Both places have the file while pg_createcluster moves postgresql.conf, which includes it.
+                let (from, to) = (path.join(settings::FILE), cluster.configuration_directory());
+                std::fs::create_dir_all(&to)
+                    .and_then(|()| std::fs::copy(&from, to.join(settings::FILE)))
+                    .context(|| format!("could not write to \"{}\"", to.display()))?;
+                cluster.register(path, self.port)?;
+                settings::include_last_in(&to.join("postgresql.conf"))?;
+                std::fs::remove_file(&from).context(|| format!("could not remove \"{}\"", from.display()))
+            },
+        )
+    }
+
+    /// Writes the settings and `pg_hba.conf`. Settings that the server rejects are taken back.
+    fn configure(&self, server: &Server, edit_hba: impl FnOnce(&str) -> String) -> Result<()> {
+        let settings = self.settings(server)?;
+        let file = server.configuration_file();
+        let own = file.with_file_name(settings::FILE);
+        let before = std::fs::read(&own).unwrap_or_default();
+        settings.write(&file)?;
+        if let Err(error) = server.check_configuration() {
+            directory::write_file(&own, before)?;
+            return Err(error.hint("Check the values of --set."));
+        }
+        settings::remove_from_auto_conf(&server.data_directory, settings.names())?;
+        let hba = server
+            .setting("hba_file")
+            .ok_or_else(|| Error::new("could not find pg_hba.conf"))?;
+        directory::edit_file(Path::new(&hba), edit_hba)
+    }
+
+    pub(super) fn server(&self) -> Result<Server> {
+        Server::open(&self.found.path, Some(&self.programs.bindir))
+    }
+
+    /// Starts the server, or restarts it so that it has its new settings.
+    pub(super) fn start(&self) -> Result<()> {
+        let verb = if self.running().is_some() {
+            "restart"
+        } else {
+            "start"
+        };
+        self.options.step(
+            &format!("{verb} PostgreSQL {} on {}", self.programs.major, self.address()),
+            || {
+                let server = self.server()?;
+                if server.is_running() {
+                    server.stop()?;
+                }
+                server.start()
+            },
+        )
+    }
+
+    pub(super) fn address(&self) -> String {
+        session::address(&self.host, &self.port.to_string())
+    }
+
+    /// The router's read-write port, or the server's if the router is off.
+    pub(super) fn client_port(&self) -> Result<u16> {
+        let ports = self.service_ports()?;
+        let router = ports.iter().find(|(setting, _)| *setting == "ha.router_port");
+        Ok(router.map_or(self.port, |(_, port)| *port))
+    }
+
+    /// Lets this user log in to this server and its router as these roles, without typing their passwords.
+    pub(super) fn save_passwords(&self, logins: &[(String, String)]) -> Result<()> {
+        let mut ports = vec![self.port];
+        let routers = self
+            .service_ports()?
+            .into_iter()
+            .filter(|(setting, _)| *setting != "ha.http_port");
+        ports.extend(routers.map(|(_, port)| port));
+        let both = ["127.0.0.1", "localhost"];
+        let hosts = if both.contains(&self.host.as_str()) {
+            both.to_vec()
+        } else {
+            vec![self.host.as_str()]
+        };
+        let mut entries = Vec::new();
+        for (role, password) in logins {
+            for (host, port) in hosts
+                .iter()
+                .flat_map(|host| ports.iter().map(move |port| (host, port)))
+            {
+                entries.push(password::Entry {
+                    host: (*host).to_owned(),
+                    port: port.to_string(),
+                    role: role.clone(),
+                    password: password.clone(),
+                });
+            }
+        }
+        password::save(&entries)
+    }
+
+    /// The networks that this server's own address and `--allow` need.
+    pub(super) fn networks(&self, source: &Source) -> Result<Vec<hba::Network>> {
+        let mut addresses = host::resolve(&self.host)?;
+        addresses.extend(source.session.connection.local_address());
+        let own = addresses.into_iter().map(hba::Network::only);
+        Ok(self.options.allow.iter().copied().chain(own).collect())
+    }
+}
+
+/// Prints the cluster as the new server sees it.
+pub(super) fn show(server: &Server, connection: Connection) -> Result<()> {
+    let parameters = server.parameters(&connection.database())?;
+    show_session(server, &Session::on(connection, parameters)?)
+}
+
+pub(super) fn show_session(server: &Server, session: &Session) -> Result<()> {
+    say!("\n{}", status::nodes_table(session)?);
+    if host::runs_systemd() {
+        let path = shell_word(&server.data_directory.display().to_string());
+        let unit = match &server.debian {
+            Some(cluster) => format!("postgresql@{}-{}", cluster.major, cluster.name),
+            None => format!("\"$(systemd-escape --template=pg_ha@.service --path {path})\""),
+        };
+        say!(
+            "\nIf systemd does not run this server yet, hand it over:\n  pg_ha stop -D {path}\n  sudo systemctl enable --now {unit}"
+        );
+    }
+    Ok(())
+}
+
+fn is_off(value: &str) -> bool {
+    ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str())
+}
+
+/// Where to listen so that `host` leads to the server, and every address in `current` still does.
+fn listen_addresses(current: &str, host: &str) -> String {
+    let has = |address: &str| current.split(',').any(|other| other.trim() == address);
+    // The name may stand for an address behind NAT, or for loopback on this machine only. pg_hba.conf does the rest.
+    if has("*") || (!host::is_loopback(host) && !has(host)) {
+        "*".to_owned()
+    } else if host == "127.0.0.1" && (has("localhost") || has("0.0.0.0")) {
+        current.to_owned()
+    } else {
+        settings::list_with(current, host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_keeps_its_addresses_and_opens_up_only_for_other_hosts() {
+        assert_eq!(listen_addresses("", "127.0.0.1"), "127.0.0.1");
+        assert_eq!(listen_addresses("localhost", "127.0.0.1"), "localhost");
+        assert_eq!(listen_addresses("10.0.0.1", "127.0.0.1"), "10.0.0.1, 127.0.0.1");
+        assert_eq!(
+            listen_addresses("localhost,10.0.0.1", "10.0.0.1"),
+            "localhost,10.0.0.1"
+        );
+        assert_eq!(listen_addresses("localhost", "db1.example.com"), "*");
+    }
+}

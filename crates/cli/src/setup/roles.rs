@@ -1,0 +1,85 @@
+//! The roles, the database and the extension on a server that is being set up. Every function can be repeated.
+
+use crate::connection::{Connection, quote_identifier, quote_literal};
+use crate::error::{Error, Result};
+
+pub(super) fn require_superuser(connection: &Connection) -> Result<()> {
+    if connection.exists("SELECT WHERE current_setting('is_superuser')::boolean", &[])? {
+        // Connection strings travel as parameters, and must not reach the log.
+        let sql = "SELECT set_config('log_parameter_max_length', '0', false), \
+                   set_config('log_parameter_max_length_on_error', '0', false), \
+                   set_config('default_transaction_read_only', 'off', false)";
+        return connection.execute(sql, &[]);
+    }
+    Err(
+        Error::new(format!("role \"{}\" is not a superuser", connection.user()))
+            .hint("Name a superuser in the connection string or in PGUSER."),
+    )
+}
+
+pub(super) fn exists(connection: &Connection, role: &str) -> Result<bool> {
+    connection.exists("SELECT FROM pg_roles WHERE rolname = $1", &[&role])
+}
+
+/// The stored form of a role's password.
+pub(super) fn verifier(connection: &Connection, role: &str) -> Result<Option<String>> {
+    connection.value("SELECT rolpassword FROM pg_authid WHERE rolname = $1", &[&role])
+}
+
+/// Creates or alters a login role.
+pub(super) fn put(
+    connection: &Connection,
+    role: &str,
+    attributes: &str,
+    verifier: Option<&str>,
+) -> Result<()> {
+    let verb = if exists(connection, role)? {
+        "ALTER"
+    } else {
+        "CREATE"
+    };
+    let password = verifier.map_or_else(|| "NULL".to_owned(), quote_literal);
+    let role = quote_identifier(role);
+    connection.execute(
+        &format!("{verb} ROLE {role} LOGIN {attributes} PASSWORD {password}"),
+        &[],
+    )
+}
+
+/// Creates the extension, and the role by which nodes connect to each other.
+pub(super) fn put_link(connection: &Connection, role: &str, verifier: Option<&str>) -> Result<()> {
+    connection.execute("CREATE EXTENSION IF NOT EXISTS pg_ha", &[])?;
+    // A joining node copies every row.
+    put(connection, role, "REPLICATION BYPASSRLS", verifier)?;
+    let (role, database) = (quote_identifier(role), quote_identifier(&connection.database()));
+    connection.execute(
+        &format!("GRANT ha_replication, pg_read_all_data, pg_monitor TO {role}"),
+        &[],
+    )?;
+    connection.execute(&format!("GRANT CONNECT ON DATABASE {database} TO {role}"), &[])
+}
+
+pub(super) fn has_database(connection: &Connection, database: &str) -> Result<bool> {
+    connection.exists("SELECT FROM pg_database WHERE datname = $1", &[&database])
+}
+
+/// `options` is SQL.
+pub(super) fn create_database(
+    connection: &Connection,
+    database: &str,
+    owner: &str,
+    options: &str,
+) -> Result<()> {
+    let (database, owner) = (quote_identifier(database), quote_identifier(owner));
+    connection.execute(
+        &format!("CREATE DATABASE {database} OWNER {owner} {options}"),
+        &[],
+    )
+}
+
+pub(super) fn is_node(connection: &Connection) -> Result<bool> {
+    Ok(
+        connection.exists("SELECT FROM pg_extension WHERE extname = 'pg_ha'", &[])?
+            && connection.exists("SELECT FROM ha.status WHERE is_local", &[])?,
+    )
+}

@@ -1,0 +1,198 @@
+//! The cluster that a new server is added to, through a superuser's session on a primary.
+
+use std::path::Path;
+
+use pg_ha_model::{Conninfo, raw_text};
+
+use super::local::Local;
+use super::roles;
+use crate::connection::{self, Connection};
+use crate::error::{Error, Result};
+use crate::session::{Node, Session};
+use crate::settings::{self, Settings};
+use crate::{directory, hba, host, output, password};
+
+pub(super) struct Source {
+    pub(super) session: Session,
+    /// The primary.
+    pub(super) node: Node,
+    /// How other nodes reach the primary, with the link role's password.
+    pub(super) link: Conninfo,
+    pub(super) major: u32,
+    pub(super) database: String,
+    pub(super) hba: String,
+    /// The saved passwords for the address that the user named.
+    saved: Vec<password::Entry>,
+}
+
+impl Source {
+    pub(super) fn open(from: &str) -> Result<Source> {
+        let parameters = match connection::is_dsn(from) {
+            true => connection::parse(from)?,
+            false => connection::with(&Conninfo::default(), &[("host", from)])?,
+        };
+        let first = Session::open(&parameters)?;
+        roles::require_superuser(&first.connection)?;
+        let saved = password::saved_for(&first.connection.host(), &first.connection.port());
+        let session = first.into_primary()?;
+        let connection = &session.connection;
+        roles::require_superuser(connection)?;
+        let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
+        let link = connection::parse(&connection.value(sql, &[&session.name])?.unwrap_or_default())?;
+        let major = connection.value(
+            "SELECT current_setting('server_version_num')::integer / 10000",
+            &[],
+        )?;
+        Ok(Source {
+            node: session.node(&session.name)?.clone(),
+            link,
+            major: major.and_then(|major| major.parse().ok()).unwrap_or_default(),
+            database: connection.database(),
+            hba: hba::read(connection, "hba_file")?,
+            saved,
+            session,
+        })
+    }
+
+    pub(super) fn connection(&self) -> &Connection {
+        &self.session.connection
+    }
+
+    /// This machine's address as the cluster sees it.
+    pub(super) fn default_host(&self) -> String {
+        match self.connection().local_address() {
+            Some(address) if !address.is_loopback() => address.to_string(),
+            // The same machine as the primary's.
+            _ => self.node.host().to_owned(),
+        }
+    }
+
+    /// The primary's settings from its files. `postgresql.auto.conf` counts only if `with_auto_conf`.
+    pub(super) fn settings(&self, with_auto_conf: bool) -> Result<Settings> {
+        let sql = "SELECT lower(name) AS name, setting FROM pg_file_settings \
+                    WHERE name IS NOT NULL AND ($1::boolean OR sourcefile NOT LIKE '%/postgresql.auto.conf') \
+                    ORDER BY seqno";
+        let mut settings = Settings::default();
+        for row in self
+            .connection()
+            .query(sql, &[&with_auto_conf.to_string()])?
+            .iter()
+        {
+            settings.set(row.text("name"), row.text("setting"));
+        }
+        settings.retain(|name| !settings::OWN.contains(&name));
+        Ok(settings)
+    }
+
+    /// Gives a new data directory the primary's `pg_hba.conf` and `pg_ident.conf`.
+    pub(super) fn copy_access_files(&self, data_directory: &Path) -> Result<()> {
+        let ident = hba::read(self.connection(), "ident_file")?;
+        directory::write_file(&data_directory.join("pg_ident.conf"), raw_text::encode(&ident))?;
+        directory::write_file(&data_directory.join("pg_hba.conf"), raw_text::encode(&self.hba))
+    }
+
+    /// The connection string by which the other nodes will reach the new server.
+    pub(super) fn dsn_of(&self, local: &Local<'_>) -> Result<String> {
+        let address = [("host", local.host.as_str()), ("port", &local.port.to_string())];
+        let address = connection::with(&Conninfo::default(), &address)?;
+        Ok(self.link.with_address_of(&address).to_conninfo())
+    }
+
+    /// Checks the new server's name and address. Returns whether an earlier run has registered it.
+    pub(super) fn check_newcomer(&self, local: &Local<'_>) -> Result<bool> {
+        if host::is_loopback(&local.host) != host::is_loopback(self.node.host()) {
+            return Err(
+                Error::new("loopback and other addresses cannot be mixed in one cluster")
+                    .detail(format!(
+                        "Node \"{}\" is at {}, and the new server would be at {}.",
+                        self.node.name,
+                        self.node.address(),
+                        local.address()
+                    ))
+                    .hint("Give every server a --host that all the others can reach."),
+            );
+        }
+        let name = &local.options.name;
+        let mut nodes = self.session.nodes.iter();
+        match nodes.find(|node| node.name == *name || node.address() == local.address()) {
+            None => Ok(false),
+            Some(node) if node.name == *name && node.address() == local.address() => Ok(true),
+            Some(node) => Err(Error::new(format!(
+                "the cluster has a node \"{}\" at {}",
+                node.name,
+                node.address()
+            ))
+            .hint("Choose another --name and address, or remove that node with \"pg_ha part\".")),
+        }
+    }
+
+    /// Has every member admit the new server. Returns the networks that the new server must admit itself: none if the
+    /// administrator writes `pg_hba.conf` alone.
+    pub(super) fn admit(&self, local: &Local<'_>) -> Result<Vec<hba::Network>> {
+        let mut networks = hba::networks_in(&self.hba);
+        if networks.is_empty() {
+            if !local.options.allow.is_empty() {
+                return Err(Error::new(
+                    "cannot use --allow, because the cluster's pg_hba.conf has no lines by pg_ha",
+                )
+                .hint("Edit that file on every member."));
+            }
+            return Ok(networks);
+        }
+        let new = hba::missing(&networks, &local.networks(self)?);
+        if !new.is_empty() {
+            local
+                .options
+                .step(&format!("admit {} on all members", hba::list(&new)), || {
+                    hba::allow_everywhere(&self.session, &new)
+                })?;
+        }
+        networks.extend(new);
+        self.check_members(local)?;
+        Ok(networks)
+    }
+
+    /// Fails if a running member rejects this host, as one does that was down during `pg_ha allow`.
+    fn check_members(&self, local: &Local<'_>) -> Result<()> {
+        for node in self
+            .session
+            .nodes
+            .iter()
+            .filter(|node| node.name != local.options.name)
+        {
+            match self.session.login.connect(node) {
+                Err(error) if error.message.contains("no pg_hba.conf entry") && !local.options.dry_run => {
+                    return Err(error);
+                }
+                Err(error) => output::warn(&format!(
+                    "could not reach node \"{}\": {}",
+                    node.name, error.message
+                )),
+                Ok(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the passwords that this user has for the cluster, for the new server's address too.
+    pub(super) fn share_passwords(&self, local: &Local<'_>) -> Result<()> {
+        let user = self.connection().user();
+        let mut logins: Vec<(String, String)> = self
+            .session
+            .login
+            .password
+            .iter()
+            .map(|password| (user.clone(), password.clone()))
+            .collect();
+        let others = self.saved.iter().filter(|entry| entry.role != user);
+        logins.extend(others.map(|entry| (entry.role.clone(), entry.password.clone())));
+        if logins.is_empty() {
+            return Ok(());
+        }
+        let what = format!(
+            "save the passwords for this server in {}",
+            password::file().display()
+        );
+        local.options.step(&what, || local.save_passwords(&logins))
+    }
+}

@@ -1,0 +1,269 @@
+//! `pg_ha standby`: a physical standby, from a base backup or adopted.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::MemberOptions;
+use super::local::{self, Found, Local};
+use super::source::Source;
+use crate::connection::Connection;
+use crate::error::{Context, Error, Result};
+use crate::output::{self, Progress};
+use crate::server::Server;
+use crate::session::Session;
+use crate::{directory, hba, host, programs, settings};
+
+/// How long a new member may stay unreachable before that counts as a failure.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    member: MemberOptions,
+    /// Preference in a failover, from 0 (never) to 1000
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(..=1000))]
+    priority: u16,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let common = &options.member.server;
+    let found = Found::inspect(common)?;
+    if found.is_member {
+        return resume(&found, &options.member);
+    }
+    let mut source = Source::open(&options.member.from)?;
+    match &found.server {
+        Some(server) => require_standby_of(server, &source)?,
+        None => require_space(&found.path, source.connection())?,
+    }
+    let inherited = source.settings(false)?;
+    let local = Local::plan(
+        common,
+        found,
+        &source.database,
+        Some(&source),
+        Some(source.major),
+        inherited,
+    )?;
+    let registered = source.check_newcomer(&local)?;
+    let networks = source.admit(&local)?;
+    local.prepare(
+        &format!("take a base backup of \"{}\"", source.node.name),
+        |staging| base_backup(&local, &source, staging),
+        |text| hba::with_networks(text, &source.database, &networks),
+    )?;
+    source.share_passwords(&local)?;
+    // Only now: a backup that fails leaves no member behind, whose slot would retain WAL.
+    if !registered {
+        common.step(
+            &format!(
+                "add standby \"{}\" to group \"{}\"",
+                common.name, source.session.group
+            ),
+            || {
+                let (dsn, priority) = (source.dsn_of(&local)?, options.priority.to_string());
+                let sql = "SELECT ha.standby_create($1, $2, $3, $4)";
+                source
+                    .connection()
+                    .execute(sql, &[&common.name, &dsn, &priority, &common.region])
+            },
+        )?;
+    }
+    local.start()?;
+    common.step("wait until it streams", || {
+        wait_for_member(&mut source.session, &common.name)
+    })?;
+    if common.dry_run {
+        return Ok(());
+    }
+    show_group(&source.session, &local.server()?)
+}
+
+/// Continues with a server that is a member already. It needs no `--from`, which may be down by now.
+pub(super) fn resume(found: &Found, options: &MemberOptions) -> Result<()> {
+    let Some((server, connection)) = found.resume_member(&options.server)? else {
+        return Ok(());
+    };
+    let mut session = Session::on(
+        connection,
+        server.parameters(&server.setting("ha.database").unwrap_or_default())?,
+    )?;
+    wait_for_member(&mut session, &options.server.name)?;
+    show_group(&session, server)
+}
+
+pub(super) fn show_group(session: &Session, server: &Server) -> Result<()> {
+    local::show_session(server, session)?;
+    let sql = "SELECT FROM ha.status WHERE group_name = $1 HAVING count(*) = 2";
+    if session.connection.exists(sql, &[&session.group])? {
+        say!(
+            "\nA group of two cannot fail over, and stops writes if either member is down. Add another standby or a \
+             witness."
+        );
+    }
+    Ok(())
+}
+
+/// Waits until the member does its job: a standby streams and could take over, a primary or witness runs.
+pub(super) fn wait_for_member(session: &mut Session, name: &str) -> Result<()> {
+    let mut progress = Progress::new("waiting");
+    let mut alive = Instant::now();
+    let mut streams_since = None;
+    session.poll(|connection| {
+        let sql = "SELECT s.role, s.state, s.lag_bytes, e.eligible OR e.priority = 0 OR s.role <> 'standby' \
+                          OR count(*) OVER (PARTITION BY s.group_name) < 3 AS ready, s.node_name \
+                     FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name)";
+        let rows = connection.query(sql, &[])?;
+        let row = rows.iter().find(|row| row.text("node_name") == name);
+        let (role, state) = row.map_or(("", "unknown"), |row| (row.text("role"), row.text("state")));
+        if state == "streaming" || (state == "running" && role != "standby") {
+            // It gets its vote and its place in the sync set a moment later. Settings may also rule it out for good.
+            let since = *streams_since.get_or_insert_with(Instant::now);
+            if row.is_some_and(|row| row.text("ready") == "t") || since.elapsed() > Duration::from_secs(10) {
+                return Ok(Some(()));
+            }
+        }
+        if ["catching up", "starting", "streaming"].contains(&state) {
+            alive = Instant::now();
+        } else if alive.elapsed() > CONTACT_TIMEOUT {
+            let sql = "SELECT string_agg(found, E'\\n') FROM ha.doctor() WHERE NOT ok";
+            return Err(Error::new(format!(
+                "node \"{name}\" has not joined its group; its state is \"{state}\""
+            ))
+            .detail(connection.value(sql, &[])?.unwrap_or_default())
+            .hint(
+                "Check that the other members can reach its --host and --port, then run this command again.",
+            ));
+        }
+        let lag = row.and_then(|row| row.get("lag_bytes")?.parse().ok());
+        let lag = lag.map_or_else(String::new, |lag| format!(", {} behind", output::bytes(lag)));
+        progress.update(None, &format!("({state}{lag})"));
+        Ok(None)
+    })
+}
+
+/// An existing data directory is adopted only if it is a standby of this very cluster.
+fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
+    let path = &server.data_directory;
+    // The system identifier is the first field of pg_control.
+    let control = std::fs::read(path.join("global/pg_control")).unwrap_or_default();
+    let own = control
+        .first_chunk()
+        .map(|bytes| i64::from_ne_bytes(*bytes).to_string());
+    let theirs = source
+        .connection()
+        .value("SELECT system_identifier FROM pg_control_system()", &[])?;
+    if own == theirs && path.join("standby.signal").exists() {
+        return Ok(());
+    }
+    Err(other_server(server).detail(match own == theirs {
+        true => "It holds a copy of the cluster that is not a standby.",
+        false => "It holds another PostgreSQL server.",
+    }))
+}
+
+pub(super) fn other_server(server: &Server) -> Error {
+    let error = Error::new(format!(
+        "directory \"{}\" is not empty",
+        server.data_directory.display()
+    ));
+    error.hint(match &server.debian {
+        Some(cluster) => format!(
+            "Name a new directory. If you do not need that server's data: sudo pg_dropcluster --stop {} {}",
+            cluster.major, cluster.name
+        ),
+        None => "Name a new directory.".to_owned(),
+    })
+}
+
+fn require_space(path: &Path, source: &Connection) -> Result<()> {
+    let needed = source.value("SELECT pg_tablespace_size('pg_default')", &[])?;
+    match (
+        needed.and_then(|bytes| bytes.parse::<i64>().ok()),
+        host::free_space(path),
+    ) {
+        (Some(needed), Some(free)) if needed > free => Err(Error::new(format!(
+            "not enough space for a base backup in \"{}\"",
+            path.display()
+        ))
+        .detail(format!(
+            "The databases take {}, and {} are free.",
+            output::bytes(needed),
+            output::bytes(free)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Takes the backup, and removes everything from it that describes the primary rather than the data.
+fn base_backup(local: &Local<'_>, source: &Source, staging: &Path) -> Result<()> {
+    let mut link = source.link.clone();
+    let mut command = local.programs.command("pg_basebackup");
+    if let Some(password) = link.remove("password") {
+        command.env("PGPASSWORD", password);
+    }
+    if link
+        .iter()
+        .any(|(keyword, _)| pg_ha_model::conninfo::is_secret(keyword))
+    {
+        return Err(
+            Error::new("cannot pass the primary's connection string to pg_basebackup").detail(
+                "It has a secret other than \"password\", which would show in the list of processes.",
+            ),
+        );
+    }
+    command.args([
+        "--checkpoint=fast",
+        "--progress",
+        "--no-password",
+        "--no-manifest",
+    ]);
+    if local.skips_sync() {
+        command.arg("--no-sync");
+    }
+    command
+        .arg("--dbname")
+        .arg(link.to_conninfo())
+        .arg("--pgdata")
+        .arg(staging);
+    let mut progress = Progress::new("copying");
+    programs::run_with_progress(&mut command, |line| {
+        let Some((done, total)) = parse_progress(line) else {
+            return false;
+        };
+        let detail = format!("{} of {}", output::bytes(done), output::bytes(total));
+        progress.update(Some(100.0 * done as f64 / total.max(1) as f64), &detail);
+        true
+    })?;
+    progress.finish();
+    let heading = format!(
+        "# The settings of node {:?} when this standby was created.\n",
+        source.node.name
+    );
+    directory::write_file(&staging.join("postgresql.conf"), heading)?;
+    source.copy_access_files(staging)?;
+    settings::remove_from_auto_conf(staging, settings::OWN.into_iter())?;
+    // The group takes over from here; until then the file marks the directory as a standby's.
+    std::fs::write(staging.join("standby.signal"), "").context(|| "could not write standby.signal".to_owned())
+}
+
+/// The bytes done and expected in a line such as ` 1024/23000 kB (4%), 0/1 tablespace`.
+fn parse_progress(line: &str) -> Option<(i64, i64)> {
+    let (done, total) = line.split_whitespace().next()?.split_once('/')?;
+    let bytes = |kilobytes: &str| kilobytes.parse::<i64>().ok()?.checked_mul(1024);
+    bytes(done).zip(bytes(total))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_lines_differ_from_messages() {
+        assert_eq!(
+            parse_progress("    2/23 kB (8%), 0/1 tablespace"),
+            Some((2048, 23552))
+        );
+        assert_eq!(parse_progress("pg_basebackup: error: could not write 1/2"), None);
+    }
+}

@@ -1,0 +1,295 @@
+//! `pg_ha status`: the whole cluster, as each group sees itself.
+//!
+//! It only reads, so it works on a fenced or isolated member. A group that cannot be asked is shown as the connected
+//! member knows it.
+
+mod render;
+
+use std::collections::BTreeSet;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use pg_ha_model::Conninfo;
+use serde_json::{Value, json};
+
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::session::{Login, Node, Session};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Print one JSON object; with --watch, one per line
+    #[arg(long)]
+    json: bool,
+    /// Repeat every so many seconds, also through a failover
+    #[arg(short, long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
+          value_parser = clap::value_parser!(u16).range(1..))]
+    watch: Option<u16>,
+}
+
+/// Rows of the views as JSON objects, with intervals in seconds.
+#[derive(Default)]
+struct Report {
+    nodes: Vec<Value>,
+    subscriptions: Vec<Value>,
+    findings: Vec<Value>,
+}
+
+pub(crate) fn run(parameters: &Conninfo, options: &Options) -> Result<()> {
+    let mut session = Session::open(parameters)?;
+    let Some(seconds) = options.watch else {
+        return print(&session, options);
+    };
+    loop {
+        if let Err(error) = print(&session, options).or_else(|_| {
+            session.reconnect()?;
+            print(&session, options)
+        }) {
+            crate::output::step(&error.to_string());
+        }
+        std::thread::sleep(Duration::from_secs(seconds.into()));
+    }
+}
+
+/// The table of nodes alone.
+pub(crate) fn nodes_table(session: &Session) -> Result<String> {
+    Ok(render::nodes(&collect(session)?.1.nodes))
+}
+
+fn print(session: &Session, options: &Options) -> Result<()> {
+    let (name, mut report) = collect(session)?;
+    let now = session
+        .connection
+        .value("SELECT now()::timestamptz(0)", &[])?
+        .unwrap_or_default();
+    if !options.json {
+        let clear = options.watch.is_some() && std::io::stdout().is_terminal();
+        say!(
+            "{}Connected to {name} at {now}\n",
+            if clear { "\x1b[H\x1b[2J" } else { "" }
+        );
+        say!("{}", render::tables(&report));
+    }
+    // After the tables, and not while watching: the checks wait for each node that is down.
+    if options.watch.is_none() {
+        report.findings.extend(checks(&session.connection, &name));
+    }
+    if options.json {
+        let object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
+                            "subscriptions": report.subscriptions, "findings": report.findings});
+        match options.watch {
+            Some(_) => say!("{object}"),
+            None => say!("{object:#}"),
+        }
+    } else if !report.findings.is_empty() {
+        say!("\n{}", render::findings(&report.findings));
+    } else if options.watch.is_none() {
+        say!("\nNo findings.");
+    }
+    Ok(())
+}
+
+/// The connected member's name, and the report without the results of `ha.doctor()`.
+fn collect(session: &Session) -> Result<(String, Report)> {
+    let (name, mut report) = read_group(&session.connection)?;
+    let groups: BTreeSet<&str> = report
+        .nodes
+        .iter()
+        .filter_map(|node| node["group_name"].as_str())
+        .collect();
+    // In watch mode nodes come and go.
+    let nodes = crate::session::read_nodes(&session.connection)?;
+    let others = groups.into_iter().filter(|group| *group != session.group);
+    let answers: Vec<(String, Result<Report>)> = std::thread::scope(|scope| {
+        let (login, nodes) = (&session.login, &nodes);
+        let threads: Vec<_> = others
+            .map(|group| (group, scope.spawn(move || ask(login, nodes, group))))
+            .collect();
+        let answer = |thread: std::thread::ScopedJoinHandle<'_, _>| {
+            thread
+                .join()
+                .unwrap_or_else(|_| Err(Error::new("internal error")))
+        };
+        threads
+            .into_iter()
+            .map(|(group, thread)| (group.to_owned(), answer(thread)))
+            .collect()
+    });
+    for (group, answer) in answers {
+        match answer {
+            Ok(other) => {
+                report.nodes.retain(|node| node["group_name"] != group);
+                let members = other.nodes.into_iter().filter(|node| node["group_name"] == group);
+                report.nodes.extend(members.map(|mut node| {
+                    node["is_local"] = json!(false);
+                    node
+                }));
+                report.subscriptions.extend(other.subscriptions);
+                report.findings.extend(other.findings);
+            }
+            Err(error) => report.findings.push(finding(
+                &name,
+                &format!("group \"{group}\""),
+                &format!(
+                    "shown as {name} knows it, because it could not be asked: {}",
+                    error.message
+                ),
+                None,
+            )),
+        }
+    }
+    for row in &mut report.nodes {
+        let node = nodes.iter().find(|node| row["node_name"] == node.name);
+        row["address"] = json!(node.map(Node::address));
+    }
+    report
+        .nodes
+        .sort_by_key(|node| ["group_name", "node_name"].map(|key| node[key].as_str().map(str::to_owned)));
+    Ok((name, report))
+}
+
+/// Another group's report on itself, from its primary if that answers.
+fn ask(login: &Login, nodes: &[Node], group: &str) -> Result<Report> {
+    let mut best = Err(Error::new("it has no member"));
+    for node in nodes
+        .iter()
+        .filter(|node| node.group == group && !node.is_witness)
+    {
+        let answer = login.connect(node).and_then(|connection| read_group(&connection));
+        let answer = answer.map(|(_, report)| report);
+        let is_primary = |row: &Value| row["is_local"] == true && row["role"] == "primary";
+        if answer
+            .as_ref()
+            .is_ok_and(|report| report.nodes.iter().any(is_primary))
+        {
+            return answer;
+        }
+        best = best.or(answer);
+    }
+    best
+}
+
+fn read_group(connection: &Connection) -> Result<(String, Report)> {
+    let rows = |sql: &str| -> Result<Vec<Value>> {
+        Ok(connection
+            .objects(sql, &[])?
+            .into_iter()
+            .map(|mut row| row["row"].take())
+            .collect())
+    };
+    let nodes = rows(
+        "SELECT to_jsonb(s) || jsonb_build_object('replay_lag', extract(epoch FROM replay_lag), \
+                'lease_remaining', extract(epoch FROM lease_remaining), 'clock_skew', extract(epoch FROM clock_skew), \
+                'last_seen_ago', extract(epoch FROM now() - last_seen)) AS row FROM ha.status s",
+    )?;
+    let local = nodes
+        .iter()
+        .find(|node| node["is_local"] == true)
+        .cloned()
+        .unwrap_or_default();
+    let name = local["node_name"].as_str().unwrap_or_default().to_owned();
+    let mut report = Report {
+        nodes,
+        ..Report::default()
+    };
+    // Only a primary runs the subscriptions, so only it knows their state.
+    if local["role"] == "primary" {
+        report.subscriptions = rows(
+            "SELECT to_jsonb(s) || jsonb_build_object('lag', extract(epoch FROM lag), \
+                    'copy_eta', extract(epoch FROM copy_eta)) AS row \
+               FROM ha.status_subscriptions s ORDER BY subscription_name",
+        )?;
+        for subscription in &mut report.subscriptions {
+            subscription["node_name"] = json!(name);
+        }
+    }
+    // The controller answers these; while it restarts, the tables are still worth showing.
+    let candidates = connection
+        .objects("SELECT * FROM ha.explain_failover()", &[])
+        .unwrap_or_default();
+    report.findings = group_findings(&local, &report.nodes, &candidates);
+    Ok((name, report))
+}
+
+/// What keeps the group of the `local` node from taking writes or from failing over.
+fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<Value> {
+    let name = local["node_name"].as_str().unwrap_or_default();
+    let members: Vec<&Value> = nodes
+        .iter()
+        .filter(|node| node["group_name"] == local["group_name"])
+        .collect();
+    let subject = format!("group {}", local["group_name"]);
+    let mut findings = Vec::new();
+    let mut add = |found: &str, hint: &str| findings.push(finding(name, &subject, found, Some(hint)));
+    let reason = |row: &Value| {
+        Some(format!(
+            "{}: {}",
+            row["node_name"].as_str()?,
+            row["reason"].as_str()?
+        ))
+    };
+    let reasons = candidates
+        .iter()
+        .filter_map(reason)
+        .collect::<Vec<_>>()
+        .join("\n");
+    if local["state"] == "fenced" || local["state"] == "isolated" {
+        add(
+            &format!("{name} cannot reach a majority; the other rows show what it heard last"),
+            "Run pg_ha status on another member. If the others are gone for good: pg_ha promote --force",
+        );
+    } else if !members
+        .iter()
+        .any(|node| node["role"] == "primary" && node["state"] == "running")
+    {
+        add("no primary takes writes", &reasons);
+    } else if reasons.contains("automatic failover is paused") {
+        add(
+            "automatic failover is paused",
+            "Turn it on again with: pg_ha resume",
+        );
+    } else if members.len() == 2 {
+        add("two members cannot fail over", "Add a standby or a witness.");
+    }
+    findings
+}
+
+fn finding(node: &str, check: &str, found: &str, hint: Option<&str>) -> Value {
+    json!({"node_name": node, "check_name": check, "found": found, "wanted": null, "hint": hint})
+}
+
+/// The failed checks of `ha.doctor()`, with a short wait for nodes that are down.
+fn checks(connection: &Connection, name: &str) -> Vec<Value> {
+    // Only a superuser may shorten it.
+    let _ = connection.execute("SET ha.connect_timeout = '2s'", &[]);
+    let sql = "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ha.doctor() WHERE NOT ok";
+    let rows = connection.objects(sql, &[&name]);
+    rows.unwrap_or_else(|error| {
+        vec![finding(
+            name,
+            "ha.doctor()",
+            &error.message,
+            error.hint.as_deref(),
+        )]
+    })
+}
+
+/// `pg_ha doctor`. Returns whether all checks passed.
+pub(crate) fn doctor(connection: &Connection, all: bool, json: bool) -> Result<bool> {
+    let mut rows =
+        connection.cancelable(|connection| connection.objects("SELECT * FROM ha.doctor()", &[]))?;
+    let (total, failed) = (rows.len(), rows.iter().filter(|row| row["ok"] != true).count());
+    rows.retain(|row| all || row["ok"] != true);
+    if json {
+        say!("{:#}", Value::from(rows));
+    } else {
+        if !rows.is_empty() {
+            say!("{}\n", render::findings(&rows));
+        }
+        match failed {
+            0 => say!("All {total} checks passed."),
+            _ => say!("{failed} of {total} checks failed."),
+        }
+    }
+    Ok(failed == 0)
+}
