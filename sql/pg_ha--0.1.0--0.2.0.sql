@@ -311,6 +311,42 @@ COMMENT ON FUNCTION ha.note_rewrite(oid) IS 'internal: no longer used';
 
 -- Operating a group ------------------------------------------------------------------------------------------
 
+CREATE FUNCTION ha.parameter_set(name text, value text) RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'parameter_set_wrapper';
+COMMENT ON FUNCTION ha.parameter_set(text, text) IS
+    'sets a PostgreSQL parameter on all present and future members of the group that have data; a NULL value resets '
+    'it. It needs a quorum and the privilege for ALTER SYSTEM, and rejects a value with which the server would not '
+    'start. A rollback does not undo it';
+
+CREATE FUNCTION ha.parameters_read(OUT name text, OUT value text, OUT requires_restart boolean) RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'parameters_read_wrapper';
+COMMENT ON FUNCTION ha.parameters_read() IS 'internal: returns the rows of ha.parameters';
+
+CREATE VIEW ha.parameters AS SELECT name, value, requires_restart FROM ha.parameters_read();
+COMMENT ON VIEW ha.parameters IS
+    'one row per parameter that was set with ha.parameter_set(), with secrets masked. requires_restart is true if a '
+    'change takes effect only when a member restarts';
+
+CREATE FUNCTION ha.is_restart_pending(node_name text) RETURNS boolean
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'is_restart_pending_wrapper';
+COMMENT ON FUNCTION ha.is_restart_pending(text) IS 'internal: returns the column pending_restart of ha.status';
+
+CREATE OR REPLACE VIEW ha.status AS
+    SELECT node_name, group_name, region, role, state, is_local, epoch, timeline, lsn, lag_bytes,
+           replay_lag, sync_state, lease_remaining, last_seen,
+           CASE WHEN version_num IS NOT NULL THEN version_num / 10000 || '.' || version_num % 10000 END AS pg_version,
+           extension_version, clock_skew, ha.is_restart_pending(node_name) AS pending_restart
+      FROM ha.node_states();
+COMMENT ON COLUMN ha.status.pending_restart IS
+    'true if a changed parameter waits for a restart of the member; NULL for a node of another group';
+
+REVOKE ALL ON FUNCTION ha.parameter_set(text, text), ha.parameters_read(), ha.is_restart_pending(text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.parameters_read(), ha.is_restart_pending(text) TO pg_monitor;
+GRANT SELECT ON ha.parameters TO pg_monitor;
+
 -- Router and HTTP --------------------------------------------------------------------------------------------
 
 -- Backups ----------------------------------------------------------------------------------------------------

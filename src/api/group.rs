@@ -1,6 +1,7 @@
 //! SQL functions for the local group: members, settings and changes of primary. The backend sends a request to the
 //! controller and waits for the response.
 
+pub(crate) mod parameters;
 pub(crate) mod witness;
 
 use std::sync::atomic::Ordering::Acquire;
@@ -306,6 +307,26 @@ pub(crate) fn config_set(option: Option<String>, value: Option<String>) -> SqlRe
     let name = arguments::required("option", option)?;
     let value = arguments::required("value", value)?;
     request::call_controller(&Request::SetSetting { name, value }, QUORUM_TIMEOUT).map(drop)
+}
+
+/// The column `pending_restart` of `ha.status`. It is not known of other groups.
+pub(crate) fn is_restart_pending(node_name: &str) -> Option<bool> {
+    let member = shmem::area()?.group.read(|group| {
+        let mut members = group.members.iter().take(group.count as usize);
+        members
+            .find(|member| member.node_name.as_str() == node_name)
+            .copied()
+    });
+    match member {
+        Some(member) if !member.is_local => member.reports_restart.then_some(member.pending_restart),
+        None if !status::nodes()
+            .iter()
+            .any(|row| row.is_local && row.node_name == node_name) =>
+        {
+            None
+        }
+        _ => Some(crate::group::recovery_settings::is_restart_pending()),
+    }
 }
 
 /// A row of `ha.config`: option, value, default, description.

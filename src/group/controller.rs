@@ -10,9 +10,11 @@
 //! controller polls once a second.
 
 mod application_name;
+mod applied_events;
 mod bootstrap;
 mod cancel_queries;
 mod dsn;
+mod entries;
 mod execute;
 mod force_promote;
 mod impairment;
@@ -20,6 +22,7 @@ mod join;
 mod log_throttle;
 mod maintenance;
 mod observe;
+mod parameters;
 mod raft;
 mod requests;
 mod rpc;
@@ -34,17 +37,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
-use pg_ha_consensus::Applied;
 use pg_ha_failover::clone_detection::CloneDetector;
 use pg_ha_failover::{Action, Controller as Rules, Input, Probe, ServerRole, ServerStatus};
-use pg_ha_model::group::{Command, GroupState, MemberId, RaftRole};
+use pg_ha_model::group::{GroupState, MemberId, RaftRole};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
 use super::membership::{self, Membership};
 use super::{fence as commit_fence, restart, run_id, settings};
 use crate::guc;
-use crate::node::events::{self, Severity};
 use crate::node::peer::dns::DnsResolver;
 use crate::node::{identity, state_dir};
 use crate::pg::error::{Report, SqlResult};
@@ -129,6 +130,7 @@ struct Controller {
     log_throttle: LogThrottle,
     monitor: impairment::Monitor,
     repairs: dsn::Repairs,
+    parameters: parameters::ParameterTask,
 }
 
 /// The worker's main function.
@@ -183,6 +185,7 @@ impl Controller {
             log_throttle: LogThrottle::default(),
             monitor: impairment::Monitor::default(),
             repairs: dsn::Repairs::load(),
+            parameters: parameters::ParameterTask::default(),
         }
     }
 
@@ -432,6 +435,7 @@ impl Controller {
         }
         self.observer.files_changed();
         self.members_changed();
+        self.mirror_entries();
     }
 
     /// Keeps one peer connection for each other member in the group's state.
@@ -504,7 +508,7 @@ impl Controller {
         let applied = local.core.take_applied();
         if !applied.is_empty() {
             for decided in &applied {
-                record_event(decided);
+                applied_events::record_event(decided);
             }
             self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
             // A removed member sees a group without itself.
@@ -525,6 +529,7 @@ impl Controller {
                 }
             }
             self.members_changed();
+            self.mirror_entries();
             // Create slots before the request for a new member is answered: its base backup may begin at once, and the
             // checkpoint of a later backup must not remove WAL that it needs.
             self.maintain_slots();
@@ -591,83 +596,4 @@ impl Controller {
 /// The clock of leases.
 fn now() -> Millis {
     Millis(boottime::now_ms())
-}
-
-/// Records the applied commands that matter to operators in `ha.events`.
-fn record_event(decided: &Applied) {
-    let Applied::Command {
-        command,
-        rejected: None,
-        ..
-    } = decided
-    else {
-        return;
-    };
-    let (kind, message) = match command {
-        Command::Depose { epoch, reason, .. } => (
-            "primary_deposed",
-            format!("the primary of epoch {} was deposed: {reason}", epoch.number),
-        ),
-        Command::Choose { epoch, node, .. } => (
-            "primary_chosen",
-            format!("node {node} was chosen as primary of epoch {}", epoch.number),
-        ),
-        Command::Confirm {
-            epoch,
-            node,
-            timeline,
-            ..
-        } => (
-            "primary_confirmed",
-            format!(
-                "node {node} is primary of epoch {} on timeline {timeline}",
-                epoch.number
-            ),
-        ),
-        Command::AddLearner(member) => ("member_added", format!("member \"{}\" was added", member.name)),
-        Command::PromoteLearner(id) => ("member_votes", format!("node {} is now a voter", id.node)),
-        Command::RemoveMember(id) => ("member_removed", format!("node {} was removed", id.node)),
-        Command::RenewMember(id) => (
-            "member_renewed",
-            format!("node {} has lost its state and rejoins as a learner", id.node),
-        ),
-        Command::FinishSync { rule, .. } => (
-            "sync_changed",
-            format!(
-                "commits wait for {} of {}",
-                rule.required,
-                pg_ha_model::text::count(rule.standbys.len(), "standby", "standbys")
-            ),
-        ),
-        Command::SetSchedule(Some((target, at))) => (
-            "switchover_scheduled",
-            format!(
-                "switchover is scheduled for {}{}",
-                crate::pg::time_text(at.0),
-                target.map_or_else(String::new, |node| format!(", to node {node}"))
-            ),
-        ),
-        Command::SetSchedule(None) => (
-            "switchover_scheduled",
-            "the scheduled switchover was canceled".to_owned(),
-        ),
-        Command::BeginSwitchover { target, .. } => (
-            "switchover",
-            format!(
-                "starting switchover {}",
-                target.map_or_else(
-                    || "to another member".to_owned(),
-                    |node| format!("to node {node}")
-                )
-            ),
-        ),
-        Command::CancelSwitchover { .. } => ("switchover", "the switchover was canceled".to_owned()),
-        Command::SetPaused(paused) => (
-            "paused",
-            format!("automatic failover is {}", if *paused { "off" } else { "on" }),
-        ),
-        Command::SetSetting { name, value } => ("setting_changed", format!("{name} is {value}")),
-        _ => return,
-    };
-    events::record(kind, Severity::Info, &message, serde_json::json!({}));
 }

@@ -1,11 +1,14 @@
 //! Failover within a group: the controller, the commit fence, restart and rejoin.
 
 pub(crate) mod controller;
+pub(crate) mod entries;
 pub(crate) mod fence;
 pub(crate) mod membership;
+pub(crate) mod parameters;
 pub(crate) mod recovery_settings;
 pub(crate) mod rejoin;
 pub(crate) mod restart;
 mod run_id;
 pub(crate) mod settings;
 pub(crate) mod slot_sync;
+mod trial;

@@ -55,6 +55,11 @@ pub(crate) fn raised() -> Option<String> {
     std::env::var(RAISED).ok().filter(|words| !words.is_empty())
 }
 
+/// Whether this server runs with other values than its configuration has, of parameters that need a restart.
+pub(crate) fn is_restart_pending() -> bool {
+    raised().is_some() || crate::pg::parameter::is_restart_pending()
+}
+
 /// Whether replay is paused, by `pg_wal_replay_pause()` or because of a shortfall.
 pub(crate) fn is_replay_paused() -> bool {
     // SAFETY: reads shared memory under its spinlock.

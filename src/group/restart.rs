@@ -43,6 +43,11 @@ pub(crate) fn register() {
     }
 }
 
+/// The postmaster's command line, in any of its children.
+pub(super) fn arguments() -> &'static [CString] {
+    ARGUMENTS.get().map_or(&[], Vec::as_slice)
+}
+
 /// Whether this process is a starting postmaster, not `postgres -C` or a single-user server such as pg_rewind starts.
 pub(crate) fn is_starting_postmaster() -> bool {
     // SAFETY: plain globals of this process.

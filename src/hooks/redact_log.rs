@@ -12,7 +12,8 @@ use pgrx::{pg_guard, pg_sys};
 static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
 
 /// Functions that take connection strings.
-const CONNINFO_FUNCTIONS: [&str; 6] = [
+const CONNINFO_FUNCTIONS: [&str; 7] = [
+    "parameter_set",
     "node_create",
     "standby_create",
     "witness_create",

@@ -16,6 +16,7 @@ pub(crate) mod latch;
 pub(crate) mod libpq;
 pub(crate) mod message_encoding;
 pub(crate) mod origin;
+pub(crate) mod parameter;
 pub(crate) mod pinned_settings;
 pub(crate) mod postmaster;
 pub(crate) mod random;

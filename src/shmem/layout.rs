@@ -183,6 +183,9 @@ pub(crate) struct MemberView {
     pub(crate) clock_skew: i64,
     pub(crate) server_version_num: u32,
     pub(crate) extension_version: Text<32>,
+    /// Whether `pending_restart` is known.
+    pub(crate) reports_restart: bool,
+    pub(crate) pending_restart: bool,
     /// Why it cannot be reached, or rejects requests.
     pub(crate) last_error: Text<512>,
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, GroupSettings, GroupState, HISTORY_MAX, HistoryRow, MEMBERS_MAX, Member, MemberChange, MemberId,
-    MemberKind, PrimaryState, RaftRole, Schedule, SettingError, Switchover, SyncRule, TEXT_MAX_BYTES, WalEnd,
+    Command, Entries, EntryError, GroupSettings, GroupState, HISTORY_MAX, HistoryRow, MEMBERS_MAX, Member,
+    MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError, Switchover, SyncRule,
+    TEXT_MAX_BYTES, WalEnd,
 };
 use pg_ha_model::{Epoch, Lsn, NodeId, NodeNameError, PgTimestamp, Timeline, validate_node_name};
 use thiserror::Error;
@@ -41,6 +42,9 @@ pub enum CommandError {
     /// A setting's name or value is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
+    /// An entry cannot be changed.
+    #[error(transparent)]
+    Entry(#[from] EntryError),
     /// A text or list is too long.
     #[error("{what} exceeds the limit of {limit}")]
     LimitExceeded {
@@ -113,6 +117,7 @@ pub fn bootstrap(params: Bootstrap) -> Result<GroupState, CommandError> {
             reason: params.reason,
         }],
         members: BTreeMap::from([(node, member)]),
+        entries: Entries::default(),
     })
 }
 
@@ -183,7 +188,11 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandErr
             member.raft_role = RaftRole::Voter;
             Ok(())
         }
-        Command::RemoveMember(id) => remove_member(state, *id),
+        Command::RemoveMember(id) => {
+            remove_member(state, *id)?;
+            state.entries.remove_member(id.node);
+            Ok(())
+        }
         Command::RenewMember(id) => renew_member(state, *id),
         Command::SetMember { node, change } => set_member(state, *node, change),
         Command::Depose {
@@ -276,6 +285,11 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandErr
         Command::SetPaused(paused) => {
             state.paused = *paused;
             Ok(())
+        }
+        Command::SetEntry { key, expected, value } => {
+            Ok(state
+                .entries
+                .replace(key, expected.as_deref(), value.as_deref())?)
         }
     }
 }

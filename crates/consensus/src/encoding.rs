@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, GroupSettings, GroupState, HISTORY_READABLE, HistoryRow, MEMBERS_MAX, Member, MemberChange,
-    MemberKind, PrimaryState, RaftRole, Schedule, Switchover, SyncPolicy, SyncRule, WalEnd,
+    Command, Entries, GroupSettings, GroupState, HISTORY_READABLE, HistoryRow, MEMBERS_MAX, Member,
+    MemberChange, MemberKind, PrimaryState, RaftRole, Schedule, Switchover, SyncPolicy, SyncRule, WalEnd,
 };
 use pg_ha_model::wire::{Reader, WireError, Writer};
 
 /// The version of commands and snapshots.
 const VERSION: u8 = 1;
 const STATE: u8 = 0x53;
+/// The same, followed by the entries. A group that has never had any stays readable for release 0.1.0.
+const STATE_WITH_ENTRIES: u8 = 0x54;
 
 type Read<'a, T> = Result<T, WireError>;
 
@@ -236,6 +238,15 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
             writer.epoch(*epoch);
             write_wal_end(&mut writer, *end);
         }
+        Command::SetEntry { key, expected, value } => {
+            writer = tagged(18);
+            writer.text(key);
+            for text in [expected, value] {
+                writer.option(text.as_deref(), |writer, text| {
+                    writer.text(text);
+                });
+            }
+        }
     }
     writer.finish()
 }
@@ -311,6 +322,11 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
             epoch: r.epoch()?,
             end: read_wal_end(r)?,
         },
+        18 => Command::SetEntry {
+            key: r.text()?,
+            expected: r.option(Reader::text)?,
+            value: r.option(Reader::text)?,
+        },
         found => return unknown("command tag", found),
     };
     reader.end()?;
@@ -319,7 +335,8 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
 
 /// Encodes the state for a snapshot.
 pub fn encode_state(state: &GroupState) -> Vec<u8> {
-    let mut writer = Writer::new(VERSION, STATE);
+    let has_entries = state.entries.in_use();
+    let mut writer = Writer::new(VERSION, if has_entries { STATE_WITH_ENTRIES } else { STATE });
     let w = &mut writer;
     w.u64(state.group).member(state.founder);
     let members: Vec<&Member> = state.members.values().collect();
@@ -386,13 +403,18 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
             .u64(row.started_at.0 as u64)
             .text(&row.reason);
     });
+    if has_entries {
+        w.list(&state.entries.iter().collect::<Vec<_>>(), |w, (key, value)| {
+            w.text(key).text(value);
+        });
+    }
     writer.finish()
 }
 
 /// Decodes and validates a snapshot's state.
 pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
-    if tag != STATE {
+    if tag != STATE && tag != STATE_WITH_ENTRIES {
         return unknown("snapshot tag", tag);
     }
     let r = &mut reader;
@@ -465,6 +487,11 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
             reason: r.text()?,
         })
     })?;
+    let entries = match tag {
+        STATE => Entries::default(),
+        _ => Entries::of(r.list(|r| Ok((r.text()?, r.text()?)))?)
+            .map_err(|_| WireError::Inconsistent("invalid entries"))?,
+    };
     reader.end()?;
     if members.is_empty() || members.len() > MEMBERS_MAX || history.len() > HISTORY_READABLE {
         return Err(WireError::Inconsistent(
@@ -499,5 +526,6 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
         switchover,
         schedule,
         history,
+        entries,
     })
 }

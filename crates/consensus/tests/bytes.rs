@@ -74,6 +74,11 @@ fn commands() -> Vec<Command> {
             value: "2".to_owned(),
         },
         Command::SetPaused(true),
+        Command::SetEntry {
+            key: "parameter.work_mem".to_owned(),
+            expected: None,
+            value: Some("8MB".to_owned()),
+        },
         Command::BeginSwitchover {
             epoch,
             target: Some(node(2)),

@@ -273,6 +273,7 @@ mod tests {
             switchover: None,
             schedule: None,
             history: Vec::new(),
+            entries: Default::default(),
         }
     }
 

@@ -9,6 +9,7 @@ pub mod backoff;
 pub mod conninfo;
 pub mod group;
 pub mod node;
+pub mod parameter;
 pub mod position;
 pub mod raw_text;
 pub mod record;

@@ -137,3 +137,28 @@ fn explain_failover() -> TableIterator<
         )
     }))
 }
+
+#[pg_extern(sql = false)]
+fn parameter_set(name: Option<Text>, value: Option<Text>) {
+    or_raise(group::parameters::set(text(name), text(value)));
+}
+
+#[pg_extern(sql = false)]
+fn parameters_read() -> TableIterator<
+    'static,
+    (
+        name!(name, Text),
+        name!(value, Text),
+        name!(requires_restart, bool),
+    ),
+> {
+    let rows = group::parameters::rows().into_iter();
+    TableIterator::new(
+        rows.map(|(name, value, requires_restart)| (Text(name), Text(value), requires_restart)),
+    )
+}
+
+#[pg_extern(sql = false)]
+fn is_restart_pending(node_name: Option<Text>) -> Option<bool> {
+    group::is_restart_pending(&text(node_name)?)
+}

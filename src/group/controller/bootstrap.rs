@@ -84,12 +84,13 @@ impl Controller {
         params: Bootstrap,
     ) -> SqlResult<Option<LocalMember>> {
         let me = params.member.id;
-        let state = bootstrap(params).map_err(|error| {
+        let mut state = bootstrap(params).map_err(|error| {
             Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 error.to_string(),
             )
         })?;
+        state.entries = crate::group::entries::recovered();
         let records: Vec<Vec<u8>> = bootstrap_records(&state)
             .iter()
             .map(pg_ha_consensus::Record::encode)

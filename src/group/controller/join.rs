@@ -10,7 +10,7 @@ use super::transport::packet::{Invitation, Packet, RejectReason};
 use super::{Controller, LocalMember, now, raft};
 use crate::group::membership::{self, Membership};
 use crate::group::rejoin::REWIND_SLOT;
-use crate::group::settings;
+use crate::group::{entries, parameters, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, FORMAT, Identity};
@@ -317,7 +317,10 @@ impl Controller {
         self.local = None;
         self.peers.clear();
         self.observer.witness = false;
-        if let Err(error) = settings::release() {
+        if let Err(error) = settings::release()
+            .and(parameters::release())
+            .and(entries::remove_file())
+        {
             self.log_once(error.to_string());
         }
         self.drop_copies();

@@ -128,6 +128,7 @@ impl Maintenance {
 
 impl Controller {
     pub(super) fn maintain(&mut self) {
+        self.maintain_parameters();
         self.maintain_archive();
         self.maintain_checkpoint();
         self.record_position();
@@ -448,7 +449,12 @@ impl Controller {
         let errors = self
             .peers
             .iter()
-            .filter_map(|(node, peer)| Some((*node, peer.last_error.clone()?)))
+            .filter_map(|(node, peer)| {
+                Some((
+                    *node,
+                    peer.last_error.clone().or_else(|| self.version_error(*node))?,
+                ))
+            })
             .collect();
         status::publish(&StatusInput {
             state,

@@ -13,7 +13,7 @@ use super::streams::followers;
 use super::sync_standby_names::SyncStandbyNames;
 use super::transport::packet::MemberStatus;
 use crate::group::rejoin::journal::{self, Incomplete};
-use crate::group::{run_id, settings};
+use crate::group::{recovery_settings, run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
 use crate::pg::{self, server};
 use crate::shmem::mailbox::request::MemberFault;
@@ -62,6 +62,7 @@ pub(super) struct Observer {
     /// The stored `primary_conninfo`, and the value that puts it in force.
     upstream_text: Option<(String, String)>,
     rejoin_failures: u32,
+    pending_restart: bool,
     self_check: SelfCheck,
 }
 
@@ -86,6 +87,7 @@ impl Observer {
             shutdown: (WalEnd::default(), false),
             upstream_text: None,
             rejoin_failures: 0,
+            pending_restart: false,
             self_check: SelfCheck::default(),
         }
     }
@@ -203,6 +205,7 @@ impl Observer {
             (stored, in_force)
         });
         self.rejoin_failures = journal::failures();
+        self.pending_restart = recovery_settings::is_restart_pending();
     }
 
     /// The start of the oldest WAL segment.
@@ -321,6 +324,8 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         oldest_wal: observer.oldest_wal().0,
         fault: observer.fault.clone(),
         reassembles: true,
+        keeps_entries: true,
+        pending_restart: Some(observer.pending_restart),
     }
 }
 

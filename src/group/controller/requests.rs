@@ -39,6 +39,12 @@ pub(super) enum Goal {
         value: String,
     },
     Paused(bool),
+    /// The entry no longer has the `expected` value. The response says whether it has the new one.
+    Entry {
+        key: String,
+        expected: Option<String>,
+        value: Option<String>,
+    },
     Scheduled(Option<Schedule>),
     /// A later epoch than `after`, with a confirmed primary.
     NewEpoch {
@@ -94,6 +100,7 @@ impl Requests {
             Request::Promote { force: true, .. }
                 | Request::Rejoin { .. }
                 | Request::RepairDsn { .. }
+                | Request::SetEntry { .. }
                 | Request::Members
                 | Request::Explain(_)
         ) {
@@ -314,6 +321,10 @@ fn reached(goal: &Goal, state: &GroupState) -> Option<Value> {
             .with(name, value)
             .is_ok_and(|settings| settings == state.settings),
         Goal::Paused(paused) => state.paused == *paused,
+        Goal::Entry { key, expected, value } => {
+            let found = state.entries.get(key);
+            return (found != expected.as_deref()).then_some(Value::Bool(found == value.as_deref()));
+        }
         Goal::Scheduled(schedule) => {
             return (state.schedule == *schedule).then(|| json!(describe_schedule(schedule.as_ref(), state)));
         }
@@ -439,9 +450,11 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
             }
         }
         // The controller handles these itself.
-        Request::Rejoin { .. } | Request::RepairDsn { .. } | Request::Members | Request::Explain(_) => {
-            RequestPlan::Done(Err(no_member()))
-        }
+        Request::Rejoin { .. }
+        | Request::RepairDsn { .. }
+        | Request::SetEntry { .. }
+        | Request::Members
+        | Request::Explain(_) => RequestPlan::Done(Err(no_member())),
         Request::Settings => RequestPlan::Done(Ok(json!(
             SETTINGS
                 .iter()

@@ -97,7 +97,11 @@ impl Controller {
                 to.node
             ));
         }
-        let consensus = consensus.unwrap_or_default();
+        let mut consensus = consensus.unwrap_or_default();
+        if let Some(error) = self.version_error(to.node) {
+            consensus.clear();
+            self.log_once(error);
+        }
         let taken: usize = consensus.iter().chain(&failover).map(Vec::len).sum();
         let (offer, copies, piece) = if taken <= MAX_BYTES_WITH_SLOTS {
             self.slot_reports(to.node)
@@ -152,6 +156,9 @@ impl Controller {
                         Some(Request::Explain(faults)) => requests::reply(taken, &self.candidates(faults)),
                         Some(Request::RepairDsn { node_id, dsn }) => {
                             requests::reply(taken, &self.repair_dsn(node_id, dsn));
+                        }
+                        Some(Request::SetEntry { key, expected, value }) => {
+                            self.set_entry(taken, key, expected, value);
                         }
                         Some(request) => self.handle_local_request(taken, request),
                         None => {}

@@ -116,6 +116,8 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
         view.lsn = member_status.lsn().0;
         view.replay_lsn = member_status.replayed;
         view.replay_lag = member_status.replay_lag.unwrap_or(-1);
+        view.reports_restart = member_status.pending_restart.is_some();
+        view.pending_restart = member_status.pending_restart == Some(true);
         view.server_version_num = member_status.server_version_num;
         view.extension_version.set(&member_status.extension_version);
     }

@@ -24,3 +24,21 @@ pub(crate) fn find(name: &CStr) -> *mut pg_sys::config_generic {
         pg_sys::find_option(name.as_ptr(), false, true, pg_sys::DEBUG5 as i32)
     }
 }
+
+/// Whether the record of any setting passes `test`.
+pub(crate) fn any(test: impl Fn(&pg_sys::config_generic) -> bool) -> bool {
+    // SAFETY: the array has as many records as the server says. From 16 on it is a copy, which is freed here.
+    unsafe {
+        #[cfg(feature = "pg15")]
+        let (settings, count) = (pg_sys::get_guc_variables(), pg_sys::GetNumConfigOptions());
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        let (settings, count) = {
+            let mut count = 0;
+            (pg_sys::get_guc_variables(&raw mut count), count)
+        };
+        let found = (0..usize::try_from(count).unwrap_or_default()).any(|index| test(&**settings.add(index)));
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        pg_sys::pfree(settings.cast());
+        found
+    }
+}

@@ -103,6 +103,12 @@ pub(crate) enum Request {
         name: String,
         value: String,
     },
+    /// Changes an entry of the group if it has the expected value.
+    SetEntry {
+        key: String,
+        expected: Option<String>,
+        value: Option<String>,
+    },
     Rejoin {
         node_name: Option<String>,
     },

@@ -107,6 +107,7 @@ pub(crate) fn with_view<T>(
         paused: false,
         switchover: None,
         schedule: None,
+        entries: Default::default(),
         history: vec![HistoryRow {
             epoch,
             node: node(1),

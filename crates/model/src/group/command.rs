@@ -134,4 +134,13 @@ pub enum Command {
     },
     /// Whether automatic failover is off.
     SetPaused(bool),
+    /// Sets or removes an entry. Release 0.1.0 cannot read this command.
+    SetEntry {
+        /// Its key.
+        key: String,
+        /// The value that it must have now.
+        expected: Option<String>,
+        /// Its new value.
+        value: Option<String>,
+    },
 }

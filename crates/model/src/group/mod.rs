@@ -2,6 +2,8 @@
 //! and changes it; `pg_ha_failover` decides by it.
 
 mod command;
+mod entries;
+mod restart;
 mod settings;
 mod sync;
 
@@ -11,6 +13,8 @@ use std::fmt;
 use crate::{Epoch, Lsn, Millis, NodeId, PgTimestamp, Timeline};
 
 pub use command::{Command, MemberChange};
+pub use entries::{Entries, EntryError};
+pub use restart::{RestartPlan, RestartStep, StepState};
 pub use settings::{GroupSettings, SETTINGS, SettingError, SettingInfo, SyncPolicy};
 pub use sync::SyncRule;
 
@@ -196,6 +200,9 @@ pub const MEMBERS_MAX: usize = 32;
 /// The longest text of a member or a reason in bytes.
 pub const TEXT_MAX_BYTES: usize = 8192;
 
+/// The member option with which a delayed standby marks itself.
+pub const DELAYED: &str = "delayed";
+
 /// The replicated state of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupState {
@@ -237,9 +244,28 @@ pub struct GroupState {
     pub schedule: Option<Schedule>,
     /// The confirmed primaries, oldest first.
     pub history: Vec<HistoryRow>,
+    /// Named texts for all members.
+    pub entries: Entries,
 }
 
 impl GroupState {
+    /// The latest restart plan.
+    pub fn restart_plan(&self) -> Option<RestartPlan> {
+        RestartPlan::parse(self.entries.get(RestartPlan::KEY)?)
+    }
+
+    /// The member that is about to stop for a planned restart, or has not returned from it yet.
+    pub fn restarting(&self) -> Option<NodeId> {
+        let plan = self.restart_plan()?;
+        let step = plan.current()?;
+        (step.state != StepState::Waiting).then_some(step.node)
+    }
+
+    /// Whether a member is a standby with `recovery_min_apply_delay`.
+    pub fn is_delayed(&self, node: NodeId) -> bool {
+        self.entries.in_use() && self.entries.get(&Entries::member_key(node, DELAYED)).is_some()
+    }
+
     /// The node that is, or is to become, primary in the current epoch.
     pub fn primary(&self) -> Option<NodeId> {
         match &self.primary_state {

@@ -2,6 +2,7 @@
 //! They need no database.
 
 use crate::api::doctor::server::Check;
+use crate::group::parameters;
 use crate::pg::config::{self, Files};
 use crate::pg::server;
 
@@ -52,6 +53,17 @@ pub(super) fn checks() -> Vec<Check> {
     ];
     if files.errors.is_empty() {
         checks.push(next_start(&files));
+    }
+    let unapplied: Vec<String> = parameters::unapplied().into_keys().collect();
+    if !unapplied.is_empty() {
+        checks.push(Check::new(
+            "group parameters",
+            false,
+            format!("not applied: {}", unapplied.join(", ")),
+            "all of ha.parameters in postgresql.auto.conf",
+            "If this persists, the member would not start with them: see the event parameters_rejected in its ha.events. \
+             Remove the cause, or change the parameter with ha.parameter_set().",
+        ));
     }
     checks
 }

@@ -47,6 +47,12 @@ pub(crate) struct MemberStatus {
     /// The member reassembles fragmented Raft messages. Release 0.1.0 does not.
     #[serde(default)]
     pub(crate) reassembles: bool,
+    /// The member can read a Raft log with entries. Release 0.1.0 cannot.
+    #[serde(default)]
+    pub(crate) keeps_entries: bool,
+    /// A changed parameter waits for a restart. Release 0.1.0 does not say.
+    #[serde(default)]
+    pub(crate) pending_restart: Option<bool>,
 }
 
 /// The identity that a new member is given.

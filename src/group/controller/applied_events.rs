@@ -1,0 +1,85 @@
+//! Events for the commands that the group has applied.
+
+use pg_ha_consensus::Applied;
+use pg_ha_model::group::Command;
+
+use crate::node::events::{self, Severity};
+
+/// Records the applied commands that matter to operators in `ha.events`.
+pub(super) fn record_event(decided: &Applied) {
+    let Applied::Command {
+        command,
+        rejected: None,
+        ..
+    } = decided
+    else {
+        return;
+    };
+    let (kind, message) = match command {
+        Command::Depose { epoch, reason, .. } => (
+            "primary_deposed",
+            format!("the primary of epoch {} was deposed: {reason}", epoch.number),
+        ),
+        Command::Choose { epoch, node, .. } => (
+            "primary_chosen",
+            format!("node {node} was chosen as primary of epoch {}", epoch.number),
+        ),
+        Command::Confirm {
+            epoch,
+            node,
+            timeline,
+            ..
+        } => (
+            "primary_confirmed",
+            format!(
+                "node {node} is primary of epoch {} on timeline {timeline}",
+                epoch.number
+            ),
+        ),
+        Command::AddLearner(member) => ("member_added", format!("member \"{}\" was added", member.name)),
+        Command::PromoteLearner(id) => ("member_votes", format!("node {} is now a voter", id.node)),
+        Command::RemoveMember(id) => ("member_removed", format!("node {} was removed", id.node)),
+        Command::RenewMember(id) => (
+            "member_renewed",
+            format!("node {} has lost its state and rejoins as a learner", id.node),
+        ),
+        Command::FinishSync { rule, .. } => (
+            "sync_changed",
+            format!(
+                "commits wait for {} of {}",
+                rule.required,
+                pg_ha_model::text::count(rule.standbys.len(), "standby", "standbys")
+            ),
+        ),
+        Command::SetSchedule(Some((target, at))) => (
+            "switchover_scheduled",
+            format!(
+                "switchover is scheduled for {}{}",
+                crate::pg::time_text(at.0),
+                target.map_or_else(String::new, |node| format!(", to node {node}"))
+            ),
+        ),
+        Command::SetSchedule(None) => (
+            "switchover_scheduled",
+            "the scheduled switchover was canceled".to_owned(),
+        ),
+        Command::BeginSwitchover { target, .. } => (
+            "switchover",
+            format!(
+                "starting switchover {}",
+                target.map_or_else(
+                    || "to another member".to_owned(),
+                    |node| format!("to node {node}")
+                )
+            ),
+        ),
+        Command::CancelSwitchover { .. } => ("switchover", "the switchover was canceled".to_owned()),
+        Command::SetPaused(paused) => (
+            "paused",
+            format!("automatic failover is {}", if *paused { "off" } else { "on" }),
+        ),
+        Command::SetSetting { name, value } => ("setting_changed", format!("{name} is {value}")),
+        _ => return,
+    };
+    events::record(kind, Severity::Info, &message, serde_json::json!({}));
+}

@@ -1,0 +1,114 @@
+//! The controller's part in the group's entries: changing them, mirroring them, and keeping them from members of
+//! release 0.1.0, which cannot read a log that has entries.
+
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Command, EntryError};
+use serde_json::Value;
+
+use super::requests::{self, Goal};
+use super::{Controller, LocalMember};
+use crate::group::entries;
+use crate::shmem::mailbox::Taken;
+use crate::shmem::mailbox::request::RequestError;
+
+impl Controller {
+    /// Handles a session's request to change an entry.
+    pub(super) fn set_entry(
+        &mut self,
+        taken: Taken,
+        key: String,
+        expected: Option<String>,
+        value: Option<String>,
+    ) {
+        let Some(state) = self.local.as_ref().and_then(LocalMember::state) else {
+            return requests::reply(taken, &Err(requests::no_member()));
+        };
+        if state.entries.get(&key) == value.as_deref() {
+            self.mirror_entries();
+            return requests::reply(taken, &Ok(Value::Bool(true)));
+        }
+        let tried = state
+            .entries
+            .clone()
+            .replace(&key, expected.as_deref(), value.as_deref());
+        let outcome = match (self.check_versions(), tried) {
+            (Err(refused), _) => Err(refused),
+            (_, Err(EntryError::Changed)) => {
+                self.mirror_entries();
+                Ok(Value::Bool(false))
+            }
+            (_, Err(error)) => {
+                let sqlstate = if error == EntryError::InvalidKey {
+                    "42602"
+                } else {
+                    "54000"
+                };
+                Err(RequestError::new(sqlstate, "the group cannot keep this value")
+                    .detail(crate::pg::error::sentence(&error.to_string())))
+            }
+            (Ok(()), Ok(())) => {
+                let goal = Goal::Entry {
+                    key: key.clone(),
+                    expected: expected.clone(),
+                    value: value.clone(),
+                };
+                let command = Command::SetEntry { key, expected, value };
+                return self.requests.wait_for(taken, Some(command), goal);
+            }
+        };
+        requests::reply(taken, &outcome);
+    }
+
+    /// Checks that every member can read entries. Until the first entry is set, a voter that has not been heard from
+    /// may still run release 0.1.0.
+    pub(super) fn check_versions(&self) -> Result<(), RequestError> {
+        let local = self.local.as_ref().ok_or_else(requests::no_member)?;
+        let state = local.state().ok_or_else(requests::no_member)?;
+        if state.entries.in_use() {
+            return Ok(());
+        }
+        for member in state.members.values().filter(|member| member.id != local.me) {
+            let name = &member.name;
+            match self.peer_status.get(&member.id.node) {
+                Some(peer) if !peer.member_status.keeps_entries => {
+                    let version = &peer.member_status.extension_version;
+                    return Err(RequestError::new(
+                        "0A000",
+                        format!("member \"{name}\" runs pg_ha {version}"),
+                    )
+                    .detail("This change needs a later version on every member of the group.")
+                    .hint("Install the new version on that member, and restart its server."));
+                }
+                None if state.voters().any(|voter| voter.id == member.id) => {
+                    let message = format!("could not determine the pg_ha version of member \"{name}\"");
+                    return Err(RequestError::new("55000", message)
+                        .detail("The member has not responded since this server started, and may run 0.1.0.")
+                        .hint("Start that member, or remove it with ha.node_drop()."));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a member must not receive the Raft log.
+    pub(super) fn version_error(&self, node: NodeId) -> Option<String> {
+        let in_use = self.local.as_ref()?.state()?.entries.in_use();
+        let status = &self.peer_status.get(&node)?.member_status;
+        (in_use && !status.keeps_entries).then(|| {
+            format!(
+                "node {node} runs pg_ha {}, which cannot read this group's state; upgrade that member",
+                status.extension_version
+            )
+        })
+    }
+
+    /// Writes the entries to the state directory if they have changed.
+    pub(super) fn mirror_entries(&mut self) {
+        if let Some(state) = self.local.as_ref().and_then(LocalMember::state)
+            && let Err(error) = entries::mirror(&state.entries)
+        {
+            self.log_once(error.to_string());
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The controller's task that brings the group's parameters into this member's `postgresql.auto.conf`.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use super::Controller;
+use crate::group::parameters::{self, Changes};
+use crate::group::trial::Trial;
+use crate::node::events::{self, Severity};
+use crate::pg::thread;
+
+/// Between two comparisons with the file, which `ALTER SYSTEM` may have changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Between two trials of changes with which the server would not start.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The state of the task.
+#[derive(Default)]
+pub(super) struct ParameterTask {
+    /// When the file was last compared, and the applied index of the log at that time.
+    checked: Option<(Instant, u64)>,
+    trial: Option<(Changes, JoinHandle<Result<(), String>>)>,
+    rejected: Option<(Changes, Instant)>,
+}
+
+impl ParameterTask {
+    /// Whether changes are about to be written.
+    pub(super) fn is_busy(&self) -> bool {
+        self.trial.is_some()
+    }
+}
+
+impl Controller {
+    pub(super) fn maintain_parameters(&mut self) {
+        let member = self.local.as_ref().filter(|local| !local.is_witness());
+        let Some(local) = member.filter(|local| local.state().is_some_and(|state| state.entries.in_use()))
+        else {
+            return;
+        };
+        let applied = local.core.consensus().applied();
+        if let Some((changes, trial)) = self.parameters.trial.take_if(|(_, trial)| trial.is_finished()) {
+            self.parameters.checked = None;
+            let outcome = trial
+                .join()
+                .unwrap_or_else(|_| Err("the trial failed".to_owned()));
+            self.finish_parameter_trial(changes, outcome);
+        }
+        let is_recent = |(at, index): (Instant, u64)| index == applied && at.elapsed() < CHECK_INTERVAL;
+        if self.parameters.is_busy() || self.parameters.checked.is_some_and(is_recent) {
+            return;
+        }
+        self.parameters.checked = Some((Instant::now(), applied));
+        let changes = parameters::unapplied();
+        if changes.is_empty() {
+            if let Err(error) = parameters::record_written(&changes) {
+                self.log_once(error.to_string());
+            }
+            return;
+        }
+        let rejected = self.parameters.rejected.as_ref();
+        if rejected.is_some_and(|(same, at)| *same == changes && at.elapsed() < RETRY_INTERVAL) {
+            return;
+        }
+        let trial = Trial::new(&parameters::borrowed(&changes));
+        match thread::spawn(move || trial.run()) {
+            Ok(running) => self.parameters.trial = Some((changes, running)),
+            Err(error) => self.log_once(format!("could not try the group's parameters: {error}")),
+        }
+        self.poll_fast();
+    }
+
+    fn finish_parameter_trial(&mut self, changes: Changes, outcome: Result<(), String>) {
+        let names: Vec<&str> = changes.keys().map(String::as_str).collect();
+        let names = names.join(", ");
+        let applied = outcome
+            .map_err(|error| format!("the server would not start: {error}"))
+            .and_then(|()| parameters::apply(&changes).map_err(|report| report.to_string()));
+        let (kind, severity, message) = match applied {
+            Ok(false) => return,
+            Ok(true) => {
+                self.parameters.rejected = None;
+                let message = format!("applied the group's setting of {names}");
+                ("parameters_applied", Severity::Info, message)
+            }
+            Err(error) => {
+                let before = self
+                    .parameters
+                    .rejected
+                    .replace((changes.clone(), Instant::now()));
+                if before.is_some_and(|(same, _)| same == changes) {
+                    return;
+                }
+                let message = format!("could not apply the group's setting of {names}: {error}");
+                ("parameters_rejected", Severity::Error, message)
+            }
+        };
+        pgrx::log!("pg_ha controller: {message}");
+        events::record(kind, severity, &message, serde_json::json!({}));
+    }
+}
