@@ -20,6 +20,9 @@ use crate::shmem::mailbox::{self, Taken};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time a session gets to send its response to its client before a shutdown.
 const RESPONSE_GRACE: Duration = Duration::from_millis(50);
+/// The same for a request that was answered before the shutdown was decided, such as `ha.rejoin`. It can be longer,
+/// because no switchover waits for it.
+const ANSWERED_GRACE: Duration = Duration::from_millis(500);
 /// Between two attempts to propose: a proposal may be lost, or the group may have no leader.
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most proposals of a switchover that is not seen to begin: it may have been canceled at once.
@@ -75,6 +78,7 @@ struct PendingRequest {
 #[derive(Default)]
 pub(super) struct Requests {
     pending: Vec<PendingRequest>,
+    last_answered: Option<Instant>,
 }
 
 impl Requests {
@@ -151,13 +155,17 @@ impl Requests {
             }
         }
         self.pending = kept;
+        if !answered.is_empty() {
+            self.last_answered = Some(Instant::now());
+        }
         answered
     }
 
     /// The time that sessions need to send their responses before the server stops.
     pub(super) fn response_grace(&self) -> Duration {
         if self.pending.is_empty() {
-            Duration::ZERO
+            self.last_answered
+                .map_or(Duration::ZERO, |at| ANSWERED_GRACE.saturating_sub(at.elapsed()))
         } else {
             RESPONSE_GRACE
         }
