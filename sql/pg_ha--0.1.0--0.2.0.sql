@@ -307,6 +307,171 @@ COMMENT ON FUNCTION ha.note_rewrite(oid) IS 'internal: no longer used';
 
 -- Sequences that are safe on every group ---------------------------------------------------------------------
 
+CREATE TABLE ha.sequence_slots (
+    slot      integer PRIMARY KEY CHECK (slot >= 0 AND slot < stride),
+    stride    integer NOT NULL,
+    group_uid uuid NOT NULL UNIQUE
+);
+COMMENT ON TABLE ha.sequence_slots IS
+    'internal: the slot in which each group draws from interleaved sequences. group_uid is the uid of the node that '
+    'created the group. The row of a group that has left stays until its slot is needed';
+
+CREATE TABLE ha.sequence_kinds (
+    relation regclass PRIMARY KEY,
+    kind     text NOT NULL CHECK (kind IN ('local', 'interleaved')),
+    step     bigint,
+    base     bigint,
+    CHECK ((kind = 'interleaved') = (step IS NOT NULL AND base IS NOT NULL))
+);
+COMMENT ON TABLE ha.sequence_kinds IS
+    'internal: the sequences that are interleaved or were declared local. A group draws the values base + step * (slot '
+    '+ stride * k). Change it with ha.sequence_set_kind()';
+
+-- In plpgsql, so that DROP goes on working in a server that no longer loads the library.
+CREATE FUNCTION ha.forget_dropped_sequences() RETURNS event_trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+DECLARE
+    dropped oid[] := ARRAY(SELECT objid FROM pg_event_trigger_dropped_objects()
+                            WHERE object_type = 'sequence' AND NOT is_temporary AND schema_name <> 'ha');
+BEGIN
+    IF dropped <> '{}' AND to_regclass('ha.sequence_kinds') IS NOT NULL THEN
+        DELETE FROM ha.sequence_kinds WHERE relation = ANY (dropped);
+    END IF;
+END
+$$;
+COMMENT ON FUNCTION ha.forget_dropped_sequences() IS 'event trigger: forgets the kinds of dropped sequences';
+CREATE EVENT TRIGGER ha_forget_dropped_sequences ON sql_drop EXECUTE FUNCTION ha.forget_dropped_sequences();
+ALTER EVENT TRIGGER ha_forget_dropped_sequences ENABLE ALWAYS;
+COMMENT ON EVENT TRIGGER ha_forget_dropped_sequences IS 'forgets the kinds of dropped sequences';
+
+CREATE VIEW ha.sequence_columns AS
+    SELECT u.sequence::pg_catalog.regclass, u.relation::pg_catalog.regclass, a.attname AS column_name, a.attlen AS bytes
+      FROM (SELECT d.objid, d.refobjid, d.refobjsubid FROM pg_catalog.pg_depend d
+             WHERE d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.refclassid = d.classid
+               AND d.deptype IN ('a', 'i')
+             UNION
+            SELECT d.refobjid, f.adrelid, f.adnum FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_attrdef f ON f.oid = d.objid
+             WHERE d.classid = 'pg_catalog.pg_attrdef'::pg_catalog.regclass
+               AND d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass) u (sequence, relation, number)
+      JOIN pg_catalog.pg_sequence s ON s.seqrelid = u.sequence
+      JOIN pg_catalog.pg_class c ON c.oid = u.relation
+      JOIN pg_catalog.pg_attribute a ON a.attrelid = u.relation AND a.attnum = u.number
+      JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
+     WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND c.relpersistence <> 't'
+       AND coalesce(nullif(t.typbasetype, 0), t.oid) = ANY ('{smallint,integer,bigint}'::pg_catalog.regtype[]);
+COMMENT ON VIEW ha.sequence_columns IS
+    'internal: the integer columns that own a sequence or use it in their default, and their size';
+
+CREATE OR REPLACE VIEW ha.status_sequences AS
+    SELECT relation, t.replication_sets, v.last_value, s.told_value, s.buffer, s.received_value,
+           coalesce(k.kind, 'local') AS kind,
+           CASE WHEN v.readable THEN
+               (SELECT round(coalesce(100 * CASE WHEN q.seqincrement > 0 THEN v.last_value - r.low
+                                                 ELSE r.high - v.last_value END / nullif(r.high - r.low, 0), 0), 2)
+                  FROM pg_catalog.pg_sequence q,
+                       LATERAL (SELECT 2::numeric ^ (8 * coalesce(min(c.bytes), 8) - 1) FROM ha.sequence_columns c
+                                 WHERE c.sequence = q.seqrelid) w (bound),
+                       LATERAL (SELECT greatest(q.seqmin, -w.bound), least(q.seqmax, w.bound - 1)) r (low, high)
+                 WHERE q.seqrelid = relation)
+           END AS percent_used
+      FROM (SELECT m.relation, array_agg(r.set_name ORDER BY r.set_name) AS replication_sets
+              FROM ha.replication_set_sequences m JOIN ha.replication_sets r USING (set_id)
+             GROUP BY m.relation) t
+      FULL JOIN ha.sequence_states s USING (relation)
+      FULL JOIN ha.sequence_kinds k USING (relation)
+     CROSS JOIN LATERAL (SELECT readable, CASE WHEN readable THEN pg_catalog.pg_sequence_last_value(relation) END
+                           FROM pg_catalog.has_sequence_privilege(relation, 'SELECT,USAGE') readable) v (readable, last_value);
+COMMENT ON COLUMN ha.status_sequences.kind IS 'local or interleaved';
+COMMENT ON COLUMN ha.status_sequences.percent_used IS
+    'how much of its range this group has passed, going by the narrowest column that uses it; like last_value, NULL '
+    'without a privilege on the sequence';
+
+CREATE FUNCTION ha.sequence_set_kind(sequence regclass, kind text) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'sequence_set_kind_wrapper';
+COMMENT ON FUNCTION ha.sequence_set_kind(regclass, text) IS
+    'sets the kind of a sequence on all groups; call it on one node. interleaved: each group draws different values, '
+    'above the highest that any group has used. local: each group counts by itself. The other groups commit the change '
+    'at once';
+
+CREATE FUNCTION ha.sequence_exchange(request text) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'sequence_exchange_wrapper';
+COMMENT ON FUNCTION ha.sequence_exchange(text) IS 'internal, called by other nodes: reads and converts sequences';
+
+-- These check the caller's privileges on the sequence as pg_catalog.setval does.
+CREATE FUNCTION ha.setval(sequence regclass, value bigint) RETURNS bigint
+    LANGUAGE c VOLATILE STRICT AS 'MODULE_PATHNAME', 'setval_wrapper';
+COMMENT ON FUNCTION ha.setval(regclass, bigint) IS
+    'internal: called in place of setval(). Raises the value of an interleaved sequence to one of this group''s';
+CREATE FUNCTION ha.setval(sequence regclass, value bigint, is_called boolean) RETURNS bigint
+    LANGUAGE c VOLATILE STRICT AS 'MODULE_PATHNAME', 'setval_is_called_wrapper';
+COMMENT ON FUNCTION ha.setval(regclass, bigint, boolean) IS
+    'internal: called in place of setval(). Raises the value of an interleaved sequence to one of this group''s';
+
+CREATE FUNCTION ha.snowflake_nextval() RETURNS bigint
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'snowflake_nextval_wrapper';
+COMMENT ON FUNCTION ha.snowflake_nextval() IS
+    'returns an id that is unique in the cluster and ordered by time, for the default of a bigint column';
+CREATE FUNCTION ha.snowflake_timestamp(id bigint) RETURNS timestamptz
+    LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
+    RETURN (timestamp '2025-01-01' + (id >> 22) * interval '1 millisecond') AT TIME ZONE interval '0';
+COMMENT ON FUNCTION ha.snowflake_timestamp(bigint) IS 'returns the time at which a snowflake id was drawn';
+CREATE FUNCTION ha.snowflake_node(id bigint) RETURNS integer
+    LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
+    RETURN (id >> 12 & 1023)::integer;
+COMMENT ON FUNCTION ha.snowflake_node(bigint) IS 'returns the id of the node that drew a snowflake id';
+
+CREATE VIEW ha.tables AS
+    SELECT c.oid::pg_catalog.regclass AS relation, s.set_name,
+           CASE WHEN c.relreplident = 'f' THEN 'full'
+                ELSE coalesce((SELECT CASE WHEN i.indisreplident THEN 'index' ELSE 'primary key' END
+                                 FROM pg_catalog.pg_index i
+                                WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
+                                  AND (i.indisreplident AND c.relreplident = 'i' OR i.indisprimary AND c.relreplident = 'd')),
+                              'nothing') END AS replica_identity,
+           s.set_name IS NOT NULL AND c.relpersistence = 'p' AS replicated,
+           CASE WHEN c.relpersistence = 'u' THEN 'unlogged'
+                WHEN s.set_name IS NOT NULL THEN
+                    'its set does not send ' ||
+                    nullif(concat_ws(', ', CASE WHEN NOT s.replicate_insert THEN 'INSERT' END,
+                                     CASE WHEN NOT s.replicate_update THEN 'UPDATE' END,
+                                     CASE WHEN NOT s.replicate_delete THEN 'DELETE' END,
+                                     CASE WHEN NOT s.replicate_truncate THEN 'TRUNCATE' END), '')
+                WHEN EXISTS (SELECT FROM pg_catalog.pg_depend d
+                              WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e')
+                    THEN 'belongs to an extension'
+                ELSE 'in no replication set' END AS reason
+      FROM pg_catalog.pg_class c
+      JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+      LEFT JOIN LATERAL (
+           SELECT DISTINCT r.* FROM ha.replication_set_tables m JOIN ha.replication_sets r USING (set_id)
+            WHERE m.relation = ANY (c.oid::pg_catalog.regclass ||
+                                    ARRAY(SELECT pg_catalog.pg_partition_ancestors(c.oid) WHERE c.relispartition))
+              AND (m.relation = c.oid OR m.include_partitions)) s ON true
+     WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+       AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'ha');
+COMMENT ON VIEW ha.tables IS
+    'every user table, with one row for each replication set that it or its partitioned table is in';
+COMMENT ON COLUMN ha.tables.set_name IS 'NULL if the table is in no set';
+COMMENT ON COLUMN ha.tables.replica_identity IS 'how its rows are found: primary key, index, full or nothing';
+COMMENT ON COLUMN ha.tables.replicated IS 'whether subscribers of the set receive its changes';
+COMMENT ON COLUMN ha.tables.reason IS 'why some or all of its changes are not sent; NULL if all are';
+
+CREATE FUNCTION ha.schema_diff(node_name name = NULL) RETURNS TABLE (node_name name, object text, difference text)
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'schema_diff_wrapper';
+COMMENT ON FUNCTION ha.schema_diff(name) IS
+    'returns the objects that differ between this database and the group of a node, or all other groups. Compares '
+    'names, types and kinds, and within one major version of PostgreSQL also definitions';
+
+REVOKE ALL ON FUNCTION ha.forget_dropped_sequences(), ha.sequence_set_kind(regclass, text), ha.sequence_exchange(text),
+    ha.schema_diff(name) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.sequence_exchange(text) TO ha_replication;
+GRANT EXECUTE ON FUNCTION ha.schema_diff(name) TO pg_monitor;
+GRANT SELECT ON ha.sequence_slots, ha.sequence_kinds, ha.sequence_columns, ha.tables TO pg_monitor;
+
 -- Joining and parting ----------------------------------------------------------------------------------------
 
 -- Operating a group ------------------------------------------------------------------------------------------
@@ -868,5 +1033,6 @@ COMMENT ON VIEW ha.status_tables IS
     'rows_waiting counts its rows in ha.waiting_rows, and copy_eta is the estimated remaining copy time, or NULL '
     'while no rows are arriving';
 COMMENT ON VIEW ha.status_sequences IS
-    'one row per sequence that is in a replication set or was set from a provider. last_value is the local value, '
+    'one row per sequence that is interleaved, was declared local, is in a replication set or was set from a '
+    'provider. last_value is the local value, '
     'told_value the last value sent to subscribers, and received_value the last value set from a provider';

@@ -9,6 +9,7 @@ mod member;
 mod rejoin;
 mod replication;
 mod runtime;
+mod schema;
 pub(crate) mod server;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -121,6 +122,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     }
     if !pg_server::in_recovery() {
         checks.extend(replication::checks()?);
+        checks.extend(schema::checks(scope >= Scope::Connections)?);
     }
     // The watermarks are kept by the supervisor, which does not run on a standby.
     if !subscriptions.is_empty() && !pg_server::in_recovery() {

@@ -8,6 +8,7 @@
 )]
 
 mod group;
+mod schema;
 mod status;
 
 use std::time::Duration;

@@ -20,6 +20,7 @@ static RETRY_MIN: GucSetting<i32> = GucSetting::<i32>::new(500);
 static RETRY_MAX: GucSetting<i32> = GucSetting::<i32>::new(30_000);
 static SYNC_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(2);
 static DUPLICATE_RETENTION: GucSetting<i32> = GucSetting::<i32>::new(24 * 60);
+static SEQUENCE_STRIDE: GucSetting<i32> = GucSetting::<i32>::new(16);
 static SEQUENCE_BUFFER: GucSetting<i32> = GucSetting::<i32>::new(1000);
 static MAX_SLOT_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(0);
 
@@ -106,6 +107,16 @@ pub(super) fn define() {
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
+        c"ha.sequence_stride",
+        c"Sets the maximum number of groups that draw from an interleaved sequence.",
+        c"A cluster keeps the value with which its first sequence was interleaved.",
+        &SEQUENCE_STRIDE,
+        2,
+        1024,
+        GucContext::Suset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
         c"ha.max_slot_retained",
         c"Sets the maximum amount of WAL that a subscriber's slot may retain before it is invalidated.",
         c"A subscription whose slot was invalidated must be re-created. 0 disables the limit.",
@@ -156,6 +167,11 @@ pub(crate) fn max_tracked_tables() -> usize {
 /// How many sequence values are announced to subscribers in advance.
 pub(crate) fn sequence_buffer() -> i64 {
     i64::from(SEQUENCE_BUFFER.get().max(1))
+}
+
+/// The number of sequence slots of a new cluster.
+pub(crate) fn sequence_stride() -> i32 {
+    SEQUENCE_STRIDE.get()
 }
 
 /// How many tables of a subscription are copied at once.

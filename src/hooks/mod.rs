@@ -2,6 +2,7 @@
 
 pub(crate) mod executor;
 pub(crate) mod object_access;
+pub(crate) mod planner;
 pub(crate) mod redact_log;
 pub(crate) mod shmem;
 pub(crate) mod utility;

@@ -11,6 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::api::node::drop_checks;
 use crate::logical::capture::{delete_trigger, rewrite};
+use crate::logical::sequence;
 use crate::pg::error::or_raise;
 use crate::pg::server;
 
@@ -45,7 +46,10 @@ unsafe extern "C-unwind" fn on_object_access(
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             rewrite::alter_table::relation_created(object)
         }
-        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => rewrite::repack::function_called(object),
+        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
+            rewrite::repack::function_called(object);
+            sequence::function_called(object);
+        }
         _ => {}
     }
     if access != pg_sys::ObjectAccessType::OAT_DROP {

@@ -11,6 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
 use crate::logical::capture::{rewrite, trigger_guard};
+use crate::logical::sequence;
 use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
 
@@ -24,6 +25,7 @@ const FEATURES: &[Feature] = &[
     utility::track,
     own_triggers::before_utility,
     database::before_utility,
+    sequence::before_utility,
     log_old_value::before_utility,
     trigger_guard::before_utility,
     rewrite::repack::before_utility,

@@ -10,7 +10,7 @@ use pgrx::{pg_guard, pg_sys};
 use crate::group::fence;
 use crate::logical::apply::conflict::parked_rows;
 use crate::logical::capture::insert_recheck;
-use crate::logical::clock;
+use crate::logical::{clock, sequence};
 use crate::pg::xact;
 
 /// One feature's part in the end of a transaction.
@@ -22,7 +22,7 @@ struct Feature {
 
 /// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is
 /// checked last before the commit and raised before anything else can follow it.
-const FEATURES: [Feature; 8] = [
+const FEATURES: &[Feature] = &[
     Feature {
         wants: |_| fence::is_active(),
         run: fence::on_transaction_event,
@@ -48,6 +48,10 @@ const FEATURES: [Feature; 8] = [
     Feature {
         wants: |event| event == XACT_EVENT_ABORT,
         run: |_| insert_recheck::reset(),
+    },
+    Feature {
+        wants: sequence::awaits,
+        run: sequence::on_transaction_event,
     },
     Feature {
         wants: |_| xact::has_closures(),
@@ -78,7 +82,7 @@ extern "C-unwind" fn on_transaction_event(event: Event, _argument: *mut c_void) 
 
 #[pg_guard]
 extern "C-unwind" fn run_features(event: Event) {
-    for feature in &FEATURES {
+    for feature in FEATURES {
         if (feature.wants)(event) {
             (feature.run)(event);
         }

@@ -6,5 +6,7 @@ pub(crate) mod catalog;
 pub(crate) mod clock;
 pub(crate) mod output;
 pub(crate) mod receiver;
+pub(crate) mod schema_diff;
+pub(crate) mod sequence;
 pub(crate) mod supervisor;
 pub(crate) mod tablesync;

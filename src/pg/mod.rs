@@ -22,6 +22,7 @@ pub(crate) mod postmaster;
 pub(crate) mod random;
 pub(crate) mod relation;
 pub(crate) mod run_as;
+pub(crate) mod sequence;
 pub(crate) mod server;
 pub(crate) mod shm_mq;
 pub(crate) mod shmem;

@@ -35,14 +35,17 @@ macro_rules! parse_nodes {
 
 parse_nodes! {
     AlterDatabaseStmt: T_AlterDatabaseStmt,
+    AlterSeqStmt: T_AlterSeqStmt,
     AlterTableStmt: T_AlterTableStmt,
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,
+    CreateSeqStmt: T_CreateSeqStmt,
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
     LockStmt: T_LockStmt,
     RenameStmt: T_RenameStmt,
     TransactionStmt: T_TransactionStmt,
+    TruncateStmt: T_TruncateStmt,
 }
 
 impl Statement {
@@ -166,7 +169,7 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
 
 /// Runs `work` with the rights and the search path of the `ha.*` functions. A role that may alter a table may lack the
 /// privileges to change the extension's tables.
-pub(crate) fn as_extension_owner(work: impl FnOnce()) {
+pub(crate) fn as_extension_owner<R>(work: impl FnOnce() -> R) -> R {
     let (mut user, mut context) = (pg_sys::InvalidOid, 0);
     // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
     unsafe {
@@ -176,7 +179,8 @@ pub(crate) fn as_extension_owner(work: impl FnOnce()) {
             context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int,
         );
     }
-    server::with_fixed_search_path(work);
+    let result = server::with_fixed_search_path(work);
     // SAFETY: as above.
     unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    result
 }

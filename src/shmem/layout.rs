@@ -68,6 +68,8 @@ pub(crate) struct Area {
     pub(crate) clock_built: AtomicU32,
     /// 1 if this node knows no other group, so that no other node writes its rows.
     pub(crate) clock_alone: AtomicU32,
+    /// Time and counter of the last snowflake id.
+    pub(crate) snowflake: AtomicI64,
     /// Which tables have conflict metadata, see [`super::tombstone_hints`].
     pub(crate) tombstone_hints: TombstoneHints,
     /// Recent version vectors of other nodes, see [`super::seen_history`].

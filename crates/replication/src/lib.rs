@@ -7,6 +7,7 @@
 pub mod apply;
 pub mod conflict;
 pub mod dump_script;
+pub mod interleave;
 pub mod origin;
 pub mod pattern;
 pub mod protocol;

@@ -12,7 +12,7 @@ use crate::pg::relation::{self, Relation};
 use crate::pg::xact;
 use crate::shmem;
 
-fn require_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
+pub(crate) fn require_sequence(relation: Option<Oid>) -> SqlResult<Relation> {
     let oid = arguments::required("relation", relation)?;
     let relation = relation::by_oid(oid)?.ok_or_else(|| {
         Report::new(

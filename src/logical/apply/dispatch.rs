@@ -38,6 +38,7 @@ use crate::logical::catalog::subscription_tables::{
 use crate::logical::catalog::worker_config::PlannedSubscription;
 use crate::logical::catalog::{applied_changes, seen_origins};
 use crate::logical::clock;
+use crate::logical::sequence;
 use crate::node::peer::handshake;
 use crate::pg::bgworker;
 use crate::pg::error::Report;
@@ -374,6 +375,7 @@ impl Dispatcher {
         }
         let acted_upon = [
             sequences::MESSAGE,
+            sequence::FLOOR_MESSAGE,
             subscription_tables::COPIED_MESSAGE,
             subscription_tables::COPY_MESSAGE,
         ];
@@ -396,6 +398,10 @@ impl Dispatcher {
                 bgworker::with_latest_snapshot(|| sequences::set(&message.value))?;
             }
             return Ok(());
+        }
+        if logical.prefix == sequence::FLOOR_MESSAGE {
+            let floor = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
+            return Ok(bgworker::with_latest_snapshot(|| sequence::apply_floor(&floor))?);
         }
         if logical.prefix == subscription_tables::COPIED_MESSAGE {
             return self.handle_copied(logical);

@@ -3,6 +3,7 @@
 pub(crate) mod connection;
 pub(crate) mod dns;
 pub(crate) mod find_primary;
+pub(crate) mod groups;
 pub(crate) mod handshake;
 
 use pg_ha_model::Conninfo;

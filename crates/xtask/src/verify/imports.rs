@@ -6,6 +6,7 @@ use super::source_text::mask;
 const BASE: &[&str] = &["pg", "guc", "shmem", "node"];
 const CATALOG: &str = "logical::catalog";
 const CLOCK: &str = "logical::clock";
+const SEQUENCE: &str = "logical::sequence";
 const APPLY: &str = "logical::apply";
 const FEATURES: &[&str] = &["group", "logical"];
 /// The executor and the conflict metadata use each other, and nothing else of the applier.
@@ -14,6 +15,7 @@ const EXECUTOR: &[&str] = &[
     "logical::apply::conflict",
     CATALOG,
     CLOCK,
+    SEQUENCE,
     "group::fence",
 ];
 
@@ -26,11 +28,16 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("group", &[BASE]),
     (CATALOG, &[BASE]),
     (CLOCK, &[BASE]),
+    (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),
+    ("logical::schema_diff", &[BASE, &[CATALOG]]),
     ("logical::output", &[BASE, &[CATALOG]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (
         APPLY,
-        &[BASE, &[CATALOG, CLOCK, "logical::receiver", "group::fence"]],
+        &[
+            BASE,
+            &[CATALOG, CLOCK, SEQUENCE, "logical::receiver", "group::fence"],
+        ],
     ),
     ("logical::apply::exec", &[BASE, EXECUTOR]),
     ("logical::apply::conflict", &[BASE, EXECUTOR]),

@@ -3,6 +3,7 @@
 pub(crate) mod apply_as_owner;
 pub(crate) mod apply_errors;
 pub(crate) mod delay_and_skip;
+pub(crate) mod interleaved;
 pub(crate) mod many_tables;
 pub(crate) mod mixed_sets;
 pub(crate) mod mixed_versions;
@@ -35,6 +36,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     apply_errors::SCENARIOS,
     one_way::SCENARIOS,
     mixed_sets::SCENARIOS,
+    interleaved::SCENARIOS,
     sequences::SCENARIOS,
     shapes::SCENARIOS,
     stream_and_ddl::SCENARIOS,

@@ -12,6 +12,7 @@ use super::ApplyError;
 use super::partition::inheritors;
 use super::target::Target;
 use crate::logical::apply::conflict::tombstones;
+use crate::logical::sequence;
 use crate::pg::compat;
 use crate::pg::run_as::{ApplyUser, Operation};
 use crate::shmem::tombstone_hints;
@@ -68,6 +69,9 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
             if let Some(saved_user) = saved_user {
                 saved_user.end();
             }
+        }
+        if restart_sequences {
+            sequence::after_restart();
         }
         pg_sys::PopActiveSnapshot();
     }

@@ -1,0 +1,82 @@
+//! The planner hook: redirects calls of `setval` to `ha.setval`, which keeps a sequence within its group's values.
+//!
+//! No hook sees the arguments of a built-in function, and correcting the sequence afterwards would let other sessions
+//! draw another group's values meanwhile.
+
+use std::ffi::{c_char, c_int};
+use std::sync::OnceLock;
+
+use pgrx::{pg_guard, pg_sys};
+
+use crate::pg::sequence;
+
+// Declared here to be called without the guard that pgrx puts around each call.
+unsafe extern "C-unwind" {
+    fn standard_planner(
+        query: *mut pg_sys::Query,
+        text: *const c_char,
+        options: c_int,
+        parameters: pg_sys::ParamListInfo,
+    ) -> *mut pg_sys::PlannedStmt;
+}
+
+static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
+
+/// Sets the hook. Called once, in `_PG_init`.
+pub(crate) fn register() {
+    // SAFETY: in _PG_init, in a process with one thread; the hook is a function of a library that is never unloaded.
+    unsafe {
+        if PREVIOUS.set(pg_sys::planner_hook).is_ok() {
+            pg_sys::planner_hook = Some(on_plan);
+        }
+    }
+}
+
+/// Not guarded: an ERROR of the planner jumps over this frame, which has nothing to drop.
+unsafe extern "C-unwind" fn on_plan(
+    query: *mut pg_sys::Query,
+    text: *const c_char,
+    options: c_int,
+    parameters: pg_sys::ParamListInfo,
+) -> *mut pg_sys::PlannedStmt {
+    let next = PREVIOUS.get().copied().flatten().unwrap_or(standard_planner);
+    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
+    unsafe {
+        if may_call_setval(&*query, text) {
+            redirect(query);
+        }
+        next(query, text, options, parameters)
+    }
+}
+
+/// Searching the text costs less than walking each query.
+///
+/// # Safety
+/// `text` is null or ends with a zero byte.
+unsafe fn may_call_setval(query: &pg_sys::Query, text: *const c_char) -> bool {
+    if text.is_null() {
+        return false;
+    }
+    let (start, length) = (
+        usize::try_from(query.stmt_location),
+        usize::try_from(query.stmt_len),
+    );
+    // SAFETY: only bytes before the zero byte are read. The location is not trusted: it may refer to another text.
+    let statement = unsafe {
+        let (start, end) = match (start, length) {
+            (Ok(start), Ok(length @ 1..)) => (start, libc::strnlen(text, start + length)),
+            _ => (0, libc::strlen(text)),
+        };
+        std::slice::from_raw_parts(text.cast::<u8>(), end).get(start..)
+    };
+    let mut words = statement.unwrap_or_default().windows(6);
+    words.any(|word| word[3] | 0x20 == b'v' && word.eq_ignore_ascii_case(b"setval"))
+}
+
+/// # Safety
+/// The planner is about to get this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn redirect(query: *mut pg_sys::Query) {
+    // SAFETY: the caller's promise.
+    unsafe { sequence::redirect_setval(query, c"ha") };
+}

@@ -1,0 +1,270 @@
+//! `ha.sequence_slots` and `ha.sequence_kinds`, and what the server's catalogs say about a sequence.
+
+use pg_ha_replication::interleave::{Position, Series, Share, Slot};
+use pgrx::pg_sys::Oid;
+use serde::{Deserialize, Serialize};
+
+use crate::logical::catalog::membership::extension_relation;
+use crate::node::identity;
+use crate::pg::error::SqlResult;
+use crate::pg::spi::{Error, execute, read, read_one};
+use crate::pg::{sequence, server};
+
+/// False without the extension, and on the 0.1.0 catalog.
+pub(crate) fn is_installed() -> bool {
+    server::has_extension() && extension_relation(c"sequence_kinds").is_some()
+}
+
+/// A sequence's name, which is the same on all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Name {
+    schema: String,
+    name: String,
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&pgrx::spi::quote_qualified_identifier(&self.schema, &self.name))
+    }
+}
+
+/// A user's permanent sequence.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Sequence {
+    /// Meaningless on another node.
+    oid: u32,
+    pub(super) name: Name,
+    pub(super) increment: i64,
+    pub(super) start: i64,
+    pub(super) min: i64,
+    pub(super) max: i64,
+    pub(super) cycles: bool,
+    /// The size of its own type.
+    pub(super) bytes: i16,
+    /// Set if it is interleaved.
+    pub(super) series: Option<Series>,
+    /// The user has declared it local, or it belongs to an extension.
+    pub(super) stays_local: bool,
+}
+
+/// An integer column whose default is drawn from a sequence.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Column {
+    /// Quoted.
+    pub(super) table: String,
+    /// Quoted.
+    pub(super) name: String,
+    pub(super) bytes: i16,
+    owner: u32,
+}
+
+fn select(condition: &str, arguments: &[pgrx::datum::DatumWithOid<'_>]) -> Result<Vec<Sequence>, Error> {
+    let query = format!(
+        "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqstart, s.seqmin, s.seqmax, s.seqcycle, \
+                t.typlen, k.step, k.base, \
+                coalesce(k.kind = 'local', EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass \
+                                                      AND d.objid = c.oid AND d.deptype = 'e')) \
+           FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
+           JOIN pg_type t ON t.oid = s.seqtypid LEFT JOIN ha.sequence_kinds k ON k.relation = c.oid \
+          WHERE c.relpersistence = 'p' AND n.nspname <> 'ha' AND {condition} ORDER BY n.nspname, c.relname"
+    );
+    read(&query, arguments, |row| {
+        Ok(Sequence {
+            oid: row.get::<Oid>(1)?.to_u32(),
+            name: Name {
+                schema: row.get(2)?,
+                name: row.get(3)?,
+            },
+            increment: row.get(4)?,
+            start: row.get(5)?,
+            min: row.get(6)?,
+            max: row.get(7)?,
+            cycles: row.get(8)?,
+            bytes: row.get(9)?,
+            series: row
+                .maybe(10)?
+                .zip(row.maybe(11)?)
+                .map(|(step, base)| Series { step, base }),
+            stays_local: row.get(12)?,
+        })
+    })
+}
+
+pub(super) fn all() -> Result<Vec<Sequence>, Error> {
+    select("true", &[])
+}
+
+pub(super) fn by_oid(oid: Oid) -> Result<Option<Sequence>, Error> {
+    Ok(select("c.oid = $1", &[oid.into()])?.pop())
+}
+
+pub(super) fn by_name(name: &Name) -> Result<Option<Sequence>, Error> {
+    let arguments = [name.schema.as_str().into(), name.name.as_str().into()];
+    Ok(select(
+        "n.nspname = $1::text::name AND c.relname = $2::text::name",
+        &arguments,
+    )?
+    .pop())
+}
+
+/// The interleaved sequences on which this transaction holds a lock of this mode, as `pg_locks` names it.
+pub(super) fn locked(mode: &str) -> Result<Vec<Sequence>, Error> {
+    select(
+        "k.step IS NOT NULL AND c.oid = ANY (ARRAY(SELECT l.relation FROM pg_locks l \
+                                                    WHERE l.pid = pg_backend_pid() AND l.mode = $1))",
+        &[mode.into()],
+    )
+}
+
+impl Sequence {
+    pub(super) fn oid(&self) -> Oid {
+        self.oid.into()
+    }
+
+    /// The bound towards which it counts.
+    pub(super) fn end(&self) -> i64 {
+        if self.increment > 0 { self.max } else { self.min }
+    }
+
+    /// None unless it is interleaved.
+    pub(super) fn share(&self, slot: &Slot) -> Option<Share> {
+        Share::new(self.series?, slot.slot, slot.stride)
+    }
+
+    pub(super) fn position(&self) -> Result<Position, Error> {
+        let query = format!("SELECT last_value, is_called FROM {}", self.name);
+        let position = read_one(&query, &[], |row| {
+            Ok(Position {
+                value: row.get(1)?,
+                is_called: row.get(2)?,
+            })
+        })?;
+        position.ok_or(Error::Null { column: 1 })
+    }
+
+    /// Moves it, or to the nearest bound.
+    pub(super) fn set_position(&self, to: Position) {
+        sequence::set(self.oid(), to.value.clamp(self.min, self.max), to.is_called);
+    }
+
+    pub(super) fn columns(&self) -> Result<Vec<Column>, Error> {
+        read(
+            "SELECT c.relation::text, quote_ident(c.column_name), c.bytes, t.relowner \
+               FROM ha.sequence_columns c JOIN pg_class t ON t.oid = c.relation \
+              WHERE c.sequence = $1::oid::regclass ORDER BY 3, 1, 2",
+            &[self.oid().into()],
+            |row| {
+                Ok(Column {
+                    table: row.get(1)?,
+                    name: row.get(2)?,
+                    bytes: row.get(3)?,
+                    owner: row.get::<Oid>(4)?.to_u32(),
+                })
+            },
+        )
+    }
+
+    /// `from`, moved past the values that its columns hold; with `share`, past those of this share.
+    pub(super) fn past_rows(&self, from: Position, share: Option<Share>) -> Result<Position, Error> {
+        let (furthest, beyond) = if self.increment > 0 {
+            ("max", ">=")
+        } else {
+            ("min", "<=")
+        };
+        // With a larger step, the application may use the values between two that it draws.
+        let share = share.filter(|_| self.series.is_some_and(|series| series.step.unsigned_abs() == 1));
+        let (offset, increment) = share.map_or((0, 1), |share| (share.offset, share.increment));
+        let mut position = from;
+        for Column {
+            table, name, owner, ..
+        } in self.columns()?
+        {
+            let query = format!(
+                "SELECT {furthest}({name})::bigint FROM {table} \
+                  WHERE {name} {beyond} $1 AND {name} BETWEEN $2 AND $3 AND ({name}::numeric - $4) % $5 = 0"
+            );
+            let arguments = [from.value, self.min, self.max, offset, increment].map(Into::into);
+            let found =
+                sequence::as_table_owner(owner.into(), || read_one(&query, &arguments, |row| row.maybe(1)))?;
+            if let Some(value) = found.flatten() {
+                position = position.furthest(Position::after(value), self.increment);
+            }
+        }
+        Ok(position)
+    }
+
+    /// Records it as interleaved with this series, or as local.
+    pub(super) fn record(&self, series: Option<Series>) -> Result<(), Error> {
+        execute(
+            "INSERT INTO ha.sequence_kinds (relation, kind, step, base) \
+             VALUES ($1::oid::regclass, CASE WHEN $2 IS NULL THEN 'local' ELSE 'interleaved' END, $2, $3) \
+             ON CONFLICT (relation) DO UPDATE SET kind = excluded.kind, step = excluded.step, base = excluded.base",
+            &[
+                self.oid().into(),
+                series.map(|series| series.step).into(),
+                series.map(|series| series.base).into(),
+            ],
+        )
+        .map(drop)
+    }
+}
+
+pub(super) fn slots() -> Result<Vec<Slot>, Error> {
+    read(
+        "SELECT slot, stride, group_uid::text FROM ha.sequence_slots ORDER BY 1",
+        &[],
+        |row| {
+            Ok(Slot {
+                slot: row.get(1)?,
+                stride: row.get(2)?,
+                group_uid: row.get(3)?,
+            })
+        },
+    )
+}
+
+/// Keeps other sessions from changing slots or kinds until the transaction ends.
+pub(super) fn lock_slots() -> Result<(), Error> {
+    execute("LOCK TABLE ha.sequence_slots IN EXCLUSIVE MODE", &[]).map(drop)
+}
+
+pub(super) fn replace_slots(new: &[Slot]) -> Result<(), Error> {
+    if slots()? == new {
+        return Ok(());
+    }
+    execute("DELETE FROM ha.sequence_slots", &[])?;
+    for slot in new {
+        execute(
+            "INSERT INTO ha.sequence_slots (slot, stride, group_uid) VALUES ($1, $2, $3::uuid)",
+            &[
+                slot.slot.into(),
+                slot.stride.into(),
+                slot.group_uid.as_str().into(),
+            ],
+        )?;
+    }
+    Ok(())
+}
+
+/// Id and uid of the node that created the local group, if this database is a node.
+pub(super) fn local_group() -> SqlResult<Option<(i32, String)>> {
+    let here = identity::current()?.filter(|identity| identity.database_oid == server::database_oid());
+    let Some(identity) = here else {
+        return Ok(None);
+    };
+    Ok(read_one(
+        "SELECT node_id, node_uid::text FROM ha.node_catalog WHERE node_id = $1",
+        &[identity.group_id.into()],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?)
+}
+
+/// The local group's slot. A node that is joining has none yet.
+pub(super) fn own_slot() -> SqlResult<Option<Slot>> {
+    let slots = slots()?;
+    if slots.is_empty() {
+        return Ok(None);
+    }
+    let group = local_group()?;
+    Ok(group.and_then(|(_, uid)| slots.into_iter().find(|slot| slot.group_uid == uid)))
+}

@@ -1,0 +1,402 @@
+//! Conversion of sequences on all groups at once, and the slot of a joining group.
+//!
+//! The calling node locks the sequences on every group, finds the furthest position, and moves all of them there. No value
+//! is drawn in between, so a conversion under load gives no duplicate.
+
+use std::collections::BTreeSet;
+
+use pg_ha_replication::interleave::{self, Claim, NoFreeSlot, Position, Room, Series, Share, Slot};
+use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use super::catalog::{self, Column, Name, Sequence};
+use super::exchange::{self, Change, Request, Response, State};
+use crate::guc;
+use crate::node::peer::connection::Peer;
+use crate::node::peer::groups::{self, OtherGroup};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::sequence;
+use crate::pg::utility::as_extension_owner;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Local,
+    Interleaved,
+}
+
+/// Interleaves all sequences on all groups, except those that cycle or were declared local. The other groups commit at
+/// once.
+pub(crate) fn interleave_all() -> SqlResult<()> {
+    as_extension_owner(|| convert(None, Kind::Interleaved))
+}
+
+/// Changes the kind of one sequence on all groups. The other groups commit at once.
+pub(crate) fn set_kind(oid: Oid, kind: Kind) -> SqlResult<()> {
+    match catalog::by_oid(oid)? {
+        Some(found) => convert(Some(found.name), kind),
+        None => Ok(()),
+    }
+}
+
+/// Fails as [`interleave_all`] would for a local sequence. Changes nothing.
+pub(crate) fn check_all() -> SqlResult<()> {
+    as_extension_owner(|| {
+        let stride = catalog::own_slot()?.map_or_else(guc::sequence_stride, |slot| slot.stride);
+        for found in catalog::all()?
+            .iter()
+            .filter(|found| is_due(found) && found.series.is_none())
+        {
+            let series = Series::of(found.increment, found.start, stride);
+            let position = found.past_rows(found.position()?, None)?;
+            require_room(found, &found.columns()?, position, series, stride)?;
+        }
+        Ok(())
+    })
+}
+
+fn is_due(found: &Sequence) -> bool {
+    !found.cycles && !found.stays_local
+}
+
+/// The groups of a conversion, in the order of their ids so that two conversions cannot deadlock. None is the local one.
+struct Groups(Vec<Option<OtherGroup>>);
+
+impl Groups {
+    fn begin() -> SqlResult<Groups> {
+        let local = catalog::local_group()?.map(|(id, _)| id);
+        let mut all = vec![None];
+        for mut group in groups::connect_to_others()? {
+            if !exchange::is_offered(&mut group.peer)? {
+                return Err(Report::new(
+                    Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+                    format!("group \"{}\" cannot interleave sequences", group.name),
+                )
+                .detail("It runs an older version of pg_ha.")
+                .hint("Upgrade it, and run ALTER EXTENSION pg_ha UPDATE there."));
+            }
+            group.peer.simple("BEGIN")?;
+            all.push(Some(group));
+        }
+        all.sort_by_key(|group| group.as_ref().map(|group| group.id).or(local));
+        Ok(Groups(all))
+    }
+
+    fn ask(&mut self, request: &Request) -> SqlResult<Vec<Response>> {
+        let ask = |group: &mut Option<OtherGroup>| match group {
+            Some(group) => exchange::ask(&mut group.peer, request),
+            None => exchange::perform(request),
+        };
+        self.0.iter_mut().map(ask).collect()
+    }
+
+    fn commit(self) -> SqlResult<()> {
+        for mut group in self.0.into_iter().flatten() {
+            group.peer.simple("COMMIT")?;
+        }
+        Ok(())
+    }
+}
+
+fn convert(only: Option<Name>, kind: Kind) -> SqlResult<()> {
+    let mut groups = Groups::begin()?;
+    let lists = groups.ask(&Request::List { lock: true })?;
+    let listed = || lists.iter().flat_map(|list| &list.sequences);
+    if let Some(name) = &only
+        && super::is_automatic()?
+        && listed().filter(|found| found.name == *name).count() < lists.len()
+    {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("sequence {name} does not exist on every group yet"),
+        )
+        .detail("Its kind is changed on all groups at once.")
+        .hint(
+            "Commit the transaction that created it, and try again when the other groups have applied that.",
+        ));
+    }
+    // Nodes that convert before they know each other get different slots if their ids allow.
+    let claims: Vec<_> = lists
+        .iter()
+        .filter_map(|list| claim(list, only.is_some()))
+        .collect();
+    let slots = interleave::assign_slots(&claims, guc::sequence_stride()).map_err(no_free_slot)?;
+    let stride = slots
+        .first()
+        .map_or_else(guc::sequence_stride, |slot| slot.stride);
+    let has_new_slot = claims.iter().any(|claim| {
+        let own = |slots: &[Slot]| {
+            slots
+                .iter()
+                .find(|slot| slot.group_uid == claim.group_uid)
+                .cloned()
+        };
+        own(claim.known) != own(&slots)
+    });
+    let is_asked = |found: &Sequence| only.as_ref().map_or(is_due(found), |name| found.name == *name);
+    let wanted = listed().filter(|found| is_asked(found) || has_new_slot && found.series.is_some());
+    let names: BTreeSet<Name> = wanted.map(|found| found.name.clone()).collect();
+    let reads = groups.ask(&Request::Read {
+        names: names.iter().cloned().collect(),
+        lock: true,
+    })?;
+    let (mut changes, mut room) = (Vec::new(), None);
+    for name in &names {
+        let states = states_of(&reads, name);
+        let Some(mut change) = furthest(&states) else {
+            continue;
+        };
+        if kind == Kind::Local && only.as_ref() == Some(name) {
+            change.series = None;
+        } else if change.series.is_none() {
+            for State {
+                sequence, columns, ..
+            } in &states
+            {
+                reject_cycle(sequence)?;
+                let series =
+                    *change
+                        .series
+                        .get_or_insert(Series::of(sequence.increment, sequence.start, stride));
+                room = Some(require_room(sequence, columns, change.floor, series, stride)?);
+            }
+        }
+        changes.push(change);
+    }
+    groups.ask(&Request::Apply { slots, changes })?;
+    groups.commit()?;
+    if let (Some(name), Some(room)) = (only, room) {
+        let message = format!(
+            "sequence {name} has {} values left for each of {stride} groups",
+            room.per_group
+        );
+        Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+    }
+    Ok(())
+}
+
+fn claim(list: &Response, by_id: bool) -> Option<Claim<'_>> {
+    let (id, group_uid) = list.group.as_ref()?;
+    Some(Claim {
+        group_uid,
+        known: &list.slots,
+        preferred: if by_id { id - 1 } else { 0 },
+    })
+}
+
+fn states_of<'a>(reads: &'a [Response], name: &Name) -> Vec<&'a State> {
+    let states = reads.iter().flat_map(|read| &read.states);
+    states.filter(|state| state.sequence.name == *name).collect()
+}
+
+/// The change that moves a sequence to the furthest of these states, and keeps the series that any of them has.
+fn furthest(states: &[&State]) -> Option<Change> {
+    let first = &states.first()?.sequence;
+    let positions = states.iter().map(|state| state.position);
+    Some(Change {
+        name: first.name.clone(),
+        series: states.iter().find_map(|state| state.sequence.series),
+        floor: positions.reduce(|a, b| a.furthest(b, first.increment))?,
+    })
+}
+
+/// Gives a sequence the increment of its series, and the first position of this slot from `floor` on. Without a series it
+/// gets its original increment back.
+pub(super) fn apply(
+    found: &Sequence,
+    series: Option<Series>,
+    mut floor: Position,
+    slot: &Slot,
+) -> SqlResult<()> {
+    sequence::lock(found.oid());
+    let Some(series) = series else {
+        if let Some(old) = found.series {
+            sequence::set_increment(found.oid(), old.step);
+            found.set_position(floor);
+        }
+        return Ok(found.record(None)?);
+    };
+    let share = Share::new(series, slot.slot, slot.stride).ok_or_else(|| too_small(found, &[], 0))?;
+    if found.increment != share.increment {
+        sequence::set_increment(found.oid(), share.increment);
+    }
+    // When Hibernate's pooled optimizer draws 1, it takes all values up to the next one that it draws.
+    floor.is_called |= series.step > 1 && floor.value == 1;
+    found.set_position(share.round(floor, found.end()));
+    if found.series != Some(series) {
+        found.record(Some(series))?;
+    }
+    Ok(())
+}
+
+pub(super) fn reject_cycle(found: &Sequence) -> SqlResult<()> {
+    if !found.cycles {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("interleaved sequence {} cannot cycle", found.name),
+    )
+    .detail("All groups would start again from the same value.")
+    .hint(format!("Use NO CYCLE, or keep it local: {}", keep_local(found))))
+}
+
+fn keep_local(found: &Sequence) -> String {
+    let name = pgrx::spi::quote_literal(found.name.to_string());
+    format!("SELECT ha.sequence_set_kind({name}, 'local')")
+}
+
+/// What a sequence has left for each group, going by its narrowest column. Fails if that is too little.
+pub(super) fn require_room(
+    found: &Sequence,
+    columns: &[Column],
+    at: Position,
+    series: Series,
+    stride: i32,
+) -> SqlResult<Room> {
+    let bytes = columns
+        .iter()
+        .map(|column| column.bytes)
+        .fold(found.bytes, i16::min);
+    let largest = match bytes {
+        2 => i16::MAX.into(),
+        4 => i32::MAX.into(),
+        _ => i64::MAX,
+    };
+    let (min, max) = (found.min.max(-largest - 1), found.max.min(largest));
+    let (begin, end) = if series.step > 0 { (min, max) } else { (max, min) };
+    let room = Room::of(begin, end, at.value, series.step.saturating_mul(stride.into()));
+    if bytes == 2 || room.is_crowded() {
+        return Err(too_small(found, columns, room.per_group));
+    }
+    Ok(room)
+}
+
+fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
+    let narrow = columns.iter().filter(|column| column.bytes < 8);
+    let widen: String = narrow
+        .map(|Column { table, name, .. }| format!("ALTER TABLE {table} ALTER COLUMN {name} TYPE bigint; "))
+        .collect();
+    let bound = if found.increment > 0 {
+        "MAXVALUE"
+    } else {
+        "MINVALUE"
+    };
+    Report::new(
+        Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
+        format!("sequence {} has too few values left to interleave it", found.name),
+    )
+    .detail(format!(
+        "Each group could draw {left} more values. A sequence and its columns must be wider than smallint, and less \
+         than {}% of their range may be used.",
+        interleave::CROWDED_PERCENT
+    ))
+    .hint(format!(
+        "Create a new column as integer or bigint. Widen an existing one, and the foreign keys that refer to it: \
+         {widen}ALTER SEQUENCE {} AS bigint NO {bound}. If only one group draws from it, keep it local: {}",
+        found.name,
+        keep_local(found)
+    ))
+}
+
+fn no_free_slot(error: NoFreeSlot) -> Report {
+    Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "more groups than the sequence stride")
+        .detail(format!(
+            "The cluster's \"ha.sequence_stride\" is {0}, so at most {0} groups can draw different values from a sequence.",
+            error.stride
+        ))
+        .hint(
+            "Remove a group with ha.node_part(), or add the server to a group as a standby. The setting takes effect \
+             when a cluster interleaves its first sequence.",
+        )
+}
+
+/// The peers' sequences, and the slots with one for `joiner`. None if the cluster has no slots.
+fn plan_join(peers: &mut [Peer], joiner: &str) -> SqlResult<Option<(Vec<Response>, Vec<Slot>)>> {
+    let mut lists = Vec::new();
+    for peer in peers {
+        if exchange::is_offered(peer)? {
+            lists.push(exchange::ask(peer, &Request::List { lock: false })?);
+        }
+    }
+    let known: Vec<Slot> = lists.iter().flat_map(|list| list.slots.clone()).collect();
+    if known.is_empty() {
+        return Ok(None);
+    }
+    let mut claims: Vec<_> = lists.iter().filter_map(|list| claim(list, false)).collect();
+    // A group without a slot gets one when its sequences are converted.
+    claims.retain(|claim| claim.known.iter().any(|slot| slot.group_uid == claim.group_uid));
+    claims.push(Claim {
+        group_uid: joiner,
+        known: &known,
+        preferred: 0,
+    });
+    let slots = interleave::assign_slots(&claims, guc::sequence_stride()).map_err(no_free_slot)?;
+    Ok(Some((lists, slots)))
+}
+
+/// Fails if the groups of these primaries leave no slot for another one. Changes nothing.
+pub(crate) fn check_free_slot(peers: &mut [Peer]) -> SqlResult<()> {
+    plan_join(peers, "").map(drop)
+}
+
+/// On a joining node that has its data: takes a slot, and moves the sequences that are interleaved on the peers beyond all
+/// their values. `peers` are the primaries of all other groups. No other node may join meanwhile.
+pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
+    as_extension_owner(|| {
+        let joiner = catalog::local_group()?.map(|(_, uid)| uid).unwrap_or_default();
+        let Some((lists, slots)) = plan_join(peers, &joiner)? else {
+            return Ok(());
+        };
+        let listed = lists.iter().flat_map(|list| &list.sequences);
+        let names: BTreeSet<Name> = listed
+            .filter(|found| found.series.is_some() || found.stays_local)
+            .map(|found| found.name.clone())
+            .collect();
+        let read = Request::Read {
+            names: names.iter().cloned().collect(),
+            lock: false,
+        };
+        let record = Request::Apply {
+            slots,
+            changes: Vec::new(),
+        };
+        let mut reads = Vec::new();
+        for peer in peers {
+            exchange::ask(peer, &record)?;
+            reads.push(exchange::ask(peer, &read)?);
+        }
+        exchange::perform(&record)?;
+        let Some(slot) = catalog::own_slot()? else {
+            return Ok(());
+        };
+        for name in &names {
+            let (Some(change), Some(mut found)) =
+                (furthest(&states_of(&reads, name)), catalog::by_name(name)?)
+            else {
+                continue;
+            };
+            // The rows may come from a group that had this slot before.
+            let recorded = std::mem::replace(&mut found.series, change.series);
+            let floor = found.position()?.furthest(change.floor, found.increment);
+            let floor = found.past_rows(floor, found.share(&slot))?;
+            found.series = recorded;
+            apply(&found, change.series, floor, &slot)?;
+        }
+        Ok(())
+    })
+}
+
+/// Slot and stride of a peer's group, or of the local one.
+pub(crate) fn slot_of(peer: Option<&mut Peer>) -> SqlResult<Option<(i32, i32)>> {
+    let request = Request::List { lock: false };
+    let list = match peer {
+        None => exchange::perform(&request)?,
+        Some(peer) => match exchange::is_offered(peer)? {
+            true => exchange::ask(peer, &request)?,
+            false => return Ok(None),
+        },
+    };
+    let uid = list.group.map(|(_, uid)| uid).unwrap_or_default();
+    let slot = list.slots.into_iter().find(|slot| slot.group_uid == uid);
+    Ok(slot.map(|slot| (slot.slot, slot.stride)))
+}

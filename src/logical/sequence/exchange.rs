@@ -1,0 +1,116 @@
+//! `ha.sequence_exchange`: the requests by which one node reads and converts the sequences of all groups.
+
+use pg_ha_replication::interleave::{Position, Series, Slot};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
+
+use super::catalog::{self, Column, Name, Sequence};
+use super::convert;
+use crate::node::peer::connection::Peer;
+use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::sequence;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Request {
+    /// Returns all sequences. With `lock`, other conversions wait until the transaction ends.
+    List { lock: bool },
+    /// Returns where these sequences are. With `lock`, they stay there until the transaction ends, and the values in their
+    /// columns count too.
+    Read { names: Vec<Name>, lock: bool },
+    /// Stores the cluster's slots, and converts sequences that are locked.
+    Apply { slots: Vec<Slot>, changes: Vec<Change> },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Change {
+    pub(super) name: Name,
+    /// None makes it local.
+    pub(super) series: Option<Series>,
+    /// The furthest position of all groups.
+    pub(super) floor: Position,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Response {
+    /// Id and uid of the node that created the group.
+    pub(super) group: Option<(i32, String)>,
+    pub(super) slots: Vec<Slot>,
+    pub(super) sequences: Vec<Sequence>,
+    pub(super) states: Vec<State>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct State {
+    pub(super) sequence: Sequence,
+    pub(super) position: Position,
+    pub(super) columns: Vec<Column>,
+}
+
+fn invalid(error: serde_json::Error) -> Report {
+    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid sequence exchange")
+        .detail(sentence(&error.to_string()))
+        .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
+}
+
+/// The SQL function.
+pub(crate) fn respond(request: &str) -> SqlResult<String> {
+    let response = perform(&serde_json::from_str(request).map_err(invalid)?)?;
+    serde_json::to_string(&response).map_err(invalid)
+}
+
+/// Whether the peer has the function.
+pub(super) fn is_offered(peer: &mut Peer) -> SqlResult<bool> {
+    let query = "SELECT 1 WHERE pg_catalog.to_regprocedure('ha.sequence_exchange(text)') IS NOT NULL";
+    Ok(!peer.query(query, &[])?.is_empty())
+}
+
+pub(super) fn ask(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
+    let text = serde_json::to_string(request).map_err(invalid)?;
+    let rows = peer.query("SELECT ha.sequence_exchange($1)", &[&text])?;
+    serde_json::from_str(&rows.into_iter().flatten().flatten().next().unwrap_or_default()).map_err(invalid)
+}
+
+pub(super) fn perform(request: &Request) -> SqlResult<Response> {
+    let mut response = Response::default();
+    match request {
+        Request::List { lock } => {
+            if *lock {
+                catalog::lock_slots()?;
+            }
+            response.group = catalog::local_group()?;
+            response.slots = catalog::slots()?;
+            response.sequences = catalog::all()?;
+        }
+        Request::Read { names, lock } => {
+            for name in names {
+                let Some(sequence) = catalog::by_name(name)? else {
+                    continue;
+                };
+                let position = if *lock {
+                    sequence::lock(sequence.oid());
+                    sequence.past_rows(sequence.position()?, None)?
+                } else {
+                    sequence.position()?
+                };
+                response.states.push(State {
+                    position,
+                    columns: sequence.columns()?,
+                    sequence,
+                });
+            }
+        }
+        Request::Apply { slots, changes } => {
+            catalog::replace_slots(slots)?;
+            let slot = catalog::own_slot()?;
+            for change in changes {
+                match (catalog::by_name(&change.name)?, &slot) {
+                    (Some(found), Some(slot)) => convert::apply(&found, change.series, change.floor, slot)?,
+                    (Some(found), None) => found.record(None)?,
+                    (None, _) => {}
+                }
+            }
+        }
+    }
+    Ok(response)
+}

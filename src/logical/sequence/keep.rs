@@ -1,0 +1,270 @@
+//! Keeps interleaved sequences on their group's values through everything that moves them: `CREATE` and `ALTER SEQUENCE`,
+//! `TRUNCATE … RESTART IDENTITY` and `setval`.
+
+use std::cell::RefCell;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pg_ha_replication::interleave::{Position, Series, Share};
+use pgrx::pg_sys::{self, Oid, XactEvent};
+use serde::{Deserialize, Serialize};
+
+use super::catalog::{self, Name, Sequence, is_installed};
+use super::convert;
+use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::sequence::{self, NewSequence};
+use crate::pg::spi::Error;
+use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
+use crate::pg::{bgworker, origin, server};
+
+/// Prefix of the message that carries a [`Floor`]. Release 0.1.0 ignores it, and has no interleaved sequence to move.
+pub(crate) const FLOOR_MESSAGE: &str = "pg_ha.sequence_floor";
+
+/// A sequence is advanced by calls of `nextval` if this many suffice. Unlike `setval`, they need no lock to be safe beside
+/// other sessions.
+const MAX_DRAWS: i64 = 100_000;
+
+/// Tells the other groups that values up to a position may be in use, because rows with explicit ids were loaded.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Floor {
+    sequence: Name,
+    position: Position,
+}
+
+/// The server's own `setval` was called, which the planner hook cannot prevent in a view or an inlined function.
+static SET_DIRECTLY: AtomicBool = AtomicBool::new(false);
+/// The same in a transaction that aborted, so that its locks no longer tell which sequences it has moved.
+static SET_BEFORE_ABORT: AtomicBool = AtomicBool::new(false);
+/// Whether `NEW_SERIES` has entries.
+static HAS_NEW_SERIES: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// Sequences whose step this transaction has changed. Their tables cannot be read in the middle of an ALTER TABLE.
+    static NEW_SERIES: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
+}
+
+/// The feature of the utility hook. Serial and identity columns arrive as subcommands.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    let is_active = || !server::runs_extension_script() && is_installed();
+    if let Some(new) = NewSequence::of(statement) {
+        return (is_active() && new.find().is_none()).then(|| {
+            AfterStep::new(move || {
+                if let Some(oid) = new.find() {
+                    or_raise(as_extension_owner(|| created(oid)));
+                }
+            })
+        });
+    }
+    if let Some(oid) = sequence::altered_by(statement) {
+        return is_installed().then(|| AfterStep::new(move || or_raise(as_extension_owner(|| altered(oid)))));
+    }
+    let restarts = statement.node::<pg_sys::TruncateStmt>()?.restart_seqs;
+    restarts.then(|| AfterStep::new(after_restart))
+}
+
+fn created(oid: Oid) -> SqlResult<()> {
+    if !super::is_automatic()? {
+        return Ok(());
+    }
+    let (Some(slot), Some(new)) = (catalog::own_slot()?, catalog::by_oid(oid)?) else {
+        return Ok(());
+    };
+    if new.cycles {
+        return Ok(());
+    }
+    let series = Series::of(new.increment, new.start, slot.stride);
+    let position = new.position()?;
+    convert::require_room(&new, &[], position, series, slot.stride)?;
+    convert::apply(&new, Some(series), position, &slot)
+}
+
+fn altered(oid: Oid) -> SqlResult<()> {
+    let Some((altered, old)) = catalog::by_oid(oid)?.and_then(|found| found.series.map(|old| (found, old)))
+    else {
+        return Ok(());
+    };
+    let Some(slot) = catalog::own_slot()? else {
+        return Ok(());
+    };
+    convert::reject_cycle(&altered)?;
+    let asked = Series::of(altered.increment, altered.start, slot.stride);
+    let is_same =
+        asked.step == old.step || old.step.checked_mul(slot.stride.into()) == Some(altered.increment);
+    if !is_same {
+        NEW_SERIES.with_borrow_mut(|sequences| sequences.push(oid));
+        HAS_NEW_SERIES.store(true, Relaxed);
+    }
+    convert::apply(
+        &altered,
+        Some(if is_same { old } else { asked }),
+        altered.position()?,
+        &slot,
+    )
+}
+
+/// After `TRUNCATE … RESTART IDENTITY`, which sets a sequence to the same value on all nodes and keeps it locked.
+pub(crate) fn after_restart() {
+    let restore = || -> SqlResult<()> {
+        let Some(slot) = catalog::own_slot()? else {
+            return Ok(());
+        };
+        for restarted in catalog::locked("AccessExclusiveLock")? {
+            convert::apply(&restarted, restarted.series, restarted.position()?, &slot)?;
+        }
+        Ok(())
+    };
+    if is_installed() {
+        or_raise(as_extension_owner(restore));
+    }
+}
+
+/// `setval`. For an interleaved sequence the value is raised to one of this group's that no column holds yet, and the
+/// other groups are told. Returns the value that was set.
+pub(crate) fn setval(oid: Oid, value: i64, is_called: bool) -> SqlResult<i64> {
+    let asked = Position { value, is_called };
+    let rounded = as_extension_owner(|| -> SqlResult<_> {
+        // The server reports a value that is out of bounds.
+        let found = catalog::by_oid(oid)?.filter(|found| (found.min..=found.max).contains(&value));
+        let Some((found, share)) = with_share(found)? else {
+            return Ok(None);
+        };
+        let position = share.round(found.past_rows(asked, Some(share))?, found.end());
+        Ok(Some((found.name, position)))
+    })?;
+    let position = rounded.as_ref().map_or(asked, |(_, position)| *position);
+    sequence::set(oid, position.value, position.is_called);
+    if let Some((name, _)) = rounded {
+        announce(name, asked);
+    }
+    Ok(position.value)
+}
+
+fn with_share(found: Option<Sequence>) -> SqlResult<Option<(Sequence, Share)>> {
+    let Some(found) = found.filter(|found| found.series.is_some()) else {
+        return Ok(None);
+    };
+    let share = catalog::own_slot()?.and_then(|slot| found.share(&slot));
+    Ok(share.map(|share| (found, share)))
+}
+
+fn announce(sequence: Name, position: Position) {
+    // An applier repeats what the other groups get from its origin.
+    if origin::of_changes().is_none()
+        && let Ok(content) = serde_json::to_string(&Floor { sequence, position })
+    {
+        origin::log_message(FLOOR_MESSAGE, &content, true);
+    }
+}
+
+/// Advances the local sequence to another group's floor, if it is interleaved here.
+pub(crate) fn apply_floor(floor: &Floor) -> Result<(), Error> {
+    if !is_installed() {
+        return Ok(());
+    }
+    as_extension_owner(
+        || match or_raise(with_share(catalog::by_name(&floor.sequence)?)) {
+            Some((found, share)) => advance(&found, share, Some(floor.position)),
+            None => Ok(()),
+        },
+    )
+}
+
+/// Moves a sequence forward, never back: to its share, past `floor` and past its share's values in its columns.
+fn advance(found: &Sequence, share: Share, floor: Option<Position>) -> Result<(), Error> {
+    let beyond = |a: Position, b: Position| share.round(a.furthest(b, found.increment), found.end());
+    let from = found.position()?;
+    let to = beyond(from, found.past_rows(floor.unwrap_or(from), Some(share))?);
+    if to == from {
+        return Ok(());
+    }
+    // Other sessions draw too, and must not make this one hit the end.
+    let spare = share.increment.saturating_mul(MAX_DRAWS);
+    let is_far_from_end = to
+        .value
+        .checked_add(spare)
+        .is_some_and(|value| (found.min..=found.max).contains(&value));
+    match share.last_draw(from, to, MAX_DRAWS).filter(|_| is_far_from_end) {
+        Some(last) => while sequence::next(found.oid()).cmp(&last) == 0.cmp(&share.increment) {},
+        None => {
+            sequence::lock(found.oid());
+            found.set_position(beyond(found.position()?, to));
+        }
+    }
+    Ok(())
+}
+
+/// A query is about to call a function.
+#[inline]
+pub(crate) fn function_called(function: Oid) {
+    if sequence::is_setval(function) {
+        SET_DIRECTLY.store(true, Relaxed);
+    }
+}
+
+/// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
+pub(crate) fn awaits(event: XactEvent::Type) -> bool {
+    use XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE};
+    [&SET_DIRECTLY, &SET_BEFORE_ABORT, &HAS_NEW_SERIES]
+        .iter()
+        .any(|flag| flag.load(Relaxed))
+        && matches!(
+            event,
+            XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE | XACT_EVENT_ABORT
+        )
+}
+
+/// Before the commit, corrects the sequences that could not be corrected when they were moved.
+pub(crate) fn on_transaction_event(event: XactEvent::Type) {
+    HAS_NEW_SERIES.store(false, Relaxed);
+    let (new_series, set_directly) = (NEW_SERIES.take(), SET_DIRECTLY.swap(false, Relaxed));
+    if event == XactEvent::XACT_EVENT_ABORT || !sequence::can_write() {
+        SET_BEFORE_ABORT.fetch_or(set_directly, Relaxed);
+        return;
+    }
+    let set_before_abort = SET_BEFORE_ABORT.swap(false, Relaxed);
+    let correct = || -> SqlResult<()> {
+        let mut moved = Vec::new();
+        for oid in new_series {
+            moved.extend(catalog::by_oid(oid)?);
+        }
+        if set_directly {
+            moved.extend(catalog::locked("RowExclusiveLock")?);
+        }
+        if set_before_abort {
+            moved.extend(off_share()?);
+        }
+        for found in moved {
+            if let Some((found, share)) = with_share(Some(found))? {
+                let position = found.position()?;
+                advance(&found, share, None)?;
+                announce(found.name, position);
+            }
+        }
+        Ok(())
+    };
+    if is_installed() {
+        or_raise(bgworker::with_latest_snapshot(|| as_extension_owner(correct)));
+    }
+}
+
+/// The interleaved sequences whose next value is not one of this group's.
+fn off_share() -> Result<Vec<Sequence>, Report> {
+    let slot = catalog::own_slot()?;
+    let mut off = Vec::new();
+    for found in catalog::all()?.into_iter().filter(|found| found.series.is_some()) {
+        let position = found.position()?;
+        let share = slot.as_ref().and_then(|slot| found.share(slot));
+        let is_on = |share: Share| {
+            share.increment == found.increment && share.round(position, found.end()) == position
+        };
+        if !share.is_some_and(is_on) {
+            off.push(found);
+        }
+    }
+    Ok(off)
+}
+
+/// Their names.
+pub(crate) fn misplaced() -> SqlResult<Vec<String>> {
+    Ok(off_share()?.iter().map(|found| found.name.to_string()).collect())
+}

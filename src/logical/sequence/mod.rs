@@ -1,0 +1,24 @@
+//! Ids that never collide. An interleaved sequence is an ordinary sequence whose increment is multiplied by the stride,
+//! and which each group keeps on the values of its own slot; see [`pg_ha_replication::interleave`].
+#![allow(dead_code, unused_imports, reason = "the join does not call its part yet")]
+
+mod catalog;
+mod convert;
+mod exchange;
+mod keep;
+pub(crate) mod snowflake;
+
+pub(crate) use catalog::is_installed;
+pub(crate) use convert::{Kind, check_all, check_free_slot, interleave_all, join, set_kind, slot_of};
+pub(crate) use exchange::respond;
+pub(crate) use keep::{
+    FLOOR_MESSAGE, after_restart, apply_floor, awaits, before_utility, function_called, misplaced,
+    on_transaction_event, setval,
+};
+
+use crate::pg::spi::Error;
+
+/// Whether new sequences are interleaved.
+pub(crate) fn is_automatic() -> Result<bool, Error> {
+    Ok(false)
+}

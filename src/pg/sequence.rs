@@ -1,0 +1,172 @@
+//! Sequences: reading, moving and altering them without a statement that hooks or event triggers would see.
+
+use std::ffi::{CStr, c_void};
+
+use pgrx::{IntoDatum, pg_guard, pg_sys};
+
+use super::utility::{Statement, find_table};
+
+unsafe extern "C-unwind" {
+    fn AlterSequence(
+        state: *mut pg_sys::ParseState,
+        statement: *mut pg_sys::AlterSeqStmt,
+    ) -> pg_sys::ObjectAddress;
+    fn nextval_internal(sequence: pg_sys::Oid, check_permissions: bool) -> i64;
+}
+
+/// Waits for the transactions that have used the sequence, and blocks `nextval` until this one ends.
+pub(crate) fn lock(sequence: pg_sys::Oid) {
+    // SAFETY: in a transaction; locking an oid that is gone is harmless.
+    unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) }
+}
+
+/// `nextval`, without a check of privileges.
+pub(crate) fn next(sequence: pg_sys::Oid) -> i64 {
+    // SAFETY: in a transaction; raises if the relation is not a sequence.
+    unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| nextval_internal(sequence, false)) }
+}
+
+/// The server's `setval`, with the current user's privileges.
+pub(crate) fn set(sequence: pg_sys::Oid, value: i64, is_called: bool) {
+    // SAFETY: the arguments have the function's types; it raises if the relation is not a sequence.
+    unsafe {
+        pg_sys::OidFunctionCall3Coll(
+            pg_sys::F_SETVAL_REGCLASS_INT8_BOOL.into(),
+            pg_sys::InvalidOid,
+            sequence.into(),
+            value.into_datum().unwrap_or(pg_sys::Datum::null()),
+            is_called.into(),
+        );
+    }
+}
+
+/// `ALTER SEQUENCE … INCREMENT BY`. It gives the sequence new storage, so a rollback also undoes a later [`set`]. The
+/// sequence must exist and be locked.
+pub(crate) fn set_increment(sequence: pg_sys::Oid, increment: i64) {
+    let digits = std::ffi::CString::new(increment.to_string()).unwrap_or_default();
+    // SAFETY: builds the node that the grammar builds, which has a Float for a number that may exceed an int.
+    unsafe {
+        let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(sequence));
+        let value = pg_sys::makeFloat(pg_sys::pstrdup(digits.as_ptr()));
+        let option = pg_sys::makeDefElem(pg_sys::pstrdup(c"increment".as_ptr()), value.cast(), -1);
+        let mut statement = pg_sys::AlterSeqStmt {
+            type_: pg_sys::NodeTag::T_AlterSeqStmt,
+            sequence: pg_sys::makeRangeVar(schema, pg_sys::get_rel_name(sequence), -1),
+            options: pg_sys::lappend(std::ptr::null_mut(), option.cast()),
+            ..Default::default()
+        };
+        let state = pg_sys::make_parsestate(std::ptr::null_mut());
+        pg_sys::CommandCounterIncrement();
+        pg_sys::ffi::pg_guard_ffi_boundary(|| AlterSequence(state, &raw mut statement));
+        pg_sys::CommandCounterIncrement();
+    }
+}
+
+/// The name in a `CREATE SEQUENCE`. It is valid while the statement runs.
+#[derive(Clone, Copy)]
+pub(crate) struct NewSequence(*const pg_sys::RangeVar);
+
+impl NewSequence {
+    /// None for other statements, and for temporary and unlogged sequences.
+    pub(crate) fn of(statement: &Statement) -> Option<NewSequence> {
+        let name = statement.node::<pg_sys::CreateSeqStmt>()?.sequence;
+        // SAFETY: the statement has a name.
+        let persistence = unsafe { (*name).relpersistence };
+        (persistence as u8 == pg_sys::RELPERSISTENCE_PERMANENT).then_some(NewSequence(name))
+    }
+
+    /// The relation of this name in the schema where the statement creates it.
+    pub(crate) fn find(self) -> Option<pg_sys::Oid> {
+        // SAFETY: the utility hook's steps run while its parse tree is alive.
+        let oid = unsafe {
+            pg_sys::CommandCounterIncrement();
+            pg_sys::get_relname_relid((*self.0).relname, pg_sys::RangeVarGetCreationNamespace(self.0))
+        };
+        (oid != pg_sys::InvalidOid).then_some(oid)
+    }
+}
+
+/// The relation that an `ALTER SEQUENCE` names. Identity columns are altered through such a statement too.
+pub(crate) fn altered_by(statement: &Statement) -> Option<pg_sys::Oid> {
+    // SAFETY: the name is from a parse tree.
+    unsafe { find_table(statement.node::<pg_sys::AlterSeqStmt>()?.sequence) }
+}
+
+/// Whether this is one of the server's two `setval` functions.
+#[inline]
+pub(crate) fn is_setval(function: pg_sys::Oid) -> bool {
+    [
+        pg_sys::F_SETVAL_REGCLASS_INT8,
+        pg_sys::F_SETVAL_REGCLASS_INT8_BOOL,
+    ]
+    .contains(&function.to_u32())
+}
+
+/// Makes a query call the `setval` functions of `schema` instead of the server's, if there are such functions.
+///
+/// # Safety
+/// In a transaction; the planner is about to get this query, and may therefore change it.
+pub(crate) unsafe fn redirect_setval(query: *mut pg_sys::Query, schema: &CStr) {
+    // SAFETY: the caller's promise; the walker's context is the oid of the schema.
+    unsafe {
+        let mut schema = pg_sys::get_namespace_oid(schema.as_ptr(), true);
+        redirect(query.cast(), (&raw mut schema).cast());
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn redirect(node: *mut pg_sys::Node, schema: *mut c_void) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: a node's tag gives its type; the cache's keys are a name, an oidvector and an oid.
+    unsafe {
+        if (*node).type_ == pg_sys::NodeTag::T_Query {
+            return pg_sys::query_tree_walker(node.cast(), Some(redirect), schema, 0);
+        }
+        let call = node.cast::<pg_sys::FuncExpr>();
+        if (*node).type_ == pg_sys::NodeTag::T_FuncExpr && is_setval((*call).funcid) {
+            let types = [pg_sys::REGCLASSOID, pg_sys::INT8OID, pg_sys::BOOLOID];
+            let replacement = pg_sys::GetSysCacheOid(
+                pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as i32,
+                pg_sys::Anum_pg_proc_oid as i16,
+                c"setval".as_ptr().into(),
+                pg_sys::buildoidvector(types.as_ptr(), pg_sys::get_func_nargs((*call).funcid)).into(),
+                (*schema.cast::<pg_sys::Oid>()).into(),
+                pg_sys::Datum::null(),
+            );
+            // Anyone who may create a schema could offer a function of this name.
+            let extension = pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true);
+            if replacement != pg_sys::InvalidOid
+                && extension != pg_sys::InvalidOid
+                && pg_sys::getExtensionOfObject(pg_sys::ProcedureRelationId, replacement) == extension
+            {
+                (*call).funcid = replacement;
+            }
+        }
+        pg_sys::expression_tree_walker(node, Some(redirect), schema)
+    }
+}
+
+/// Runs a query of a user's table as its owner, without row security. Planning may run functions that the owner wrote.
+pub(crate) fn as_table_owner<R>(owner: pg_sys::Oid, work: impl FnOnce() -> R) -> R {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    let restricted = pg_sys::SECURITY_LOCAL_USERID_CHANGE
+        | pg_sys::SECURITY_RESTRICTED_OPERATION
+        | pg_sys::SECURITY_NOFORCE_RLS;
+    // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
+        pg_sys::SetUserIdAndSecContext(owner, context | restricted as i32);
+    }
+    let result = super::server::with_settings_restored(work);
+    // SAFETY: as above.
+    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    result
+}
+
+/// Whether the open transaction may move a sequence.
+pub(crate) fn can_write() -> bool {
+    // SAFETY: a variable of this process.
+    unsafe { !pg_sys::XactReadOnly }
+}
