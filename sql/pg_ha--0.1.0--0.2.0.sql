@@ -514,6 +514,56 @@ GRANT SELECT ON ha.parameters TO pg_monitor;
 
 -- Router and HTTP --------------------------------------------------------------------------------------------
 
+CREATE FUNCTION ha.router_pools() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'router_pools_wrapper';
+COMMENT ON FUNCTION ha.router_pools() IS 'internal: returns the rows of ha.status_router';
+
+CREATE VIEW ha.status_router AS
+    SELECT database, role_name, node_name, pool_mode, clients_active, clients_waiting, clients_pinned,
+           backends_active, backends_idle, max_wait_us * interval '1 microsecond' AS max_wait,
+           transactions, queries, bytes_received, bytes_sent
+      FROM pg_catalog.jsonb_to_recordset(ha.router_pools())
+           AS p (database name, role_name name, node_name name, pool_mode text, clients_active bigint,
+                 clients_waiting bigint, clients_pinned bigint, backends_active bigint, backends_idle bigint,
+                 max_wait_us bigint, transactions bigint, queries bigint, bytes_received bigint, bytes_sent bigint);
+COMMENT ON VIEW ha.status_router IS
+    'one row per pool of this server''s router: a database, a role and the member that the backends run on. The '
+    'counters start from zero when the router starts';
+COMMENT ON COLUMN ha.status_router.clients_pinned IS 'clients whose session state ties them to a backend';
+COMMENT ON COLUMN ha.status_router.max_wait IS 'how long the oldest waiting client has waited for a backend';
+
+CREATE FUNCTION ha.router_clients() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'router_clients_wrapper';
+COMMENT ON FUNCTION ha.router_clients() IS 'internal: returns the rows of ha.status_router_clients';
+
+CREATE VIEW ha.status_router_clients AS
+    SELECT nullif(client_addr, '')::inet AS client_addr, client_port, database, role_name, application_name,
+           read_only, ssl, state, pinned, node_name, backend_pid,
+           pg_catalog.to_timestamp(connected_at_us / 1e6) AS connected_at
+      FROM pg_catalog.jsonb_to_recordset(ha.router_clients())
+           AS c (client_addr text, client_port integer, database name, role_name name, application_name text,
+                 read_only boolean, ssl boolean, state text, pinned text, node_name name, backend_pid integer,
+                 connected_at_us bigint);
+COMMENT ON VIEW ha.status_router_clients IS 'one row per client of this server''s router';
+COMMENT ON COLUMN ha.status_router_clients.read_only IS 'true if the client came through the read port';
+COMMENT ON COLUMN ha.status_router_clients.pinned IS 'why the client is tied to its backend; NULL if it is not';
+COMMENT ON COLUMN ha.status_router_clients.backend_pid IS
+    'the process id of the client''s backend on node_name; NULL while it has none';
+
+CREATE FUNCTION ha.router_topology() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'router_topology_wrapper';
+COMMENT ON FUNCTION ha.router_topology() IS
+    'internal, called by the router of another member while its own server is down: returns the members of the '
+    'group and their roles';
+
+REVOKE ALL ON FUNCTION ha.router_pools(), ha.router_clients(), ha.router_topology() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.router_pools(), ha.router_clients() TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.router_topology() TO ha_replication;
+GRANT SELECT ON ha.status_router, ha.status_router_clients TO pg_monitor;
+
 -- Backups ----------------------------------------------------------------------------------------------------
 
 -- Reference comments ------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ mod conflict;
 mod group;
 mod node;
 mod quarantine;
+mod router;
 mod stream;
 mod subscription;
 
@@ -16,6 +17,7 @@ pub(crate) use conflict::*;
 pub(crate) use group::*;
 pub(crate) use node::*;
 pub(crate) use quarantine::*;
+pub(crate) use router::*;
 pub(crate) use stream::*;
 pub(crate) use subscription::*;
 
@@ -25,6 +27,7 @@ pub(crate) fn register() {
     group::define();
     node::define();
     quarantine::define();
+    router::define();
     stream::define();
     subscription::define();
 }

@@ -11,5 +11,6 @@ mod logical;
 mod node;
 #[allow(unsafe_code)]
 mod pg;
+mod router;
 mod shmem;
 mod workers;

@@ -5,6 +5,7 @@ pub(crate) mod fence;
 pub(crate) mod holdback;
 pub(crate) mod layout;
 pub(crate) mod mailbox;
+pub(crate) mod router;
 pub(crate) mod seen_history;
 pub(crate) mod streams;
 pub(crate) mod subscription;

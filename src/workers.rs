@@ -11,6 +11,7 @@ use crate::logical::receiver;
 use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::worker as tablesync_worker;
 use crate::pg::{compat, latch};
+use crate::router::{agent, monitor};
 
 #[pg_guard]
 #[unsafe(no_mangle)]
@@ -29,6 +30,20 @@ pub extern "C-unwind" fn pg_ha_controller_main(_argument: pg_sys::Datum) {
     unsafe { compat::activity::show_this_process() };
     initialize();
     controller::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_router_agent_main(_argument: pg_sys::Datum) {
+    initialize();
+    agent::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_monitor_main(argument: pg_sys::Datum) {
+    initialize();
+    monitor::run(argument.value());
 }
 
 #[pg_guard]

@@ -8,6 +8,7 @@ pub(crate) mod group;
 mod member;
 mod rejoin;
 mod replication;
+mod router;
 mod runtime;
 mod schema;
 pub(crate) mod server;
@@ -65,6 +66,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     }
     checks.extend(archive::all()?);
     checks.push(runtime::library());
+    checks.extend(router::checks());
     let local = match local_node() {
         Ok(local) => local,
         Err(report) => {

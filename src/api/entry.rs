@@ -8,6 +8,7 @@
 )]
 
 mod group;
+mod router;
 mod schema;
 mod status;
 

@@ -10,6 +10,7 @@ mod group;
 mod install_script;
 pub(crate) mod node;
 mod repset;
+mod router;
 mod schema;
 mod status;
 mod subscription;

@@ -477,15 +477,7 @@ pub(crate) fn node_set(
         }
         "region" => node.region = arguments::region(value)?,
         "priority" => node.priority = priority_of(value)?,
-        "noloadbalance" => {
-            return Err(Report::new(
-                Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-                "node option \"noloadbalance\" is not supported yet",
-            )
-            .detail("The option is meant for a connection router, which pg_ha does not have.")
-            .hint("Omit the member from the connection strings of read-only clients."));
-        }
-        "nofailover" | "nosync" => {
+        "nofailover" | "noloadbalance" | "nosync" => {
             let on = arguments::boolean(&option, value)?;
             if let Some(options) = node.options.as_object_mut() {
                 options.insert(option.clone(), on.into());

@@ -25,6 +25,7 @@ mod observe;
 mod parameters;
 mod raft;
 mod requests;
+mod routers;
 mod rpc;
 mod self_check;
 mod slot_sync;
@@ -131,6 +132,7 @@ struct Controller {
     monitor: impairment::Monitor,
     repairs: dsn::Repairs,
     parameters: parameters::ParameterTask,
+    routers: routers::Routers,
 }
 
 /// The worker's main function.
@@ -186,6 +188,7 @@ impl Controller {
             monitor: impairment::Monitor::default(),
             repairs: dsn::Repairs::load(),
             parameters: parameters::ParameterTask::default(),
+            routers: routers::Routers::default(),
         }
     }
 
@@ -249,6 +252,7 @@ impl Controller {
         self.perform(actions);
         self.advance_requests();
         self.stop_if_due();
+        self.maintain_routers();
         self.send_pending();
         self.maintain();
     }
@@ -555,6 +559,7 @@ impl Controller {
         self.cancel_blocking_queries();
         self.verify_streams();
         let impairments = self.check_impairments();
+        let drained = self.routers_allow_switchover();
         let Some(local) = &mut self.local else {
             self.status = self.observer.observe(None, &mut self.standby_names);
             return;
@@ -566,6 +571,7 @@ impl Controller {
             Input::Wall(PgTimestamp(crate::pg::now())),
             Input::Server(Box::new(self.status.clone())),
             Input::Impaired(impairments),
+            Input::RoutersDrained(drained),
         ];
         if local.core.consensus().is_leader()
             && let Some(state) = local.core.state()

@@ -28,6 +28,7 @@ pub(crate) mod shm_mq;
 pub(crate) mod shmem;
 pub(crate) mod slot;
 pub(crate) mod spi;
+pub(crate) mod standby_worker;
 pub(crate) mod subprocess;
 pub(crate) mod subxact;
 pub(crate) mod systable;
@@ -51,6 +52,11 @@ unsafe extern "C-unwind" {
 /// The time of day as PostgreSQL counts it: microseconds since 2000-01-01 UTC.
 pub(crate) fn now() -> i64 {
     GetCurrentTimestamp()
+}
+
+/// A time (TimestampTz) in microseconds since 1970.
+pub(crate) fn unix_time(time: i64) -> i64 {
+    time.saturating_add(946_684_800_000_000)
 }
 
 /// A time (TimestampTz) for people, in the log's time zone.

@@ -205,6 +205,17 @@ pub(crate) fn started_at() -> i64 {
     unsafe { pg_sys::PgStartTime }
 }
 
+/// When this process last read the configuration files.
+pub(crate) fn reloaded_at() -> i64 {
+    // SAFETY: a plain global of this process.
+    unsafe { pg_sys::PgReloadTime }
+}
+
+/// The server's TCP port.
+pub(crate) fn port() -> u16 {
+    setting("port").and_then(|port| port.parse().ok()).unwrap_or(5432)
+}
+
 /// Whether a process of this number is one of the server's with access to its data.
 pub(crate) fn is_backend(process_id: i32) -> bool {
     // SAFETY: looks through shared memory under its lock.

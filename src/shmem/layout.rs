@@ -76,6 +76,7 @@ pub(crate) struct Area {
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
     pub(crate) fence: Fence,
     pub(crate) streams: super::streams::Streams,
+    pub(crate) router: super::router::RouterState,
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,

@@ -69,6 +69,9 @@ pub struct Controller {
     pub(crate) switchover_stage: Option<SwitchoverStage>,
     /// The checkpoint requested for a switchover: the epoch, the time, and the end of the WAL at that time.
     pub(crate) checkpoint: Option<(Epoch, Millis, Lsn)>,
+    /// A switchover is ready to close the fence, and whether the routers allow that.
+    pub(crate) wants_drain: bool,
+    pub(crate) routers_drained: bool,
     last_logged: String,
     pub(crate) actions: Vec<Action>,
 }
@@ -115,6 +118,8 @@ impl Controller {
             unseen_since: None,
             switchover_stage: None,
             checkpoint: None,
+            wants_drain: false,
+            routers_drained: true,
             last_logged: String::new(),
             actions: Vec::new(),
         }
@@ -146,6 +151,7 @@ impl Controller {
                 }
             }
             Input::Impaired(impairments) => self.impairments = impairments,
+            Input::RoutersDrained(drained) => self.routers_drained = drained,
             Input::Wall(wall) => self.wall = wall,
             Input::LearnerCaughtUp(node) => {
                 if !self.caught_up.contains(&node) {
@@ -514,12 +520,14 @@ impl Controller {
     }
 
     fn decide(&mut self) {
+        self.wants_drain = false;
         let target = match self.target_action() {
             TargetAction::Lead | TargetAction::Switchover if self.has_stale_data() => TargetAction::Demote,
             // The primary accepts commits until it is ready to switch over.
             TargetAction::Switchover if self.proof != DataCheck::Passed || self.prepares_switchover() => {
                 TargetAction::Lead
             }
+            TargetAction::Switchover if self.awaits_routers() => TargetAction::Lead,
             target => target,
         };
         let busy = self.server.done < self.ticket;

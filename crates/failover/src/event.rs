@@ -43,6 +43,8 @@ pub enum Input {
     },
     /// The members that report an impairment, this one included.
     Impaired(Impairments),
+    /// Whether a switchover need not wait for routers. True until it is first passed.
+    RoutersDrained(bool),
     /// The wall-clock time, for schedules and the history.
     Wall(PgTimestamp),
     /// Raft's leader finds that a learner has the whole log.

@@ -263,6 +263,17 @@ impl Controller {
         }
     }
 
+    /// Whether a switchover still waits for the routers' open transactions. A closed fence stays closed.
+    pub(crate) fn awaits_routers(&mut self) -> bool {
+        self.wants_drain = true;
+        !self.routers_drained && self.opened.is_some()
+    }
+
+    /// Whether the routers must begin no more transactions here, because a switchover is about to stop the server.
+    pub fn wants_drain(&self) -> bool {
+        self.wants_drain
+    }
+
     /// Closes the fence, records the end of the WAL in the log, and shuts down.
     fn switch_over(&mut self) {
         if self.last_renewal.take().is_some() {

@@ -41,7 +41,7 @@ pub struct Member {
     pub sync_state: String,
     /// It was heard of recently.
     pub reachable: bool,
-    /// It is a reachable standby that follows the current primary.
+    /// It is a reachable standby that follows the primary, or awaits the next one.
     pub readable: bool,
     /// Its timeline.
     pub timeline: u32,
@@ -98,5 +98,24 @@ impl Topology {
     /// The member on this machine.
     pub fn local_member(&self) -> Option<&Member> {
         self.member(self.local)
+    }
+
+    /// Sets each standby's `lag_bytes` and `readable` from the members' states and positions.
+    pub fn assess_standbys(&mut self) {
+        let primary = self.primary.and_then(|id| self.member(id));
+        let furthest = self.members.iter().map(|member| member.lsn).max();
+        let end = primary.map(|member| member.lsn).or(furthest).unwrap_or(0);
+        let has_primary = primary.is_some();
+        for member in self
+            .members
+            .iter_mut()
+            .filter(|member| member.role == Role::Standby)
+        {
+            // An isolated member does not know how far the others are.
+            let known = member.reachable && member.replay_lsn != 0 && member.state != "isolated";
+            member.lag_bytes = known.then(|| end.saturating_sub(member.replay_lsn));
+            // All standbys detach during a change of primary, and miss nothing meanwhile.
+            member.readable = member.state == "streaming" || member.state == "detached" && !has_primary;
+        }
     }
 }

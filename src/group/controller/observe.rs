@@ -11,7 +11,7 @@ use super::application_name;
 use super::self_check::SelfCheck;
 use super::streams::followers;
 use super::sync_standby_names::SyncStandbyNames;
-use super::transport::packet::MemberStatus;
+use super::transport::packet::{MemberStatus, RouterReport};
 use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::{recovery_settings, run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
@@ -43,6 +43,8 @@ pub(super) struct Observer {
     pub(super) incomplete: Option<Incomplete>,
     /// Why this member may fail to take over.
     pub(super) fault: Option<MemberFault>,
+    /// What this member reports to routers.
+    pub(super) router: Option<RouterReport>,
     /// See [`wal::end_is_known`].
     end_known: bool,
     oldest: (Option<Instant>, Lsn),
@@ -74,6 +76,7 @@ impl Observer {
             wal_gone: None,
             incomplete: journal::incomplete(),
             fault: None,
+            router: None,
             end_known: false,
             oldest: (None, Lsn(0)),
             done: 0,
@@ -323,6 +326,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         checkpoint_timeline: checkpoint.timeline.0,
         oldest_wal: observer.oldest_wal().0,
         fault: observer.fault.clone(),
+        router: observer.router.clone(),
         reassembles: true,
         keeps_entries: true,
         pending_restart: Some(observer.pending_restart),

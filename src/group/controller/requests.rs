@@ -105,6 +105,7 @@ impl Requests {
                 | Request::Rejoin { .. }
                 | Request::RepairDsn { .. }
                 | Request::SetEntry { .. }
+                | Request::GroupStatus
                 | Request::Members
                 | Request::Explain(_)
         ) {
@@ -461,6 +462,7 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         Request::Rejoin { .. }
         | Request::RepairDsn { .. }
         | Request::SetEntry { .. }
+        | Request::GroupStatus
         | Request::Members
         | Request::Explain(_) => RequestPlan::Done(Err(no_member())),
         Request::Settings => RequestPlan::Done(Ok(json!(

@@ -152,6 +152,9 @@ impl Controller {
                 Some((&FROM_SESSION, bytes)) => {
                     let core = self.local.as_ref().map(|local| &local.core);
                     match self.requests.take(taken, bytes, core) {
+                        Some(Request::GroupStatus) => {
+                            requests::reply(taken, &Ok(serde_json::json!(self.group_status())))
+                        }
                         Some(Request::Members) => requests::reply(taken, &self.member_infos()),
                         Some(Request::Explain(faults)) => requests::reply(taken, &self.candidates(faults)),
                         Some(Request::RepairDsn { node_id, dsn }) => {

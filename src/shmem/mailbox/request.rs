@@ -116,6 +116,8 @@ pub(crate) enum Request {
     History,
     /// The rows of `ha.explain_failover`, given the faults that the backend has found, by node id.
     Explain(Vec<(u32, MemberFault)>),
+    /// The group, as the router needs it.
+    GroupStatus,
     /// A list of [`MemberInfo`].
     Members,
     /// Changes a member's DSN here at once, and in the group when it has a quorum.

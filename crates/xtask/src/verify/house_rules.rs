@@ -26,7 +26,7 @@ const IMPURE: &[&str] = &[
     "RandomState",
 ];
 
-/// The files of `src/` that opt in to `unsafe`, so that one more is a change that a reviewer sees.
+/// The files of `src/` and of the programs that opt in to `unsafe`, so that one more is a change that a reviewer sees.
 const UNSAFE_FILES: &str = include_str!("unsafe_files.txt");
 
 /// Every violation, as `path:line: sentence`.
@@ -69,9 +69,8 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut report = |line: usize, sentence: &str| found.push(format!("{name}:{}: {sentence}", line + 1));
 
-    let listed = name
-        .strip_prefix("src/")
-        .is_some_and(|path| UNSAFE_FILES.lines().any(|line| line == path));
+    let path = name.strip_prefix("src/").unwrap_or(name);
+    let listed = UNSAFE_FILES.lines().any(|line| line == path);
     let may_be_unsafe = listed || name.starts_with("src/pg/") || name.starts_with("src/hooks/");
     let version_file = name == "src/pg/compat.rs" || name.starts_with("src/pg/compat/");
     let pure = is_pure(name);

@@ -8,7 +8,7 @@ const CATALOG: &str = "logical::catalog";
 const CLOCK: &str = "logical::clock";
 const SEQUENCE: &str = "logical::sequence";
 const APPLY: &str = "logical::apply";
-const FEATURES: &[&str] = &["group", "logical"];
+const FEATURES: &[&str] = &["group", "logical", "router"];
 /// The executor and the conflict metadata use each other, and nothing else of the applier.
 const EXECUTOR: &[&str] = &[
     "logical::apply::exec",
@@ -26,6 +26,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("shmem", &[&["pg", "guc"]]),
     ("node", &[&["pg", "guc", "shmem"]]),
     ("group", &[BASE]),
+    ("router", &[BASE, &["group"]]),
     (CATALOG, &[BASE]),
     (CLOCK, &[BASE]),
     (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),

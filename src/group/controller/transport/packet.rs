@@ -44,6 +44,9 @@ pub(crate) struct MemberStatus {
     /// Why the member may fail to take over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fault: Option<MemberFault>,
+    /// Release 0.1.0 neither sends nor reads it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) router: Option<RouterReport>,
     /// The member reassembles fragmented Raft messages. Release 0.1.0 does not.
     #[serde(default)]
     pub(crate) reassembles: bool,
@@ -53,6 +56,21 @@ pub(crate) struct MemberStatus {
     /// A changed parameter waits for a restart. Release 0.1.0 does not say.
     #[serde(default)]
     pub(crate) pending_restart: Option<bool>,
+}
+
+/// What routers need to know of a member, and what its own router has done.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RouterReport {
+    /// The read-write port of its router, if that runs.
+    pub(crate) port: Option<u16>,
+    pub(crate) http_port: Option<u16>,
+    /// It is a primary whose fence is open.
+    pub(crate) writable: bool,
+    /// Its request to begin no more transactions on it.
+    pub(crate) drain: Option<u64>,
+    /// The recent requests that its router has fulfilled.
+    pub(crate) drained: Vec<u64>,
 }
 
 /// The identity that a new member is given.

@@ -1,0 +1,121 @@
+//! The router process: the state that its threads share, and the main thread's periodic work.
+
+use std::io;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigSet, Signal};
+use pg_ha_router_api::config::PoolMode;
+use pg_ha_router_api::message::{PortStatus, SOCKET_FILE};
+use pg_ha_router_api::topology::Topology;
+
+use crate::host::{Host, lock};
+use crate::http::observed::Observed;
+use crate::listeners::Listeners;
+use crate::postmaster::Postmaster;
+use crate::proxy::Proxy;
+use crate::watch::Watch;
+use crate::{control, http};
+
+const TICK: Duration = Duration::from_millis(50);
+
+pub(crate) struct App {
+    pub(crate) host: Arc<Host>,
+    /// Set once `ha.router` has been on.
+    pub(crate) proxy: OnceLock<Proxy>,
+    pub(crate) http: http::Server,
+    pub(crate) observed: Mutex<Observed>,
+    pub(crate) ports: Mutex<Vec<PortStatus>>,
+    pub(crate) watch: Watch,
+    pub(crate) postmaster: Postmaster,
+    stopping: AtomicBool,
+    main_thread: Thread,
+}
+
+impl App {
+    /// Makes the main thread act on new settings at once.
+    pub(crate) fn wake(&self) {
+        self.main_thread.unpark();
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stopping.store(true, Release);
+        self.wake();
+    }
+
+    pub(crate) fn notify_proxy(&self) {
+        if let Some(proxy) = self.proxy.get() {
+            proxy.changed();
+        }
+    }
+
+    pub(crate) fn route_by(&self, topology: Topology) {
+        if self.host.set_topology(topology) {
+            self.notify_proxy();
+        }
+    }
+}
+
+/// Starts a named thread that nothing waits for.
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+}
+
+/// Serves until the postmaster exits or the agent says so. `last_failure` is why the previous router ended.
+pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option<String>) -> io::Result<()> {
+    prepare_process()?;
+    let app = Arc::new(App {
+        host: Arc::default(),
+        proxy: OnceLock::new(),
+        http: http::Server::default(),
+        observed: Mutex::default(),
+        ports: Mutex::default(),
+        watch: Watch::default(),
+        postmaster,
+        stopping: AtomicBool::new(false),
+        main_thread: thread::current(),
+    });
+    if let Some(failure) = last_failure {
+        app.host.log(format!("restarted after a failure: {failure}"));
+    }
+    control::listen(&app, directory)?;
+    let mut listeners = Listeners::default();
+    while app.postmaster.is_alive() && !app.stopping.load(Acquire) {
+        // The agent sends the settings first, and then the status.
+        if !app.host.topology().members.is_empty() {
+            let config = app.host.config();
+            if config.mode != PoolMode::Off && app.proxy.get().is_none() {
+                let proxy = Proxy::start(Arc::clone(&app.host))?;
+                // The topology may have changed during the start.
+                app.proxy.get_or_init(|| proxy).changed();
+            }
+            listeners.reconcile(&app, &config);
+            lock(&app.observed).sample();
+        }
+        app.host.expire_logins();
+        thread::park_timeout(TICK);
+    }
+    let _absent = std::fs::remove_file(directory.join(SOCKET_FILE));
+    Ok(())
+}
+
+fn prepare_process() -> io::Result<()> {
+    SigSet::empty().thread_set_mask()?;
+    // Without its keeper's lock, a second router could start.
+    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    // Some sandboxes forbid it; the router then has fewer clients.
+    let _raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        // The other threads would serve on without this one. The keeper starts a new router.
+        std::process::abort();
+    }));
+    Ok(())
+}

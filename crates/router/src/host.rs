@@ -1,0 +1,173 @@
+//! The host: the proxy's view of its server. It holds the settings and the topology, and passes questions and log lines
+//! to the agent. While the server restarts there is no agent, and they wait here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use pg_ha_router_api::config::Config;
+use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
+use pg_ha_router_api::message::FromRouter;
+use pg_ha_router_api::topology::Topology;
+
+/// The most log lines that wait for an agent; the oldest are dropped.
+const MAX_WAITING_LINES: usize = 1000;
+
+/// The port through which a client came.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PortKind {
+    ReadWrite,
+    Read,
+}
+
+type Answer = Box<dyn FnOnce(LoginVerdict) + Send>;
+
+struct PendingLogin {
+    question: LoginQuestion,
+    answer: Answer,
+    since: Instant,
+}
+
+#[derive(Default)]
+struct Outbox {
+    /// The queue of the thread that writes to the agent.
+    agent: Option<SyncSender<FromRouter>>,
+    logins: BTreeMap<u64, PendingLogin>,
+    last_number: u64,
+    lines: VecDeque<String>,
+    /// The last fulfilled drain request of each member.
+    drained: BTreeMap<u32, u64>,
+}
+
+impl Outbox {
+    fn send(&self, message: FromRouter) -> bool {
+        self.agent
+            .as_ref()
+            .is_some_and(|agent| agent.try_send(message).is_ok())
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Host {
+    config: Mutex<Arc<Config>>,
+    topology: Mutex<Arc<Topology>>,
+    outbox: Mutex<Outbox>,
+}
+
+/// A panic aborts the process, so no lock is ever poisoned.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Host {
+    pub(crate) fn config(&self) -> Arc<Config> {
+        Arc::clone(&lock(&self.config))
+    }
+
+    pub(crate) fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&lock(&self.topology))
+    }
+
+    /// Asks the server about a client. `answer` runs on the control thread, or is dropped after
+    /// `authentication_timeout`.
+    pub(crate) fn ask(&self, question: LoginQuestion, answer: Answer) {
+        let mut outbox = lock(&self.outbox);
+        outbox.last_number += 1;
+        let number = outbox.last_number;
+        outbox.send(FromRouter::Login(number, Box::new(question.clone())));
+        let since = Instant::now();
+        outbox.logins.insert(
+            number,
+            PendingLogin {
+                question,
+                answer,
+                since,
+            },
+        );
+    }
+
+    /// Reports that no transaction is open on the member `node`, which has made this drain request.
+    pub(crate) fn drained(&self, node: u32, request: u64) {
+        let mut outbox = lock(&self.outbox);
+        if outbox.drained.insert(node, request) != Some(request) {
+            outbox.send(FromRouter::Drained(request));
+        }
+    }
+
+    /// Writes a line to the server log.
+    pub(crate) fn log(&self, message: impl Into<String>) {
+        let (mut outbox, line) = (lock(&self.outbox), message.into());
+        if outbox.agent.is_some() {
+            outbox.send(FromRouter::Log(line));
+        } else {
+            if outbox.lines.len() >= MAX_WAITING_LINES {
+                outbox.lines.pop_front();
+            }
+            outbox.lines.push_back(line);
+        }
+    }
+
+    pub(crate) fn set_config(&self, config: Config) {
+        *lock(&self.config) = Arc::new(config);
+    }
+
+    /// Returns whether it differs from the old one.
+    pub(crate) fn set_topology(&self, new: Topology) -> bool {
+        let mut current = lock(&self.topology);
+        let changes = **current != new;
+        if changes {
+            *current = Arc::new(new);
+        }
+        changes
+    }
+
+    /// Sends a message if there is an agent.
+    pub(crate) fn send(&self, message: FromRouter) {
+        lock(&self.outbox).send(message);
+    }
+
+    /// Sends what has waited for this agent.
+    pub(crate) fn attach(&self, agent: SyncSender<FromRouter>) {
+        let topology = self.topology();
+        let mut outbox = lock(&self.outbox);
+        outbox.agent = Some(agent);
+        while let Some(line) = outbox.lines.pop_front() {
+            outbox.send(FromRouter::Log(line));
+        }
+        for (number, login) in &outbox.logins {
+            outbox.send(FromRouter::Login(*number, Box::new(login.question.clone())));
+        }
+        // The last agent may have exited before it read these reports.
+        for member in &topology.members {
+            if let Some(request) = member
+                .drain
+                .filter(|id| outbox.drained.get(&member.id) == Some(id))
+            {
+                outbox.send(FromRouter::Drained(request));
+            }
+        }
+    }
+
+    pub(crate) fn detach(&self) {
+        lock(&self.outbox).agent = None;
+    }
+
+    pub(crate) fn deliver(&self, number: u64, verdict: LoginVerdict) {
+        let login = lock(&self.outbox).logins.remove(&number);
+        if let Some(login) = login {
+            (login.answer)(verdict);
+        }
+    }
+
+    /// Drops the questions whose clients have timed out.
+    pub(crate) fn expire_logins(&self) {
+        let timeout = Duration::from_millis(self.config().authentication_timeout_ms);
+        let mut outbox = lock(&self.outbox);
+        while let Some(oldest) = outbox.logins.first_entry()
+            && oldest.get().since.elapsed() > timeout
+        {
+            oldest.remove();
+        }
+    }
+}

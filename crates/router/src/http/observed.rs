@@ -1,0 +1,320 @@
+//! What the HTTP server knows: the agent's last status, the monitors' reports, and samples for the charts.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use pg_ha_router_api::status::{Report, ServerStatus, Status};
+use pg_ha_router_api::topology::{Member, Role, Topology};
+use serde_json::Value;
+
+/// A server whose agent is silent for this long counts as down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The charts' resolution and length.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const CHART_SPAN: Duration = Duration::from_secs(15 * 60);
+
+/// How long a section of the report is shown: several of its intervals.
+fn lifetime(section: &str) -> Duration {
+    match section {
+        "history" | "settings" => Duration::MAX,
+        "doctor" => Duration::from_secs(180),
+        _ => Duration::from_secs(30),
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Observed {
+    status: Status,
+    /// When the status arrived; None while there is no agent.
+    received: Option<Instant>,
+    sections: BTreeMap<String, (Arc<Value>, Instant)>,
+    /// The counters of the last report, and their rates since the report before it.
+    counters: Option<([f64; 3], Instant)>,
+    rates: Option<Rates>,
+    samples: VecDeque<Sample>,
+}
+
+/// Per second.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Rates {
+    pub(super) transactions: f64,
+    pub(super) rows_applied: f64,
+    pub(super) conflicts: f64,
+}
+
+/// One point of each chart.
+#[derive(Debug, Clone)]
+pub(super) struct Sample {
+    pub(super) at: Instant,
+    /// Bytes, by standby or subscription.
+    pub(super) lag: BTreeMap<String, f64>,
+    pub(super) rates: Option<Rates>,
+}
+
+/// The state at the time of one request.
+pub(super) struct Snapshot {
+    pub(super) topology: Topology,
+    /// The member on this machine.
+    pub(super) local: Member,
+    /// The last known status, also if the server is down.
+    pub(super) server: ServerStatus,
+    /// How old that is; None while there is no agent.
+    pub(super) age: Option<Duration>,
+    pub(super) schedule: Option<(i64, Option<String>)>,
+    pub(super) sections: BTreeMap<String, Arc<Value>>,
+    /// Microseconds since 1970.
+    pub(super) now: i64,
+}
+
+impl Observed {
+    pub(crate) fn update(&mut self, status: Status) {
+        self.status = status;
+        self.received = Some(Instant::now());
+    }
+
+    /// Notes that the agent is gone. Returns the other members' connection strings.
+    pub(crate) fn lose_server(&mut self) -> BTreeMap<u32, String> {
+        (self.received, self.counters, self.rates) = (None, None, None);
+        // The server may come back in another role.
+        self.sections
+            .retain(|section, _| lifetime(section) == Duration::MAX);
+        self.status.group.dsns.clone()
+    }
+
+    pub(crate) fn store(&mut self, report: Report) {
+        let (now, has_counters) = (Instant::now(), report.contains_key("server"));
+        self.sections.extend(
+            report
+                .into_iter()
+                .map(|(name, rows)| (name, (Arc::new(rows), now))),
+        );
+        if !has_counters {
+            return;
+        }
+        let snapshot = self.snapshot(&self.status.group.topology);
+        let sum =
+            |rows: &[Value], column: &str| rows.iter().filter_map(|row| row[column].as_f64()).sum::<f64>();
+        let counters = [
+            sum(snapshot.rows("server"), "transactions"),
+            sum(snapshot.subscriptions(), "rows_applied"),
+            sum(snapshot.subscriptions(), "conflicts"),
+        ];
+        self.rates = self.counters.replace((counters, now)).map(|(before, at)| {
+            let seconds = (now - at).as_secs_f64().max(1.0);
+            // Counters restart from zero.
+            let [transactions, rows_applied, conflicts] =
+                [0, 1, 2].map(|index| (counters[index] - before[index]).max(0.0) / seconds);
+            Rates {
+                transactions,
+                rows_applied,
+                conflicts,
+            }
+        });
+    }
+
+    /// Adds a point to the charts if one is due.
+    pub(crate) fn sample(&mut self) {
+        if self
+            .samples
+            .back()
+            .is_some_and(|last| last.at.elapsed() < SAMPLE_INTERVAL)
+        {
+            return;
+        }
+        let snapshot = self.snapshot(&self.status.group.topology);
+        let members = snapshot.topology.members.iter();
+        let standbys = members.filter_map(|member| Some((member.name.clone(), member.lag_bytes? as f64)));
+        let subscriptions = snapshot.subscriptions().iter().filter_map(|row| {
+            let name = row["subscription_name"].as_str()?;
+            Some((name.to_owned(), row["lag_bytes"].as_f64()?))
+        });
+        self.samples.push_back(Sample {
+            at: Instant::now(),
+            lag: standbys
+                .chain(subscriptions)
+                .filter(|_| snapshot.is_up())
+                .collect(),
+            rates: self.rates.filter(|_| snapshot.sections.contains_key("server")),
+        });
+        self.samples.retain(|sample| sample.at.elapsed() < CHART_SPAN);
+    }
+
+    pub(super) fn samples(&self) -> Vec<Sample> {
+        self.samples.iter().cloned().collect()
+    }
+
+    /// `routed` is the topology that the router follows; it comes from other members while the server is down.
+    pub(super) fn snapshot(&self, routed: &Topology) -> Snapshot {
+        let age = self.received.map(|at| at.elapsed());
+        let mut topology = self.status.group.topology.clone();
+        if age.is_none_or(|age| age > STATUS_TIMEOUT) {
+            topology = routed.clone();
+            topology.primary.take_if(|primary| *primary == routed.local);
+            for member in topology
+                .members
+                .iter_mut()
+                .filter(|member| member.id == routed.local)
+            {
+                (member.state, member.reachable, member.lag_bytes) = ("restarting".to_owned(), false, None);
+            }
+        }
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let current = self
+            .sections
+            .iter()
+            .filter(|(name, (_, at))| at.elapsed() < lifetime(name));
+        Snapshot {
+            local: topology.local_member().cloned().unwrap_or_default(),
+            topology,
+            server: self.status.server.clone(),
+            age,
+            schedule: self.status.group.schedule.clone(),
+            sections: current
+                .map(|(name, (rows, _))| (name.clone(), Arc::clone(rows)))
+                .collect(),
+            now: since_1970.as_micros() as i64,
+        }
+    }
+}
+
+impl Snapshot {
+    /// Whether the server accepts sessions.
+    pub(super) fn is_up(&self) -> bool {
+        self.age.is_some_and(|age| age <= STATUS_TIMEOUT) && !self.server.stopping
+    }
+
+    /// What is left of the lease. The time since the status arrived counts, so that a frozen server is not primary.
+    pub(super) fn lease(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.server.lease_ms?).saturating_sub(self.age?))
+    }
+
+    /// Whether the server accepts commits.
+    pub(super) fn is_primary(&self) -> bool {
+        let has_lease = self.lease().is_none_or(|left| !left.is_zero());
+        self.is_up() && self.server.writable && has_lease && self.local.role == Role::Primary
+    }
+
+    pub(super) fn is_replica(&self) -> bool {
+        self.is_up() && self.server.in_recovery && self.local.role == Role::Standby
+    }
+
+    pub(super) fn is_streaming(&self) -> bool {
+        self.is_replica() && self.local.state == "streaming"
+    }
+
+    pub(super) fn rows(&self, section: &str) -> &[Value] {
+        self.sections
+            .get(section)
+            .and_then(|rows| rows.as_array())
+            .map_or(&[], Vec::as_slice)
+    }
+
+    /// Subscriptions run on the primary only.
+    pub(super) fn subscriptions(&self) -> &[Value] {
+        if self.server.in_recovery {
+            &[]
+        } else {
+            self.rows("subscriptions")
+        }
+    }
+
+    /// The doctor's failed checks.
+    pub(super) fn findings(&self) -> impl Iterator<Item = &Value> {
+        self.rows("doctor").iter().filter(|check| check["ok"] == false)
+    }
+
+    pub(super) fn pending_restart(&self) -> bool {
+        self.rows("server")
+            .iter()
+            .any(|row| row["pending_restart"] == true)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A name that breaks out of HTML, JSON and label values.
+    pub(in crate::http) const NASTY: &str = "<b>\"x\\\n'&";
+
+    /// A group of a primary, a quorum standby 2000 bytes behind, and an async standby, as member `local` sees it.
+    fn observed(local: u32) -> Observed {
+        let member = |id: u32, role: Role, state: &str, sync_state: &str, replay_lsn: u64| Member {
+            id,
+            name: if id == 3 {
+                NASTY.to_owned()
+            } else {
+                format!("n{id}")
+            },
+            region: "eu".to_owned(),
+            role,
+            state: state.to_owned(),
+            sync_state: sync_state.to_owned(),
+            reachable: true,
+            lsn: 5000,
+            replay_lsn,
+            ..Member::default()
+        };
+        let mut status = Status::default();
+        status.group.topology = Topology {
+            group: "g".to_owned(),
+            local,
+            primary: Some(1),
+            members: vec![
+                member(1, Role::Primary, "running", "", 5000),
+                member(2, Role::Standby, "streaming", "quorum", 3000),
+                member(3, Role::Standby, "streaming", "async", 5000),
+            ],
+            ..Topology::default()
+        };
+        status.group.topology.assess_standbys();
+        (status.server.writable, status.server.in_recovery) = (local == 1, local != 1);
+        let mut observed = Observed::default();
+        observed.update(status);
+        let text = json!([{
+            "check_name": NASTY, "ok": false, "found": NASTY, "hint": NASTY, "message": NASTY, "relation": NASTY,
+            "subscription_name": NASTY, "status": NASTY, "last_error": NASTY, "lag_bytes": 1, "slot_name": NASTY,
+            "kind": NASTY, "severity": NASTY, "node_name": NASTY, "region": NASTY, "state": NASTY, "error": NASTY,
+        }]);
+        let sections = [
+            "doctor",
+            "events",
+            "exceptions",
+            "subscriptions",
+            "slots",
+            "nodes",
+            "archive",
+            "backups",
+        ];
+        observed.store(sections.map(|name| (name.to_owned(), text.clone())).into());
+        observed
+    }
+
+    pub(in crate::http) fn snapshot(local: u32) -> Snapshot {
+        let mut snapshot = observed(local).snapshot(&Topology::default());
+        snapshot.age = Some(Duration::ZERO);
+        snapshot
+    }
+
+    #[test]
+    fn a_primary_needs_its_agent_and_an_unexpired_lease() {
+        let mut primary = snapshot(1);
+        primary.server.lease_ms = Some(2000);
+        assert!(primary.is_primary());
+        primary.age = Some(Duration::from_millis(2001));
+        assert!(primary.is_up() && !primary.is_primary());
+
+        let mut observed = observed(1);
+        let routed = observed.status.group.topology.clone();
+        observed.lose_server();
+        let down = observed.snapshot(&routed);
+        assert!(!down.is_up() && !down.is_primary());
+        assert_eq!(
+            (down.topology.primary, down.local.state.as_str()),
+            (None, "restarting")
+        );
+    }
+}

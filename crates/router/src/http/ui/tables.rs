@@ -1,0 +1,156 @@
+//! The page's lists: findings, subscriptions, exceptions, pools and events. An empty one is left out.
+
+use pg_ha_router_api::statistics::Statistics;
+use serde_json::Value;
+
+use super::html::{Content, Html, html, pill, section, tone};
+use crate::http::format;
+use crate::http::observed::Snapshot;
+
+/// On a narrow screen each cell shows its own heading.
+fn table<const N: usize>(title: &str, headings: [&str; N], rows: impl Iterator<Item = [Html; N]>) -> Html {
+    let rows: Vec<Html> = rows
+        .map(|cells| {
+            let cells = cells.into_iter().zip(headings);
+            let cells =
+                cells.map(|(cell, heading)| html!("<td data-label=\"{}\"><div>{}</div></td>", heading, cell));
+            html!("<tr>{}</tr>", cells.collect::<Html>())
+        })
+        .collect();
+    if rows.is_empty() {
+        return Html::default();
+    }
+    let headings: Html = headings
+        .iter()
+        .map(|heading| html!("<th>{}</th>", heading))
+        .collect();
+    let rows: Html = rows.into_iter().collect();
+    section(
+        title,
+        html!(
+            "<div class=\"table\"><table><thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>",
+            headings,
+            rows
+        ),
+    )
+}
+
+fn cell(content: impl Content) -> Html {
+    html!("{}", content)
+}
+
+fn quantity(value: &Value, show: fn(f64) -> String) -> Html {
+    html!("<span class=\"number\">{}</span>", value.as_f64().map(show))
+}
+
+fn state(value: &Value) -> Html {
+    cell(value.as_str().map(|state| pill(tone(state), state)))
+}
+
+/// A time in seconds since 1970, relative to now.
+fn ago(at: &Value, snapshot: &Snapshot) -> Html {
+    cell(at.as_f64().map(|at| {
+        let age = format::duration((snapshot.now as f64 / 1e6 - at).max(1.0));
+        html!(
+            "<time title=\"{}\">{} ago</time>",
+            format::time((at * 1e6) as i64, ' '),
+            age
+        )
+    }))
+}
+
+fn with_note(content: impl Content, note: &Value) -> Html {
+    html!(
+        "{}{}",
+        content,
+        note.as_str().map(|note| html!("<p class=\"note\">{}</p>", note))
+    )
+}
+
+pub(super) fn findings(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.findings().map(|check| {
+        let name = html!("<strong class=\"finding\">{}</strong>", check["check_name"]);
+        [name, with_note(&check["found"], &check["hint"])]
+    });
+    table("Doctor's findings", ["Check", "Found"], rows)
+}
+
+pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.subscriptions().iter().map(|row| {
+        [
+            cell(&row["subscription_name"]),
+            cell(&row["provider_node"]),
+            with_note(state(&row["status"]), &row["last_error"]),
+            quantity(&row["lag_bytes"], format::bytes),
+            quantity(&row["rows_applied"], format::count),
+            quantity(&row["conflicts"], format::count),
+            quantity(&row["exceptions"], format::count),
+        ]
+    });
+    let headings = [
+        "Name",
+        "Provider",
+        "Status",
+        "Lag",
+        "Rows",
+        "Conflicts",
+        "Exceptions",
+    ];
+    table("Subscriptions", headings, rows)
+}
+
+pub(super) fn exceptions(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("exceptions").iter().map(|row| {
+        [
+            cell(&row["exception_id"]),
+            ago(&row["at"], snapshot),
+            cell(&row["subscription_name"]),
+            html!("{} on {}", row["operation"], row["relation"]),
+            cell(&row["message"]),
+        ]
+    });
+    table(
+        "Oldest pending exceptions",
+        ["Id", "When", "Subscription", "Change", "Error"],
+        rows,
+    )
+}
+
+pub(super) fn pools(router: Option<&Statistics>) -> Html {
+    let number = |value: u64| quantity(&value.into(), format::count);
+    let rows = router.into_iter().flat_map(|router| &router.pools).map(|pool| {
+        [
+            cell(&pool.database),
+            cell(&pool.role_name),
+            cell(&pool.node_name),
+            number(pool.clients_active),
+            number(pool.clients_waiting),
+            number(pool.clients_pinned),
+            number(pool.backends_active + pool.backends_idle),
+            number(pool.transactions),
+        ]
+    });
+    let headings = [
+        "Database",
+        "Role",
+        "Node",
+        "Clients",
+        "Waiting",
+        "Pinned",
+        "Backends",
+        "Transactions",
+    ];
+    table("Router pools", headings, rows)
+}
+
+pub(super) fn events(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("events").iter();
+    let rows = rows.map(|row| {
+        [
+            ago(&row["at"], snapshot),
+            state(&row["severity"]),
+            cell(&row["message"]),
+        ]
+    });
+    table("Recent events", ["When", "Severity", "Event"], rows)
+}

@@ -1,0 +1,93 @@
+//! A minimal blocking client on libpq, so that members' connection strings mean here what they mean to the controller.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ptr::{NonNull, null};
+
+const CONNECTION_OK: c_int = 0;
+const PGRES_TUPLES_OK: c_int = 2;
+
+#[link(name = "pq")]
+unsafe extern "C" {
+    fn PQconnectdbParams(
+        keywords: *const *const c_char,
+        values: *const *const c_char,
+        expand: c_int,
+    ) -> *mut c_void;
+    fn PQstatus(connection: *const c_void) -> c_int;
+    fn PQerrorMessage(connection: *const c_void) -> *const c_char;
+    fn PQfinish(connection: *mut c_void);
+    fn PQexec(connection: *mut c_void, query: *const c_char) -> *mut c_void;
+    fn PQresultStatus(result: *const c_void) -> c_int;
+    fn PQntuples(result: *const c_void) -> c_int;
+    fn PQgetvalue(result: *const c_void, row: c_int, column: c_int) -> *const c_char;
+    fn PQclear(result: *mut c_void);
+}
+
+/// An open connection; closed when dropped.
+pub(crate) struct Connection(NonNull<c_void>);
+
+impl Connection {
+    pub(crate) fn open(dsn: &str) -> Result<Connection, String> {
+        let dsn = CString::new(dsn).map_err(|_| "the connection string contains a zero byte")?;
+        // Later entries override the connection string. The options lift settings of the role or database.
+        let parameters = [
+            (c"dbname", dsn.as_c_str()),
+            (c"application_name", c"pg_ha router"),
+            (c"client_encoding", c"UTF8"),
+            (c"target_session_attrs", c"any"),
+            (
+                c"options",
+                c"-c role=none -c statement_timeout=0 -c client_min_messages=error \
+                  -c default_transaction_isolation=read\\ committed",
+            ),
+        ];
+        let keywords: Vec<_> = parameters
+            .iter()
+            .map(|(keyword, _)| keyword.as_ptr())
+            .chain([null()])
+            .collect();
+        let values: Vec<_> = parameters
+            .iter()
+            .map(|(_, value)| value.as_ptr())
+            .chain([null()])
+            .collect();
+        // SAFETY: both arrays end with null, and their strings outlive the call.
+        let raw = unsafe { PQconnectdbParams(keywords.as_ptr(), values.as_ptr(), 1) };
+        let connection = Connection(NonNull::new(raw).ok_or("out of memory")?);
+        // SAFETY: the connection object is valid until it is dropped.
+        match unsafe { PQstatus(raw) } {
+            CONNECTION_OK => Ok(connection),
+            _ => Err(connection.error()),
+        }
+    }
+
+    /// The first value of a query's result.
+    pub(crate) fn value(&mut self, query: &CStr) -> Result<String, String> {
+        // SAFETY: the connection is valid, and these functions accept a null result. The value exists if there is a row,
+        // and is copied before the result is freed.
+        let value = unsafe {
+            let result = PQexec(self.0.as_ptr(), query.as_ptr());
+            let has_row = PQresultStatus(result) == PGRES_TUPLES_OK && PQntuples(result) > 0;
+            let value = NonNull::new(if has_row { PQgetvalue(result, 0, 0) } else { null() }.cast_mut())
+                .map(|value| CStr::from_ptr(value.as_ptr()).to_string_lossy().into_owned());
+            PQclear(result);
+            value
+        };
+        value.ok_or_else(|| self.error())
+    }
+
+    /// The first line of the last error.
+    fn error(&self) -> String {
+        // SAFETY: libpq returns a zero-terminated text that lives until the next call; it is copied at once.
+        let message = unsafe { CStr::from_ptr(PQerrorMessage(self.0.as_ptr())) }.to_string_lossy();
+        message.lines().next().unwrap_or_default().to_owned()
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // SAFETY: freed once.
+        unsafe { PQfinish(self.0.as_ptr()) };
+    }
+}

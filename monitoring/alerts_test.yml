@@ -1,0 +1,98 @@
+# Tests of alerts.yml: promtool test rules alerts_test.yml
+# The node is healthy for ten minutes, and then has every fault.
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="pg_ha",instance="db1"}', values: 1x9 0x120 }
+      - { series: 'patroni_primary{scope="g",name="n1"}', values: 1x9 0x120 }
+      - { series: 'patroni_primary{scope="g",name="n2"}', values: 0x130 }
+      - { series: 'pg_ha_epoch{scope="g",name="n1"}', values: 1x74 2x50 }
+      - { series: 'patroni_is_paused{scope="g",name="n1"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_member_streaming{scope="g",name="n1",member="n2"}', values: 1x9 0x120 }
+      - { series: 'pg_ha_member_lag_bytes{scope="g",name="n1",member="n2"}', values: 1000x9 300000000x120 }
+      - { series: 'pg_ha_subscription_up{scope="g",name="n1",subscription="s"}', values: 1x9 0x120 }
+      - { series: 'pg_ha_subscription_enabled{scope="g",name="n1",subscription="s"}', values: 1x9 1x120 }
+      - { series: 'pg_ha_subscription_up{scope="g",name="n1",subscription="off"}', values: 0x9 0x120 }
+      - { series: 'pg_ha_subscription_enabled{scope="g",name="n1",subscription="off"}', values: 0x9 0x120 }
+      - { series: 'pg_ha_subscription_lag_bytes{scope="g",name="n1",subscription="s"}', values: 1000x9 300000000x120 }
+      - { series: 'pg_ha_subscription_exceptions{scope="g",name="n1",subscription="s"}', values: 0x9 2x120 }
+      - { series: 'pg_ha_slot_retained_bytes{scope="g",name="n1",slot="a"}', values: 1000x9 11000000000x120 }
+      - { series: 'pg_ha_slot_lost{scope="g",name="n1",slot="a"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_doctor_check_failed{scope="g",name="n1",check="library"}', values: _x10 1x120 }
+      - { series: 'pg_ha_monitor_up{scope="g",name="n1"}', values: 1x9 0x120 }
+      - { series: 'patroni_postgres_running{scope="g",name="n1"}', values: 1x9 1x120 }
+      - { series: 'pg_ha_pool_max_wait_seconds{scope="g",name="n1",database="d"}', values: 0x9 9x120 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 9m, exp_samples: [] }
+    alert_rule_test:
+      - alertname: PgHaNodeDown
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: pg_ha, instance: db1 }
+            exp_annotations: { summary: "The server at db1 is down." }
+      - alertname: PgHaNoPrimary
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g }
+            exp_annotations: { summary: "No member of group g accepts commits. See ha.explain_failover()." }
+      - alertname: PgHaPrimaryChanged
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: info, scope: g }
+            exp_annotations: { summary: "Group g has changed its primary. See ha.history." }
+      - alertname: PgHaFailoverPaused
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g }
+            exp_annotations: { summary: "Automatic failover of group g is paused. Run ha.resume()." }
+      - alertname: PgHaStandbyNotStreaming
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, member: n2 }
+            exp_annotations: { summary: "Standby n2 does not stream. See ha.status." }
+      - alertname: PgHaStandbyLag
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, member: n2 }
+            exp_annotations: { summary: "Standby n2 is more than 256 MB behind its primary." }
+      - alertname: PgHaSubscriptionDown
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g, name: n1, subscription: s }
+            exp_annotations: { summary: "Subscription s on n1 has stopped. See ha.status_subscriptions." }
+      - alertname: PgHaSubscriptionLag
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, subscription: s }
+            exp_annotations: { summary: "Subscription s on n1 is more than 256 MB behind." }
+      - alertname: PgHaExceptionsPending
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, subscription: s }
+            exp_annotations: { summary: "Changes of s are in quarantine on n1. See ha.exceptions." }
+      - alertname: PgHaSlotRetainsWal
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, slot: a }
+            exp_annotations: { summary: "Slot a retains more than 10 GB of WAL on n1." }
+      - alertname: PgHaSlotLost
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g, name: n1, slot: a }
+            exp_annotations: { summary: "Slot a on n1 has lost its WAL." }
+      - alertname: PgHaDoctorFinding
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, check: library }
+            exp_annotations: { summary: "Check library fails on n1. See ha.doctor()." }
+      - alertname: PgHaMonitorDown
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1 }
+            exp_annotations: { summary: "Replication metrics of n1 are missing. Check max_worker_processes." }
+      - alertname: PgHaPoolClientsWaiting
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, database: d }
+            exp_annotations: { summary: "Clients of d wait for a backend on n1. See ha.status_router." }

@@ -1,0 +1,24 @@
+//! Entry points of the SQL functions for the router; see [`router`].
+#![allow(unsafe_code)]
+
+use pg_ha_router_api::message::ToRouter;
+use pgrx::pg_extern;
+
+use crate::api::router;
+use crate::pg::error::or_raise;
+use crate::pg::text::Json;
+
+#[pg_extern(sql = false)]
+fn router_pools() -> Json {
+    Json(or_raise(router::rows(&ToRouter::Statistics)))
+}
+
+#[pg_extern(sql = false)]
+fn router_clients() -> Json {
+    Json(or_raise(router::rows(&ToRouter::Clients)))
+}
+
+#[pg_extern(sql = false)]
+fn router_topology() -> Json {
+    Json(or_raise(router::topology()))
+}

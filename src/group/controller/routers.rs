@@ -1,0 +1,322 @@
+//! The controller's work for the routers: it starts the local router's agent, describes the topology, and drains all
+//! members' routers before this server stops.
+//!
+//! A drain request is a random number in this member's status. Each member passes it to its router, and adds the number
+//! to its own status once that router has no transaction open here.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::ServerRole;
+use pg_ha_model::Conninfo;
+use pg_ha_model::group::{GroupState, Member, MemberKind};
+use pg_ha_router_api::message::SOCKET_FILE;
+use pg_ha_router_api::status::GroupStatus;
+use pg_ha_router_api::topology::{self, Role, Topology};
+use pgrx::prelude::*;
+
+use super::transport::packet::{MemberStatus, RouterReport};
+use super::{Controller, LocalMember, observe};
+use crate::guc;
+use crate::node::events::{self, Severity};
+use crate::node::{peer, state_dir};
+use crate::pg::standby_worker::StandbyWorker;
+use crate::pg::{self, random, server};
+use crate::shmem::layout::MemberView;
+use crate::shmem::{self, fence};
+
+/// Between two starts of the agent.
+const START_INTERVAL: Duration = Duration::from_secs(1);
+/// A drain request that is not repeated for this long is withdrawn.
+const DRAIN_EXPIRY: Duration = Duration::from_secs(1);
+/// A member's share of reads, unless `ha.node_set` has changed it.
+const DEFAULT_WEIGHT: u32 = 100;
+
+#[derive(Default)]
+pub(super) struct Routers {
+    agent: Option<StandbyWorker>,
+    started_at: Option<Instant>,
+    /// Whether this controller has looked for a router that outlived a restart.
+    looked_for_survivor: bool,
+    drain: Option<Drain>,
+    /// The primary, and the members' reports, when the agent was last woken.
+    announced: (Option<u16>, Vec<(bool, Option<RouterReport>)>),
+}
+
+/// This member's request to all routers.
+struct Drain {
+    number: u64,
+    since: Instant,
+    repeated_at: Instant,
+    finished: bool,
+}
+
+impl Controller {
+    /// Asks all routers to begin no more transactions on this server. Returns whether their open ones have ended, or
+    /// the time for that is over. Call it in every iteration until the server stops.
+    pub(super) fn drain_routers(&mut self) -> bool {
+        let now = Instant::now();
+        let drain = self.routers.drain.get_or_insert_with(|| Drain {
+            number: random::number().max(1),
+            since: now,
+            repeated_at: now,
+            finished: false,
+        });
+        drain.repeated_at = now;
+        let (number, waited) = (drain.number, now - drain.since);
+        if drain.finished {
+            return true;
+        }
+        let busy = self.busy_routers(Some(number));
+        if !busy.is_empty() {
+            if waited < guc::switchover_drain_timeout() {
+                return false;
+            }
+            let message = format!(
+                "transactions are still open after \"ha.switchover_drain_timeout\" on the routers of: {}",
+                busy.join(", ")
+            );
+            log!("pg_ha controller: {message}");
+            events::record(
+                "drain_timeout",
+                Severity::Warning,
+                &message,
+                serde_json::json!({}),
+            );
+        }
+        if let Some(drain) = &mut self.routers.drain {
+            drain.finished = true;
+        }
+        true
+    }
+
+    /// Whether a switchover may close the fence, as far as the routers are concerned.
+    pub(super) fn routers_allow_switchover(&mut self) -> bool {
+        match self.local.as_ref().is_some_and(|local| local.rules.wants_drain()) {
+            true => self.drain_routers(),
+            false => self.busy_routers(None).is_empty(),
+        }
+    }
+
+    /// The responsive members that have a router which has not fulfilled this request.
+    fn busy_routers(&self, request: Option<u64>) -> Vec<String> {
+        let Some(local) = &self.local else {
+            return Vec::new();
+        };
+        let members = local.state().into_iter().flat_map(|state| state.members.values());
+        let report = |member: &Member| match member.id == local.me {
+            true => self.observer.router.as_ref(),
+            false => self
+                .peer_status
+                .get(&member.id.node)
+                .filter(|_| self.is_responsive(member.id.node))
+                .and_then(|peer| peer.member_status.router.as_ref()),
+        };
+        members
+            .filter(|member| {
+                report(member).is_some_and(|report| {
+                    report.port.is_some() && request.is_none_or(|number| !report.drained.contains(&number))
+                })
+            })
+            .map(|member| member.name.clone())
+            .collect()
+    }
+
+    /// Keeps the agent running, and passes on at once what routers wait for.
+    pub(super) fn maintain_routers(&mut self) {
+        let Some(area) = shmem::area() else { return };
+        if !area.router.has_agent() {
+            self.start_agent();
+        }
+        if !self.is_stopping() {
+            self.routers
+                .drain
+                .take_if(|drain| drain.repeated_at.elapsed() > DRAIN_EXPIRY);
+        }
+        let [port, http_port] = area.router.ports();
+        let report = Some(RouterReport {
+            port,
+            http_port,
+            writable: self.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
+            drain: self.routers.drain.as_ref().map(|drain| drain.number),
+            drained: area.router.drained(),
+        });
+        if self.observer.router != report {
+            self.observer.router.clone_from(&report);
+            // Makes a heartbeat due.
+            self.last_request.clear();
+            self.poll_fast();
+        }
+        let state = self.local.as_ref().and_then(LocalMember::state);
+        let peers = self.peer_status.values().map(|peer| &peer.member_status);
+        let current = (
+            state.and_then(GroupState::confirmed).map(|node| node.get()),
+            peers
+                .map(|status| (status.state == "streaming", status.router.clone()))
+                .chain([(false, report)])
+                .collect(),
+        );
+        if self.routers.announced != current {
+            self.routers.announced = current;
+            area.router.wake_agent();
+        }
+    }
+
+    fn start_agent(&mut self) {
+        let routers = &mut self.routers;
+        // The agent also ends a router that was turned off during a restart.
+        let survivor = !std::mem::replace(&mut routers.looked_for_survivor, true)
+            && state_dir::directory().join(SOCKET_FILE).exists();
+        if !(guc::router_is_wanted() || survivor)
+            || routers.agent.as_ref().is_some_and(StandbyWorker::is_alive)
+            || routers.started_at.is_some_and(|at| at.elapsed() < START_INTERVAL)
+        {
+            return;
+        }
+        routers.started_at = Some(Instant::now());
+        routers.agent = StandbyWorker::start("pg_ha router agent", "pg_ha_router_agent_main", 0);
+        if routers.agent.is_none() {
+            self.log_once("could not start the router's agent: raise \"max_worker_processes\"".to_owned());
+        }
+    }
+
+    /// The group, for the router.
+    pub(super) fn group_status(&mut self) -> GroupStatus {
+        self.publish_status();
+        let own = observe::member_status(&self.status, &mut self.observer);
+        let known = self
+            .local
+            .as_ref()
+            .and_then(|local| Some((local, local.state()?)));
+        let (Some((local, state)), Some(area)) = (known, shmem::area()) else {
+            return without_group(&own);
+        };
+        let views = area.group.read(|group| group.members);
+        let mut group = GroupStatus::default();
+        let mut primary = None;
+        for (member, view) in state.members.values().zip(&views) {
+            let id = u32::from(member.id.node.get());
+            let is_local = member.id == local.me;
+            let peer = self.peer_status.get(&member.id.node);
+            let status = if is_local {
+                Some(&own)
+            } else {
+                peer.map(|peer| &peer.member_status)
+            };
+            let report = status.and_then(|status| status.router.as_ref());
+            let mut conninfo = Conninfo::parse(&self.repairs.dsn_of(member)).unwrap_or_default();
+            let described = describe(member, view, &conninfo, report);
+            // Release 0.1.0 does not report its fence.
+            let writable = report.is_none_or(|report| report.writable);
+            if state.confirmed() == Some(member.id.node) && described.state == "running" && writable {
+                primary = Some(id);
+            }
+            if !is_local && peer::set_keepalives(&mut conninfo).is_ok() {
+                group.dsns.insert(id, conninfo.to_conninfo());
+            }
+            group.topology.members.push(described);
+        }
+        group.topology = Topology {
+            group: local.group_name.clone(),
+            epoch: (state.epoch.generation, state.epoch.number),
+            local: local.me.node.get().into(),
+            primary,
+            paused: state.paused,
+            members: group.topology.members,
+        };
+        group.topology.assess_standbys();
+        group.schedule = state.schedule.map(|schedule| {
+            let target = schedule.target.and_then(|node| state.members.get(&node));
+            (
+                pg::unix_time(schedule.at.0),
+                target.map(|member| member.name.clone()),
+            )
+        });
+        group
+    }
+}
+
+fn describe(
+    member: &Member,
+    view: &MemberView,
+    dsn: &Conninfo,
+    report: Option<&RouterReport>,
+) -> topology::Member {
+    // A DSN may list several addresses of one server.
+    let first = |keyword: &str| dsn.get(keyword).and_then(|list| list.split(',').next());
+    let options = ["sslmode", "sslrootcert", "sslcrl"]
+        .into_iter()
+        .map(|keyword| (keyword, dsn.get(keyword)))
+        .chain([("hostaddr", first("hostaddr"))]);
+    let default_port = if view.is_local { server::port() } else { 5432 };
+    topology::Member {
+        id: view.node_id,
+        name: member.name.clone(),
+        region: member.region.clone(),
+        host: first("host").or(first("hostaddr")).unwrap_or_default().to_owned(),
+        port: first("port")
+            .and_then(|port| port.parse().ok())
+            .unwrap_or(default_port),
+        options: options
+            .filter_map(|(keyword, value)| Some((keyword.to_owned(), value?.to_owned())))
+            .collect(),
+        role: match (member.kind, view.role.as_str()) {
+            (MemberKind::Witness, _) => Role::Witness,
+            (MemberKind::Data, "primary") => Role::Primary,
+            (MemberKind::Data, _) => Role::Standby,
+        },
+        state: view.state.as_str().to_owned(),
+        sync_state: view.sync_state.as_str().to_owned(),
+        reachable: !matches!(view.state.as_str(), "unknown" | "unreachable"),
+        timeline: view.timeline,
+        lsn: view.lsn,
+        replay_lsn: view.replay_lsn,
+        lag_ms: u64::try_from(view.replay_lag).ok().map(|lag| lag / 1000),
+        weight: DEFAULT_WEIGHT,
+        noloadbalance: member.noloadbalance,
+        nofailover: member.nofailover,
+        nosync: member.nosync,
+        priority: member.priority,
+        router_port: report.and_then(|report| report.port),
+        http_port: report.and_then(|report| report.http_port),
+        drain: report.and_then(|report| report.drain),
+        ..topology::Member::default()
+    }
+}
+
+/// The topology of a server that is in no group.
+fn without_group(own: &MemberStatus) -> GroupStatus {
+    let report = own.router.clone().unwrap_or_default();
+    let cluster_name = server::setting("cluster_name").filter(|name| !name.is_empty());
+    let name = guc::node_name()
+        .or(cluster_name)
+        .unwrap_or_else(|| "local".to_owned());
+    let member = topology::Member {
+        name: name.clone(),
+        port: server::port(),
+        role: if own.in_recovery {
+            Role::Standby
+        } else {
+            Role::Primary
+        },
+        state: own.state.clone(),
+        reachable: true,
+        timeline: own.timeline,
+        lsn: own.lsn,
+        replay_lsn: own.replayed,
+        weight: DEFAULT_WEIGHT,
+        router_port: report.port,
+        http_port: report.http_port,
+        ..topology::Member::default()
+    };
+    let mut topology = Topology {
+        group: name,
+        primary: report.writable.then_some(member.id),
+        members: vec![member],
+        ..Topology::default()
+    };
+    topology.assess_standbys();
+    GroupStatus {
+        topology,
+        ..GroupStatus::default()
+    }
+}

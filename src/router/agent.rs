@@ -1,0 +1,250 @@
+//! The agent: the worker that starts the program `pg_ha_router`, or finds it running, and is its link to the server. It
+//! sends settings and status, answers login questions, and writes the router's log lines. It reads only shared catalogs.
+
+use std::io;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering::Acquire;
+use std::time::{Duration, Instant};
+
+use pg_ha_router_api::message::{FromRouter, PROTOCOL, PortStatus, SOCKET_FILE, Service, ToRouter};
+use pg_ha_router_api::status::{GroupStatus, Report, ServerStatus, Status};
+use pgrx::prelude::*;
+
+use super::link::{self, Link};
+use super::monitor::Monitors;
+use super::{config, login};
+use crate::group::recovery_settings;
+use crate::guc;
+use crate::node::state_dir;
+use crate::pg::wait_event_set::SocketWait;
+use crate::pg::{self, bgworker, latch, server, wal};
+use crate::shmem::layout::Area;
+use crate::shmem::mailbox::request::{self, Request};
+use crate::shmem::{self, fence};
+
+/// The program's name, in the directory of the server's executable.
+pub(crate) const PROGRAM: &str = "pg_ha_router";
+
+/// Between two status messages. The controller wakes the agent for changes that clients wait for.
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
+/// Between two reports of the group's history and settings.
+const RECORDS_INTERVAL: Duration = Duration::from_secs(2);
+/// Logins wait while the agent waits for the controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_millis(200);
+/// Between two attempts to connect to the router, and between two starts of it.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(20);
+const SPAWN_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Agent {
+    area: &'static Area,
+    /// The router's keeper, if this process started it.
+    keeper: Option<Child>,
+    spawned_at: Option<Instant>,
+    last_problem: String,
+    /// The group as the controller last described it, and when.
+    group: Option<(GroupStatus, i64)>,
+    monitors: Monitors,
+}
+
+/// The worker's main function.
+pub(crate) fn run() {
+    let Some(area) = shmem::area().filter(|area| area.router.claim(bgworker::process_id())) else {
+        bgworker::exit(0)
+    };
+    bgworker::at_exit(release, 0);
+    bgworker::connect(0);
+    let mut agent = Agent {
+        area,
+        keeper: None,
+        spawned_at: None,
+        last_problem: String::new(),
+        group: None,
+        monitors: Monitors::default(),
+    };
+    loop {
+        bgworker::handle_interrupts(0);
+        agent.reap_keeper();
+        let outcome = match Link::connect() {
+            Ok(link) => agent.serve(link),
+            Err(_) if !guc::router_is_wanted() => {
+                let _absent = std::fs::remove_file(state_dir::directory().join(SOCKET_FILE));
+                Ok(())
+            }
+            Err(error) if link::is_absent(&error) => agent.spawn(),
+            Err(error) => Err(error),
+        };
+        area.router.set_ports([None; 2]);
+        if !guc::router_is_wanted() {
+            bgworker::exit(0)
+        }
+        if let Err(error) = outcome {
+            agent.log_once(error.to_string());
+        }
+        latch::wait(CONNECT_INTERVAL);
+    }
+}
+
+fn release(_: usize) {
+    if let Some(area) = shmem::area() {
+        area.router.release();
+    }
+}
+
+impl Agent {
+    fn log_once(&mut self, problem: String) {
+        if self.last_problem != problem {
+            log!("pg_ha router agent: {problem}");
+            self.last_problem = problem;
+        }
+    }
+
+    fn spawn(&mut self) -> io::Result<()> {
+        if self.keeper.is_some() || self.spawned_at.is_some_and(|at| at.elapsed() < SPAWN_INTERVAL) {
+            return Ok(());
+        }
+        self.spawned_at = Some(Instant::now());
+        let program = server::program(PROGRAM);
+        let keeper = Command::new(&program)
+            .arg("keeper")
+            .arg(state_dir::ensure_directory().map_err(io::Error::other)?)
+            .arg(server::postmaster_id().to_string())
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            // The log collector exits only when its last writer has.
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(|error| {
+                io::Error::other(format!("could not start \"{}\": {error}", program.display()))
+            })?;
+        self.keeper = Some(keeper);
+        Ok(())
+    }
+
+    /// Logs why a keeper has given up.
+    fn reap_keeper(&mut self) {
+        let ended = self
+            .keeper
+            .take_if(|keeper| !matches!(keeper.try_wait(), Ok(None)));
+        if let Some(output) = ended.and_then(|keeper| keeper.wait_with_output().ok()) {
+            let reason = String::from_utf8_lossy(&output.stderr);
+            if !output.status.success() || !reason.is_empty() {
+                self.log_once(format!(
+                    "{PROGRAM} has ended ({}): {}",
+                    output.status,
+                    reason.trim()
+                ));
+            }
+        }
+    }
+
+    /// Serves a router until it is gone or no longer wanted.
+    fn serve(&mut self, mut link: Link) -> io::Result<()> {
+        link.send(&ToRouter::Hello {
+            protocol: PROTOCOL,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            postmaster: server::postmaster_id(),
+        })?;
+        let wait = SocketWait::new(link.descriptor());
+        let (mut configured, mut has_http) = (None, false);
+        let (mut status_due, mut records_due) = (Instant::now(), Instant::now());
+        loop {
+            bgworker::handle_interrupts(0);
+            if !guc::router_is_wanted() {
+                return link.send(&ToRouter::Stop);
+            }
+            if configured != Some(server::reloaded_at()) {
+                configured = Some(server::reloaded_at());
+                login::reload();
+                let config = config::current();
+                has_http = config.http.is_some();
+                link.send(&ToRouter::Config(Box::new(config)))?;
+            }
+            // The limit keeps the status flowing during a flood of logins.
+            let mut handled = 0;
+            while (handled == 0 || Instant::now() < status_due)
+                && let Some(message) = link.receive()?
+            {
+                self.handle(message, &mut link)?;
+                handled += 1;
+            }
+            if self.area.router.take_news() || Instant::now() >= status_due {
+                if let Some(status) = self.status() {
+                    link.send(&ToRouter::Status(Box::new(status)))?;
+                }
+                status_due = Instant::now() + STATUS_INTERVAL;
+                if has_http {
+                    if Instant::now() >= records_due {
+                        link.send(&ToRouter::Report(records()))?;
+                        records_due = Instant::now() + RECORDS_INTERVAL;
+                    }
+                    self.monitors.start_due();
+                }
+                // More messages may be buffered, and the waits above may have consumed a wake-up.
+                continue;
+            }
+            wait.wait(status_due.saturating_duration_since(Instant::now()) + Duration::from_millis(1));
+        }
+    }
+
+    fn handle(&mut self, message: FromRouter, link: &mut Link) -> io::Result<()> {
+        match message {
+            FromRouter::Login(number, question) => {
+                return link.send(&ToRouter::Verdict(number, Box::new(login::decide(&question))));
+            }
+            // A zero byte would end the worker.
+            FromRouter::Log(line) => log!("pg_ha router: {}", line.replace('\0', " ")),
+            FromRouter::Drained(request) => {
+                self.area.router.record_drained(request);
+                latch::wake(self.area.controller_pid.load(Acquire));
+            }
+            FromRouter::Ports(ports) => {
+                let open = |service: Service| {
+                    let port: Option<&PortStatus> = ports.iter().find(|port| port.service == service);
+                    port.and_then(|port| port.open)
+                };
+                self.area
+                    .router
+                    .set_ports([open(Service::ReadWrite), open(Service::Http)]);
+                self.last_problem.clear();
+            }
+            FromRouter::Statistics(_) | FromRouter::Clients(_) => {}
+        }
+        Ok(())
+    }
+
+    /// None until the controller has answered once.
+    fn status(&mut self) -> Option<Status> {
+        let answer = request::call_controller(&Request::GroupStatus, CONTROLLER_TIMEOUT);
+        if let Some(group) = answer.ok().and_then(|value| serde_json::from_value(value).ok()) {
+            self.group = Some((group, pg::now()));
+        }
+        let (group, seen_at) = self.group.clone()?;
+        let in_recovery = server::in_recovery();
+        let replayed_at = wal::last_replayed_commit();
+        let server = ServerStatus {
+            in_recovery,
+            writable: !in_recovery && fence::closed(&self.area.fence).is_none(),
+            lease_ms: fence::lease_remaining_ms(&self.area.fence),
+            stopping: server::is_stopping(),
+            replay_paused: in_recovery && recovery_settings::is_replay_paused(),
+            started_at: pg::unix_time(server::started_at()),
+            replayed_at: (in_recovery && replayed_at != 0).then(|| pg::unix_time(replayed_at)),
+            controller_seen_at: pg::unix_time(seen_at),
+            version: server::running_version(),
+            system_identifier: server::system_identifier().to_string(),
+        };
+        Some(Status { group, server })
+    }
+}
+
+/// The group's history and settings. A server without a group has neither.
+fn records() -> Report {
+    [("history", Request::History), ("settings", Request::Settings)]
+        .into_iter()
+        .filter_map(|(section, request)| {
+            let rows = request::call_controller(&request, CONTROLLER_TIMEOUT).ok()?;
+            Some((section.to_owned(), rows))
+        })
+        .collect()
+}

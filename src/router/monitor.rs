@@ -1,0 +1,110 @@
+//! The monitor: a worker that queries the status views for the HTTP server, sends the rows to the router, and exits.
+//!
+//! It is not part of the agent because queries can block, and logins must not. It exits each time so that it does not
+//! keep the node's database in use.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_router_api::message::ToRouter;
+use pg_ha_router_api::status::Report;
+use pgrx::JsonB;
+use pgrx::prelude::*;
+use serde_json::Value;
+
+use super::link::Link;
+use crate::node::identity;
+use crate::pg::standby_worker::StandbyWorker;
+use crate::pg::{bgworker, spi};
+
+/// A section of the report, and its query.
+type Section = (&'static str, &'static str);
+
+const VIEWS: &[Section] = &[
+    (
+        "nodes",
+        "SELECT s.*, extract(epoch FROM clock_skew) AS clock_skew_seconds FROM ha.status s",
+    ),
+    (
+        "subscriptions",
+        "SELECT s.*, extract(epoch FROM lag) AS lag_seconds FROM ha.status_subscriptions s ORDER BY subscription_name",
+    ),
+    (
+        "slots",
+        "SELECT slot_name, slot_type, active, retained_bytes, wal_status FROM ha.status_slots ORDER BY slot_name",
+    ),
+    (
+        "senders",
+        "SELECT usename, application_name, host(client_addr) AS client_addr, state, sync_state, sync_priority \
+           FROM pg_stat_replication",
+    ),
+    (
+        "server",
+        "SELECT (SELECT sum(xact_commit + xact_rollback) FROM pg_stat_database WHERE datid <> 0) AS transactions, \
+                EXISTS (SELECT FROM pg_settings WHERE pending_restart) AS pending_restart",
+    ),
+    (
+        "events",
+        "SELECT extract(epoch FROM at) AS at, kind, severity, message FROM ha.events ORDER BY at DESC LIMIT 12",
+    ),
+    // Without the rows' values and the error's DETAIL, which quotes them.
+    (
+        "exceptions",
+        "SELECT extract(epoch FROM at) AS at, exception_id, subscription_name, relation, operation, sqlstate, message \
+           FROM ha.exceptions WHERE state = 'pending' ORDER BY exception_id LIMIT 12",
+    ),
+];
+
+/// The doctor can wait seconds for each node that does not respond, so it has a worker of its own.
+const DOCTOR: &[Section] = &[("doctor", "SELECT * FROM ha.doctor()")];
+
+/// What each kind of monitor queries, and how often. The worker's argument is an index of this list.
+const TASKS: [(&[Section], Duration); 2] =
+    [(VIEWS, Duration::from_secs(5)), (DOCTOR, Duration::from_secs(30))];
+
+/// The agent's record of the monitors that it last started.
+#[derive(Default)]
+pub(super) struct Monitors([Option<(Instant, Option<StandbyWorker>)>; TASKS.len()]);
+
+impl Monitors {
+    pub(super) fn start_due(&mut self) {
+        for (task, (last, (_, interval))) in self.0.iter_mut().zip(TASKS).enumerate() {
+            let due = last.as_ref().is_none_or(|(at, worker)| {
+                at.elapsed() >= interval && !worker.as_ref().is_some_and(StandbyWorker::is_alive)
+            });
+            if due && database().is_some() {
+                let worker = StandbyWorker::start("pg_ha monitor", "pg_ha_monitor_main", task);
+                if worker.is_none() && last.as_ref().is_none_or(|(_, before)| before.is_some()) {
+                    log!("pg_ha router agent: could not start a monitor: raise \"max_worker_processes\"");
+                }
+                *last = Some((Instant::now(), worker));
+            }
+        }
+    }
+}
+
+/// The node's database. A witness has none.
+fn database() -> Option<u32> {
+    Some(identity::on_disk().ok()??.database_oid)
+}
+
+/// The worker's main function.
+pub(crate) fn run(task: usize) {
+    let (Some((sections, _)), Some(database)) = (TASKS.get(task), database()) else {
+        return;
+    };
+    bgworker::connect(database);
+    bgworker::set(c"lock_timeout", c"1s");
+    // A section is left out if its query fails, as on an older version of the catalog.
+    let report: Report = sections
+        .iter()
+        .filter_map(|(name, query)| Some(((*name).to_owned(), rows(query)?)))
+        .collect();
+    // The agent logs problems with the router.
+    let _sent = Link::connect().and_then(|mut link| link.send(&ToRouter::Report(report)));
+}
+
+fn rows(query: &str) -> Option<Value> {
+    let sql = format!("SELECT coalesce(jsonb_agg(t), '[]') FROM ({query}) t");
+    let rows = bgworker::read(|| spi::read_one(&sql, &[], |row| row.get::<JsonB>(1)));
+    Some(rows.ok()??.0)
+}
