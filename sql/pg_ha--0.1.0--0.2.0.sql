@@ -474,6 +474,126 @@ GRANT SELECT ON ha.sequence_slots, ha.sequence_kinds, ha.sequence_columns, ha.ta
 
 -- Joining and parting ----------------------------------------------------------------------------------------
 
+CREATE TABLE ha.join_state (
+    node_id    integer PRIMARY KEY REFERENCES ha.node_catalog (node_id) ON DELETE CASCADE,
+    step       text NOT NULL,
+    state      text NOT NULL,
+    started_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+    groups     text[] NOT NULL DEFAULT '{}',
+    nodes      jsonb NOT NULL DEFAULT '[]',
+    undo       text[] NOT NULL DEFAULT '{}',
+    attempts   integer NOT NULL DEFAULT 0,
+    failed     boolean NOT NULL DEFAULT false,
+    sqlstate   text,
+    message    text,
+    detail     text,
+    hint       text
+);
+COMMENT ON TABLE ha.join_state IS
+    'internal: the progress of the local group''s join or part, in at most one row. Use ha.status_join instead';
+COMMENT ON COLUMN ha.join_state.groups IS 'the groups that take part in the join; the first is the source of the copy';
+COMMENT ON COLUMN ha.join_state.nodes IS 'their members, with unmasked connection strings';
+COMMENT ON COLUMN ha.join_state.undo IS 'the statements that remove the copied roles if the join is canceled';
+
+CREATE TABLE ha.joins (
+    node_name         name PRIMARY KEY,
+    node_id           integer NOT NULL UNIQUE,
+    system_identifier text NOT NULL,
+    has_turn          boolean NOT NULL DEFAULT false,
+    started_at        timestamptz NOT NULL DEFAULT pg_catalog.now()
+);
+COMMENT ON TABLE ha.joins IS
+    'internal: the other nodes that are joining the cluster, with the names and ids that they have reserved. One at a '
+    'time has the turn';
+
+CREATE TABLE ha.parted_nodes (
+    node_uid        uuid PRIMARY KEY,
+    node_id         integer NOT NULL,
+    node_name       name NOT NULL,
+    group_name      name NOT NULL,
+    parted_at       timestamptz NOT NULL DEFAULT pg_catalog.now(),
+    applied_lsn     pg_lsn,
+    last_commit_lsn pg_lsn
+);
+COMMENT ON TABLE ha.parted_nodes IS
+    'the groups that were parted, by the node that created them. They are refused if they return';
+COMMENT ON COLUMN ha.parted_nodes.applied_lsn IS
+    'the position in that group''s WAL up to which its changes are here; NULL if this node did not subscribe to it';
+COMMENT ON COLUMN ha.parted_nodes.last_commit_lsn IS 'no transaction that was applied from it ends after this position';
+
+CREATE VIEW ha.status_join AS
+    SELECT n.node_name,
+           CASE WHEN j.step = 'release' AND j.message IS NOT NULL THEN 'ready'
+                WHEN j.failed AND j.state IN ('waiting', 'joining') THEN 'failed' ELSE j.state END AS state,
+           j.step, s.copy_tables_done AS tables_done, s.copy_tables_total AS tables_total, s.copy_bytes AS bytes,
+           CASE WHEN j.state = 'ready' THEN 100 WHEN j.state IN ('waiting', 'joining')
+                THEN coalesce(s.copy_percent, 0) END AS percent,
+           s.copy_eta AS eta,
+           j.message || coalesce(' DETAIL: ' || j.detail, '') || coalesce(' HINT: ' || j.hint, '') AS last_error,
+           j.started_at
+      FROM ha.join_state j
+      JOIN ha.node_catalog n USING (node_id)
+      LEFT JOIN (ha.subscription_catalog c
+                 JOIN ha.node_catalog p ON p.node_id = c.provider_node_id
+                 JOIN ha.status_subscriptions s USING (subscription_name)) ON p.group_name = j.groups[1]
+     UNION ALL
+    SELECT node_name, CASE WHEN has_turn THEN 'joining' ELSE 'waiting' END, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+           started_at
+      FROM ha.joins;
+COMMENT ON VIEW ha.status_join IS
+    'the local node''s join or part, and one row without details for each other node that is joining. tables_done to '
+    'eta describe the copy';
+COMMENT ON COLUMN ha.status_join.state IS
+    'waiting (for another join), joining, failed (still retried; see last_error), ready, canceling, parting or parted';
+COMMENT ON COLUMN ha.status_join.last_error IS 'why the last attempt at the current step did not succeed';
+GRANT SELECT ON ha.status_join, ha.parted_nodes TO pg_monitor;
+
+CREATE FUNCTION ha.node_join(existing_dsn text, node_name name, local_dsn text, region text = NULL) RETURNS integer
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'node_join_wrapper';
+COMMENT ON FUNCTION ha.node_join(text, name, text, text) IS
+    'makes the current, empty database a new writable group of the cluster that existing_dsn belongs to, and returns '
+    'its node id. After the commit a worker copies roles, schema and rows from that node, and subscribes both ways with '
+    'every group. Local writes are refused until it has finished. local_dsn is how other nodes reach this database';
+
+CREATE FUNCTION ha.wait_for_join(timeout interval = NULL) RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'wait_for_join_wrapper';
+COMMENT ON FUNCTION ha.wait_for_join(interval) IS
+    'waits until the local node has joined and accepts writes. Returns false on timeout, and raises an error if the '
+    'join has failed or was canceled';
+
+CREATE FUNCTION ha.node_join_cancel(force boolean = false) RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'node_join_cancel_wrapper';
+COMMENT ON FUNCTION ha.node_join_cancel(boolean) IS
+    'cancels the local node''s join, and removes what it has created here and on the other nodes. force skips groups '
+    'that cannot be reached. Returns false if no join is under way. A rollback does not undo it';
+
+CREATE FUNCTION ha.node_part(node_name name, force boolean = false) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'node_part_wrapper';
+COMMENT ON FUNCTION ha.node_part(name, boolean) IS
+    'removes a node and its standbys from the cluster, after the other groups have applied all its changes. With force '
+    'the node may be gone for good: the others then even out what they had received from it. Run it on the primary of '
+    'any group. A rollback does not undo it; if it is interrupted, call it again';
+
+CREATE FUNCTION ha.node_accept_writes() RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'node_accept_writes_wrapper';
+COMMENT ON FUNCTION ha.node_accept_writes() IS
+    'lets a parted node accept writes again, as a cluster of its own. Returns false if it has not parted';
+
+CREATE FUNCTION ha.join_request(request jsonb) RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'join_request_wrapper';
+COMMENT ON FUNCTION ha.join_request(jsonb) IS 'internal, called by other nodes: performs one request of a join or part';
+
+REVOKE ALL ON FUNCTION ha.node_join(text, name, text, text), ha.wait_for_join(interval), ha.node_join_cancel(boolean),
+    ha.node_part(name, boolean), ha.node_accept_writes(), ha.join_request(jsonb) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.wait_for_join(interval) TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.join_request(jsonb) TO ha_replication;
+
 -- Operating a group ------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.parameter_set(name text, value text) RETURNS void

@@ -120,6 +120,24 @@ pub(crate) fn is_group_of_several() -> bool {
     area().is_some_and(|area| area.group.read(|group| group.count > 1))
 }
 
+/// Whether this process is in a database that refuses writes because its node joins or has parted.
+pub(crate) fn is_database_closed() -> bool {
+    let closed = area().map_or(0, |area| area.closed_database.load(Ordering::Acquire));
+    closed != 0 && closed == crate::pg::server::database_oid()
+}
+
+/// Publishes what [`is_database_closed`] returns in this process's database.
+pub(crate) fn set_database_closed(closed: bool) {
+    if let Some(area) = area() {
+        let database = if closed {
+            crate::pg::server::database_oid()
+        } else {
+            0
+        };
+        area.closed_database.store(database, Ordering::Release);
+    }
+}
+
 /// Waits in short interruptible steps until `done`, at most `timeout`.
 fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + timeout;

@@ -7,6 +7,7 @@ use crate::group::controller;
 use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
 use crate::logical::clock;
+use crate::logical::join::worker as join_worker;
 use crate::logical::receiver;
 use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::worker as tablesync_worker;
@@ -72,6 +73,13 @@ pub extern "C-unwind" fn pg_ha_copier_main(argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_cleaner_main(_argument: pg_sys::Datum) {
     initialize();
     cleanup_worker::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_joiner_main(_argument: pg_sys::Datum) {
+    initialize();
+    join_worker::run();
 }
 
 #[pg_guard]

@@ -8,6 +8,7 @@
 )]
 
 mod group;
+mod join;
 mod router;
 mod schema;
 mod status;

@@ -8,6 +8,7 @@ mod entry;
 mod error;
 mod group;
 mod install_script;
+mod join;
 pub(crate) mod node;
 mod repset;
 mod router;

@@ -19,6 +19,7 @@ pub(crate) mod tablesync;
 
 use std::collections::HashMap;
 
+use pg_ha_join::step::Step;
 use pg_ha_model::slot_name::fingerprint;
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pg_ha_replication::subscription_options::SubscriptionOptions;
@@ -32,7 +33,7 @@ use super::repset::sequences;
 use super::{arguments, quoted_list, reject_in_recovery, require_local_node, require_origin};
 use crate::guc;
 use crate::logical::catalog::subscriptions::{self, Subscription};
-use crate::logical::catalog::{copied_progress, origins, pending_cleanup, subscription_names};
+use crate::logical::catalog::{copied_progress, join_state, origins, pending_cleanup, subscription_names};
 use crate::logical::supervisor::remote_cleanup;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
@@ -115,7 +116,11 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         Vec::new()
     };
     // Sequences in the sets are fetched even without a copy: values sent before the slot existed are not sent again.
-    let sequences = sequences::fetch(&mut peer, &sets, synchronize_data && synchronize_structure)?;
+    let sequences = match join_state::read()?.map(|join| join.step) {
+        // A joining node has no sequences yet, and fetches their values in a later step.
+        Some(Step::Slots) => Vec::new(),
+        _ => sequences::fetch(&mut peer, &sets, synchronize_data && synchronize_structure)?,
+    };
     let their_rules = rules::fetch(&mut peer)?;
     drop(peer);
     // DDL is not replicated, so dump the schema as late as possible, but before the first local write.

@@ -310,7 +310,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 
 /// Whether the server should appear read-only to sessions.
 fn appears_read_only() -> bool {
-    !is_exempt() && why_closed().is_some()
+    !is_exempt() && (why_closed().is_some() || shmem::is_database_closed())
 }
 
 fn on_or_off(on: bool) -> *const c_char {

@@ -1,4 +1,4 @@
-//! The `ExecutorStart` hook of sessions that run with `session_replication_role = replica`.
+//! The `ExecutorStart` hook, for features that look at a query before it writes.
 
 use std::ffi::c_int;
 use std::sync::OnceLock;
@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::capture::trigger_guard;
+use crate::logical::join::gate;
 
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
@@ -33,6 +34,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         .unwrap_or(standard_ExecutorStart);
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
     unsafe {
+        if gate::must_check(&*(*query).plannedstmt, flags) {
+            check_gate(query);
+        }
         if trigger_guard::is_bypassed() {
             before(query);
         }
@@ -46,4 +50,12 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
 unsafe extern "C-unwind" fn before(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the caller's promise; a query has a plan.
     unsafe { trigger_guard::before_query(&*(*query).plannedstmt) };
+}
+
+/// # Safety
+/// The executor is about to start this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn check_gate(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise; a query has a plan.
+    unsafe { gate::before_query(&*(*query).plannedstmt) };
 }

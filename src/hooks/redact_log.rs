@@ -12,7 +12,7 @@ use pgrx::{pg_guard, pg_sys};
 static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
 
 /// Functions that take connection strings.
-const CONNINFO_FUNCTIONS: [&str; 7] = [
+const CONNINFO_FUNCTIONS: &[&str] = &[
     "parameter_set",
     "node_create",
     "standby_create",
@@ -20,6 +20,8 @@ const CONNINFO_FUNCTIONS: [&str; 7] = [
     "node_set",
     "sub_create",
     "node_exchange",
+    "node_join",
+    "join_request",
 ];
 
 /// The function through which controllers exchange packets. Its encoded parameter contains connection strings.

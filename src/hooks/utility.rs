@@ -11,6 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
 use crate::logical::capture::{rewrite, trigger_guard};
+use crate::logical::join::gate;
 use crate::logical::sequence;
 use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
@@ -22,6 +23,7 @@ type Feature = fn(&mut Statement) -> Option<AfterStep>;
 /// Called in this order; their later steps run in the reverse order. The fence is outermost.
 const FEATURES: &[Feature] = &[
     fence::before_utility,
+    gate::before_utility,
     utility::track,
     own_triggers::before_utility,
     database::before_utility,

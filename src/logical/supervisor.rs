@@ -11,6 +11,7 @@
 
 mod announce_members;
 pub(crate) mod cleanup_worker;
+mod join_launcher;
 mod member_dsns;
 mod prune_history;
 mod quarantine;
@@ -31,7 +32,7 @@ use pgrx::prelude::*;
 
 use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
-use super::catalog::{exceptions, pending_cleanup, row_versions, sequences};
+use super::catalog::{exceptions, join_state, pending_cleanup, row_versions, sequences};
 use super::clock;
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -109,6 +110,7 @@ pub(crate) fn run() {
     let mut auto_retry = quarantine::AutoRetry::default();
     let mut retention = slot_retention::SlotRetention::default();
     let mut subscribers = announce_members::MemberAnnouncer::default();
+    let mut join = join_launcher::JoinLauncher::default();
     let mut dsns = member_dsns::MemberDsns::default();
     let mut flush = wal_flush::WalFlusher::new();
     let mut history = prune_history::HistoryPruner::new();
@@ -141,6 +143,7 @@ pub(crate) fn run() {
                         // The catalogs changed again: changes from more origins may now arrive here.
                         shmem::tombstone_hints::reset_scope();
                     }
+                    join.plan(found.join_step);
                     planned = found.subscriptions;
                     pending = found.pending;
                     published = found.sequences;
@@ -174,6 +177,7 @@ pub(crate) fn run() {
             .min(history.maintain());
         let next = next.min(subscribers.maintain().unwrap_or(POLL_INTERVAL));
         let next = next.min(dsns.maintain(current).unwrap_or(POLL_INTERVAL));
+        let next = next.min(join.maintain(area).unwrap_or(POLL_INTERVAL));
         let next = next.min(flush.maintain().unwrap_or(POLL_INTERVAL));
         let next = match NodeId::new(identity.group_id as u32) {
             Ok(here) if generation.is_some() => next.min(gc.maintain(here, &planned)),
@@ -269,6 +273,7 @@ struct CatalogState {
     pending: Vec<PendingTable>,
     /// The sequences in replication sets.
     sequences: Vec<pg_sys::Oid>,
+    join_step: Option<pg_ha_join::step::Step>,
 }
 
 /// Reads the catalogs; None if the identity is none of the known nodes.
@@ -291,6 +296,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
             subscriptions: worker_config::subscriptions(None)?,
             pending: subscription_tables::pending()?,
             sequences: sequences::published()?,
+            join_step: join_state::read()?.map(|state| state.step),
         }))
     };
     bgworker::read(read)
@@ -327,6 +333,7 @@ fn exit_without_identity(area: &layout::Area, generation: u64) -> ! {
     // Not a node, and not to be tried again before the catalogs change.
     area.local.write(|local| local.node_id = u32::MAX);
     shmem::publish_nodes(&[]);
+    shmem::set_database_closed(false);
     area.seen_generation.store(generation, Release);
     bgworker::exit(1)
 }

@@ -1,5 +1,6 @@
 //! `ha.node_catalog`: every node that this one knows of.
 
+use pg_ha_join::request::Group;
 use pgrx::JsonB;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -29,6 +30,16 @@ impl Node {
     /// Whether its id is the origin of its group's changes, even after it has left the group.
     pub(crate) fn is_origin(&self) -> bool {
         matches!(self.kind.as_str(), "data" | "former")
+    }
+
+    /// The group that this node created.
+    pub(crate) fn as_group(&self) -> Group {
+        Group {
+            group_name: self.group_name.clone(),
+            node_name: self.node_name.clone(),
+            node_id: self.node_id,
+            node_uid: self.node_uid.clone(),
+        }
     }
 
     /// Whether it can be asked for its group's data, if it is primary.
@@ -160,6 +171,17 @@ pub(crate) fn provider_slots_of(database_oid: u32) -> Result<Vec<String>, Error>
         &[pgrx::pg_sys::Oid::from(database_oid).into()],
         |row| row.get(1),
     )
+}
+
+/// The uids of the nodes that created the groups that were parted. Empty on the 0.1.0 catalog.
+pub(crate) fn parted() -> Result<Vec<String>, Error> {
+    let exists = "SELECT pg_catalog.to_regclass('ha.parted_nodes') IS NOT NULL";
+    if read_one(exists, &[], |row| row.get(1))? != Some(true) {
+        return Ok(Vec::new());
+    }
+    read("SELECT node_uid::text FROM ha.parted_nodes", &[], |row| {
+        row.get(1)
+    })
 }
 
 /// The extension's version as installed in this database.

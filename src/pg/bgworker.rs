@@ -94,6 +94,11 @@ pub(crate) fn start_cleanup_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha cleaner", "pg_ha_cleaner_main", 0, 0)
 }
 
+/// Starts the worker that takes this node through a join, or its cancellation.
+pub(crate) fn start_join_worker() -> Option<DynamicBackgroundWorker> {
+    start("pg_ha joiner", "pg_ha_joiner_main", 0, 0)
+}
+
 /// Starts a worker that reinserts parked rows, and runs while there are any.
 pub(crate) fn start_unpark_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha returner", "pg_ha_returner_main", 0, 0)

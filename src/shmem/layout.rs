@@ -29,6 +29,10 @@ pub(crate) struct Area {
     pub(crate) supervisor_pid: AtomicI32,
     /// Process id of the cleanup worker, 0 while there is none.
     pub(crate) cleanup_worker_pid: AtomicI32,
+    /// Process id of the join worker, 0 while there is none.
+    pub(crate) join_worker_pid: AtomicI32,
+    /// The node's database while it refuses writes because it joins or has parted; otherwise 0.
+    pub(crate) closed_database: AtomicU32,
     /// Grows with every committed change of the ha.* catalogs.
     pub(crate) catalog_generation: AtomicU64,
     /// The generation that the supervisor has last acted on.
@@ -332,6 +336,8 @@ pub(crate) struct Subscription {
     pub(crate) received_lsn: AtomicU64,
     /// Everything before it has been applied and committed here.
     pub(crate) applied_lsn: AtomicU64,
+    /// No applied transaction ends after it; 0 = not known.
+    pub(crate) last_commit_lsn: AtomicU64,
     /// Everything before it is durable here.
     pub(crate) flushed_lsn: AtomicU64,
     /// How far the provider's clock is ahead of this server's, in microseconds, and 1 once that was measured.

@@ -107,6 +107,7 @@ impl Subscription {
             &self.provider_lsn,
             &self.received_lsn,
             &self.applied_lsn,
+            &self.last_commit_lsn,
             &self.flushed_lsn,
             &self.to_gather,
         ] {

@@ -103,7 +103,8 @@ impl Region {
             .node(self.members.first().copied().unwrap_or_default())
     }
 
-    fn bootstrap(&self) -> Result<()> {
+    /// Creates the group, with the clients' tables.
+    pub(crate) fn bootstrap(&self) -> Result<()> {
         let (first, database) = (self.first_member()?, self.database());
         template::use_ready_database(first, database)?;
         self.cluster.create_node(first)?;

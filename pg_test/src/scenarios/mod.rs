@@ -6,6 +6,7 @@ mod conflict;
 mod environment;
 mod failover;
 mod forwarding;
+pub(crate) mod membership;
 mod quarantine;
 mod replication;
 mod resilience;
@@ -21,6 +22,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     environment::FAMILIES,
     failover::FAMILIES,
     forwarding::FAMILIES,
+    membership::FAMILIES,
     quarantine::FAMILIES,
     replication::FAMILIES,
     resilience::FAMILIES,

@@ -104,7 +104,7 @@ pub(crate) fn initialise(cluster: &Cluster, install: &Install, schema: Schema) -
     })
 }
 
-fn initial_sql(schema: Schema) -> String {
+pub(crate) fn initial_sql(schema: Schema) -> String {
     let scale = schema.scale;
     let (tellers, accounts) = (scale * TELLERS_PER_BRANCH, scale * schema.accounts_per_branch);
     let per_branch = schema.accounts_per_branch;

@@ -57,6 +57,7 @@ pub(crate) fn node_exchange(request: JsonB) -> SqlResult<JsonB> {
         standing: Some(WriterStatus::here()),
         nodes: catalog::all()?,
         added,
+        parted: catalog::parted()?,
     };
     serde_json::to_value(response)
         .map(JsonB)

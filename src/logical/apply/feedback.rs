@@ -60,6 +60,9 @@ impl Positions {
     pub(super) fn new(shared: &'static layout::Subscription, origin: Origin, start: u64) -> Positions {
         // The provider announces this in each session.
         shared.synchronous.store(0, Release);
+        if shared.last_commit_lsn.load(Acquire) == 0 {
+            shared.last_commit_lsn.store(start, Release);
+        }
         Positions {
             tracker: FlushTracker::resumed(Lsn(start), Lsn(pg::flushed_wal())),
             shared,
@@ -94,6 +97,7 @@ impl Positions {
     pub(super) fn committed(&mut self, remote_end: u64, local_end: u64) {
         self.recovered();
         self.tracker.committed(Lsn(remote_end), Lsn(local_end));
+        layout::Subscription::raise(&self.shared.last_commit_lsn, remote_end);
         layout::Subscription::raise(&self.shared.applied_lsn, self.tracker.applied().0);
         self.changed = true;
     }

@@ -5,6 +5,7 @@ pub(crate) mod conflict_history;
 pub(crate) mod conflict_rules;
 pub(crate) mod copied_progress;
 pub(crate) mod exceptions;
+pub(crate) mod join_state;
 pub(crate) mod membership;
 pub(crate) mod merge_columns;
 pub(crate) mod messages;

@@ -138,6 +138,13 @@ pub(crate) fn done(dsn: &str, slot: &str) {
     }));
 }
 
+/// Gives up the entries for a node that is no longer a peer.
+pub(crate) fn abandon(provider_uid: &str) {
+    log(change(|entries| {
+        entries.retain(|entry| entry.provider.as_deref() != Some(provider_uid))
+    }));
+}
+
 /// The entries that may be executed now. Entries for slots that are in use are out of date, or concern another node's
 /// slot: see [`elsewhere`].
 pub(crate) fn due(in_use: &[String]) -> Vec<CleanupEntry> {

@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 
 use super::{StreamEnd, mask_secrets};
 use crate::logical::catalog::worker_config::{self, PlannedSubscription};
-use crate::logical::catalog::{subscription_tables, subscriptions};
+use crate::logical::catalog::{join_state, subscription_tables, subscriptions};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity;
@@ -53,6 +53,7 @@ pub(super) fn connect(
         Some(answer) => answer,
         None => identify(&dsn, &mut connection)?,
     };
+    refuse_if_parted(&answer)?;
     check(subscription, &answer, start)?;
     if read(|| record_provider(subscription, &dsn, &answer)).map_err(StreamEnd::Catalog)? {
         // Tablesync and retry workers read the provider's address when they start.
@@ -131,6 +132,19 @@ fn identify(dsn: &str, connection: &mut Connection) -> Result<Response, StreamEn
         .map_err(|error| StreamEnd::Refused(mask_secrets(dsn, &error)))?;
     let text = rows.into_iter().flatten().flatten().next().unwrap_or_default();
     handshake::parse_response(&text).map_err(StreamEnd::Refused)
+}
+
+/// Ends the stream, and local writes, if the provider says that this group was parted.
+fn refuse_if_parted(answer: &Response) -> Result<(), StreamEnd> {
+    let is_parted =
+        |local: &layout::LocalNode| answer.parted.iter().any(|uid| uid == local.origin_uid.as_str());
+    let Some(local) = shmem::local_node().filter(is_parted) else {
+        return Ok(());
+    };
+    read(|| join_state::note_parted(local.origin_id.cast_signed())).map_err(StreamEnd::Catalog)?;
+    Err(StreamEnd::Refused(handshake::parted_error(
+        local.group_name.as_str(),
+    )))
 }
 
 /// Rejects a server that is not primary, or whose WAL lacks changes that are applied here.

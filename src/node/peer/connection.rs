@@ -135,6 +135,14 @@ impl Peer {
         Ok(peer)
     }
 
+    /// Sets the time that later queries may take.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) -> Result<(), PeerError> {
+        let milliseconds = timeout.as_millis().min(i32::MAX as u128);
+        self.simple(&format!("SET statement_timeout = {milliseconds}"))?;
+        self.timeout = timeout;
+        Ok(())
+    }
+
     /// One statement with text parameters.
     pub(crate) fn query(&mut self, sql: &str, parameters: &[&str]) -> Result<Rows, PeerError> {
         let result = self.connection.query(sql, parameters, self.timeout);

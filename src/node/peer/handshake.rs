@@ -99,6 +99,9 @@ pub(crate) struct Response {
     pub(crate) nodes: Vec<Node>,
     /// Uids of the nodes that this call added.
     pub(crate) added: Vec<String>,
+    /// See [`catalog::parted`].
+    #[serde(default)]
+    pub(crate) parted: Vec<String>,
 }
 
 impl Response {
@@ -255,7 +258,7 @@ pub(crate) fn merge(
     let known = catalog::all()?;
     // The local node's own row is authoritative.
     let from = from.filter(|uid| *uid != local.node_uid);
-    let plan = plan(&known, incoming, from, theirs)?;
+    let plan = plan(&known, &without_parted(incoming, from)?, from, theirs)?;
     let total = known.len() + plan.insert.len();
     if total > usize::try_from(guc::max_nodes()).unwrap_or_default() {
         return Err(Report::new(
@@ -283,6 +286,35 @@ pub(crate) fn merge(
         xact::after_commit(shmem::catalog_changed);
     }
     Ok(plan.insert.into_iter().map(|node| node.node_uid).collect())
+}
+
+/// Leaves out the members of parted groups, which another node may still know. Fails if `from` is one of them.
+fn without_parted(incoming: &[Node], from: Option<&str>) -> SqlResult<Vec<Node>> {
+    let parted = catalog::parted()?;
+    let has_parted = |node: &Node| {
+        let is_founder =
+            |other: &Node| other.group_name == node.group_name && parted.contains(&other.node_uid);
+        incoming.iter().any(is_founder)
+    };
+    let sender = incoming.iter().find(|node| from == Some(node.node_uid.as_str()));
+    match sender.filter(|node| has_parted(node)) {
+        Some(node) => Err(parted_error(&node.group_name)),
+        None => Ok(incoming
+            .iter()
+            .filter(|node| !has_parted(node))
+            .cloned()
+            .collect()),
+    }
+}
+
+/// The refusal of a group that returns after it was parted.
+pub(crate) fn parted_error(group: &str) -> Report {
+    Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("node \"{group}\" was parted from the cluster"),
+    )
+    .detail("It has missed changes, and may have changes that the cluster lacks.")
+    .hint("To bring that server back, run ha.node_drop() on it, and ha.node_join() in a new, empty database.")
 }
 
 /// Merges the content of a [`MEMBERS_MESSAGE`]. In a transaction.

@@ -44,6 +44,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::apply::conflict", &[BASE, EXECUTOR]),
     ("logical::capture", &[BASE, &[CATALOG, APPLY]]),
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
+    (
+        "logical::join",
+        &[BASE, &[CATALOG, "logical::capture", "logical::sequence"]],
+    ),
     ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
     ("api", &[BASE, FEATURES]),
     ("hooks", &[BASE, FEATURES, &["api"]]),

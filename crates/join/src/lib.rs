@@ -1,0 +1,12 @@
+//! Joining and parting, as pure rules: the steps of a join, what nodes ask each other, which joins are refused, and who
+//! copies from whom after a node is lost.
+//!
+//! Nothing here knows PostgreSQL, sockets or clocks, and nothing here panics on any input.
+#![forbid(unsafe_code)]
+
+pub mod checks;
+pub mod part;
+pub mod plan;
+pub mod request;
+pub mod roles;
+pub mod step;

@@ -1,0 +1,217 @@
+//! The requests of `ha.join_request` and their answers. Field and variant names are a wire format.
+//!
+//! A request is one transaction on a group's primary, and can be repeated.
+
+use serde::{Deserialize, Serialize};
+
+/// A node that wants to join. It is known by name and server until it has a row in the node catalogs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applicant {
+    pub name: String,
+    pub id: i32,
+    pub system_identifier: String,
+}
+
+/// A group, by the node that created it.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    pub group_name: String,
+    pub node_name: String,
+    pub node_id: i32,
+    pub node_uid: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "request", rename_all = "snake_case")]
+pub enum Request {
+    /// Returns a [`Description`].
+    Describe,
+    /// Returns an [`Inventory`].
+    Inventory,
+    /// Returns the value of every sequence that was used.
+    Sequences,
+    /// Tests that `dsn` reaches the applicant, and reserves its name and id. Returns false if the id is taken.
+    Reserve { applicant: Applicant, dsn: String },
+    /// Makes the applicant the one node that joins now. Returns what it must wait for, or null.
+    TakeTurn { applicant: Applicant },
+    /// Gives up the turn and keeps the reservation.
+    YieldTurn { name: String },
+    /// Gives up both.
+    Release { name: String },
+    /// Subscribes to a known group, unless that is done.
+    Subscribe { group: String, sets: Vec<String> },
+    /// Drops the subscription to a group, if there is one.
+    Unsubscribe { group: String },
+    /// Writes a sync event and returns its LSN.
+    Marker,
+    /// Waits briefly for a group's sync event. Returns whether it is applied.
+    Await { group: String, lsn: u64 },
+    /// Refuses local writes, or accepts them again.
+    Fence { closed: bool },
+    /// Returns the transactions that may have written: all, or those `among` an earlier answer.
+    Writers { among: Option<Vec<String>> },
+    /// Marks a group as parted, and stops its stream.
+    Retire { group: Group },
+    /// Records how far a retired group was applied, and drops the subscription to it.
+    Detach { uid: String },
+    /// Copies tables from `source`, which has applied a retired group up to `lsn`.
+    Resync {
+        uid: String,
+        source: String,
+        lsn: u64,
+        tables: Vec<String>,
+    },
+    /// Drops a retired group's slots and nodes.
+    Forget { uid: String },
+    /// Removes the mark of a group that never took a write.
+    Purge { uid: String },
+    /// Drops the subscriptions, slots and nodes of all other groups. Local writes must be refused by then.
+    Isolate,
+    /// Starts to cancel the local join. Returns false if it is too late.
+    Cancel { force: bool },
+}
+
+/// A group's place in the cluster.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Description {
+    pub group: Group,
+    pub server_version: u32,
+    /// The name of its [`crate::step::Step`], if it has ever joined or parted.
+    pub step: Option<String>,
+    pub providers: Vec<Provider>,
+    pub sets: Vec<String>,
+    pub slots: Vec<Slot>,
+    /// The nodes that are joining, or waiting to.
+    pub joins: Vec<Join>,
+    pub parted: Vec<Parted>,
+    pub capacity: Capacity,
+}
+
+impl Description {
+    pub fn name(&self) -> &str {
+        &self.group.group_name
+    }
+
+    /// The subscription to a group.
+    pub fn provider(&self, group: &str) -> Option<&Provider> {
+        self.providers.iter().find(|provider| provider.group == group)
+    }
+
+    pub fn is_joining(&self, name: &str) -> bool {
+        self.joins.iter().any(|join| join.name == name)
+    }
+
+    pub fn parted(&self, uid: &str) -> Option<&Parted> {
+        self.parted.iter().find(|parted| parted.group.node_uid == uid)
+    }
+}
+
+/// A subscription.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Provider {
+    pub group: String,
+    pub subscription: String,
+    pub slot: String,
+    pub sets: Vec<String>,
+    /// As in `ha.status_subscriptions`.
+    pub status: String,
+    pub last_error: Option<String>,
+    pub pending_copies: u64,
+    pub exceptions: u64,
+    /// Transactions of the provider that are prepared and not finished.
+    pub prepared: u64,
+}
+
+/// A subscriber's replication slot.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slot {
+    pub name: String,
+    /// Whether it would survive a failover, or there is no standby to fail over to.
+    pub copied: bool,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    pub name: String,
+    pub id: i32,
+    pub has_turn: bool,
+}
+
+/// A group that was parted.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parted {
+    #[serde(flatten)]
+    pub group: Group,
+    /// Everything before this position of its WAL is applied; `None` if there was no subscription to it.
+    pub applied: Option<u64>,
+    /// No applied transaction ends after this position.
+    pub last_commit: Option<u64>,
+}
+
+/// A server's limits, and how much of each is in use.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    pub slots: Limit,
+    pub senders: Limit,
+    pub workers: Limit,
+    pub origins: Limit,
+    pub subscriptions: Limit,
+    pub nodes: Limit,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limit {
+    pub setting: String,
+    pub value: usize,
+    pub used: usize,
+}
+
+/// What a database holds besides the schema that pg_dump gives. Relations are quoted and qualified.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inventory {
+    pub extensions: Vec<String>,
+    pub tablespaces: Vec<String>,
+    pub large_objects: u64,
+    /// The role that asks, quoted; the tables that it may not read; and those where row security applies to it.
+    pub reader: String,
+    pub unreadable: Vec<String>,
+    pub row_security: Vec<String>,
+    /// Every table that stores rows.
+    pub tables: Vec<Table>,
+    pub populated_views: Vec<String>,
+    pub sets: Vec<Set>,
+    pub set_tables: Vec<SetTable>,
+    pub set_sequences: Vec<SetSequence>,
+    #[serde(default)]
+    pub access: crate::roles::Access,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    pub name: String,
+    /// The sets that send its inserts.
+    pub sets: Vec<String>,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Set {
+    pub name: String,
+    /// Whether it sends inserts, updates, deletes and truncations.
+    pub actions: [bool; 4],
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetTable {
+    pub set: String,
+    pub relation: String,
+    pub columns: Option<Vec<String>>,
+    pub row_filter: Option<String>,
+    pub include_partitions: bool,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetSequence {
+    pub set: String,
+    pub relation: String,
+}

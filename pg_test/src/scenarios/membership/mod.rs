@@ -1,0 +1,17 @@
+//! Joining and parting: adding a group to a cluster in one call, and removing one.
+
+pub(crate) mod contents;
+pub(crate) mod interrupted;
+pub(crate) mod load;
+pub(crate) mod part;
+pub(crate) mod support;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    interrupted::SCENARIOS,
+    load::SCENARIOS,
+    part::SCENARIOS,
+    contents::SCENARIOS,
+];

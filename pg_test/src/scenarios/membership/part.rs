@@ -1,0 +1,192 @@
+//! Failure story: a node is removed, and its last changes are on some of the others only; or it returns, and takes writes
+//! that nobody receives.
+
+use anyhow::{Result, ensure};
+
+use super::support::{bank, books_agree, has_peers, join, writer};
+use crate::harness::cluster::Plan;
+use crate::harness::sql::literal;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::scenarios::support::refused;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "part_dead",
+        "a node dies having reached one peer only, and the survivors stay different or take it back",
+        dead,
+    ),
+    Scenario::new(
+        "part_alive",
+        "a transaction that is open or on its way when its node parts is lost",
+        alive,
+    )
+    .full_only(),
+    Scenario::new(
+        "part_two_dead",
+        "a dead node cannot be parted while another is down, or the other never catches up",
+        two_dead,
+    )
+    .full_only(),
+];
+
+const WRITE: &str = "UPDATE pgbench_branches SET filler = 'late'";
+
+fn dead(stage: &Stage) -> Result<()> {
+    let cluster = bank(stage, Plan::nodes(3))?;
+    join(&cluster, 2, 1)?;
+    join(&cluster, 3, 1)?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let database = &cluster.database;
+    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
+    let last = writer(stage, &cluster, 3, Some(30))?.finish()?;
+    cluster.sync(3, 1)?;
+    three.kill_server()?;
+    refused(
+        two,
+        database,
+        "SELECT ha.node_part('n3')",
+        &["08001"],
+        &["n3", "force"],
+    )?;
+    refused(
+        two,
+        database,
+        "SELECT ha.node_part('n9', true)",
+        &["42704"],
+        &["n9"],
+    )?;
+
+    let writers = [
+        writer(stage, &cluster, 1, Some(500))?,
+        writer(stage, &cluster, 2, Some(500))?,
+    ];
+    two.exec(database, "SELECT ha.node_part('n3', force => true)")?;
+    let [first, second] = writers.map(|writer| writer.stop());
+    books_agree(&cluster, &[1, 2], &[(1, &first?), (2, &second?), (3, &last)])?;
+    has_peers(&cluster, one, 1)?;
+    has_peers(&cluster, two, 1)?;
+    one.exec(database, "SELECT ha.node_part('n3', force => true)")?;
+
+    three.start()?;
+    await_value(
+        three,
+        &cluster,
+        "SELECT state, step FROM ha.status_join",
+        "parted | parted",
+    )?;
+    refused(three, database, WRITE, &["25006"], &["parted"])?;
+    has_peers(&cluster, three, 0)?;
+    for (subscriber, provider) in [(three, one), (one, three)] {
+        let call = format!(
+            "SELECT ha.sub_create('again', {})",
+            literal(&provider.dsn(database))
+        );
+        refused(subscriber, database, &call, &["55000"], &["n3", "parted"])?;
+        has_peers(&cluster, one, 1)?;
+    }
+    Ok(())
+}
+
+fn alive(stage: &Stage) -> Result<()> {
+    let cluster = bank(stage, Plan::nodes(3))?;
+    join(&cluster, 2, 1)?;
+    join(&cluster, 3, 1)?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let database = &cluster.database;
+
+    // A part that cannot finish leaves the node as it was.
+    two.exec(database, "SELECT ha.sub_disable('from_n3')")?;
+    refused(
+        one,
+        database,
+        "SELECT ha.node_part('n3')",
+        &["55000"],
+        &["from_n3", "disabled"],
+    )?;
+    let written = writer(stage, &cluster, 3, Some(200))?.finish()?;
+    two.exec(database, "SELECT ha.sub_enable('from_n3')")?;
+
+    let mut open = three.session(database)?;
+    open.exec(&format!("BEGIN; {WRITE}"))?;
+    std::thread::scope(|scope| {
+        let parting = scope.spawn(|| one.exec(database, "SELECT ha.node_part('n3')"));
+        let checked =
+            await_value(three, &cluster, "SELECT state FROM ha.status_join", "parting").and_then(|()| {
+                refused(
+                    three,
+                    database,
+                    "TRUNCATE pgbench_history",
+                    &["25006"],
+                    &["parting"],
+                )
+            });
+        open.exec("COMMIT")?;
+        ensure!(matches!(parting.join(), Ok(Ok(()))), "ha.node_part() failed");
+        checked
+    })?;
+    books_agree(&cluster, &[1, 2], &[(3, &written)])?;
+    for node in [one, two] {
+        expect(
+            node,
+            &cluster,
+            "SELECT count(*) FROM pgbench_branches WHERE filler = 'late'",
+            "2",
+        )?;
+        has_peers(&cluster, node, 1)?;
+    }
+    has_peers(&cluster, three, 0)?;
+    three.restart()?;
+    refused(three, database, WRITE, &["25006"], &["ha.node_accept_writes"])?;
+    expect(three, &cluster, "SELECT ha.node_accept_writes()", "t")?;
+    three.exec(database, WRITE)?;
+
+    two.exec(database, "SELECT ha.node_part('n2')")?;
+    has_peers(&cluster, one, 0)?;
+    refused(
+        one,
+        database,
+        "SELECT ha.node_part('n1')",
+        &["55000"],
+        &["only group"],
+    )?;
+    two.exec(database, "SELECT ha.node_drop('n2')")?;
+    two.exec(database, WRITE)
+}
+
+fn two_dead(stage: &Stage) -> Result<()> {
+    let cluster = bank(stage, Plan::nodes(4))?;
+    (2..=4).try_for_each(|number| join(&cluster, number, 1))?;
+    let (one, three, four) = (cluster.node(1)?, cluster.node(3)?, cluster.node(4)?);
+    let database = &cluster.database;
+    three.kill_server()?;
+    let last = writer(stage, &cluster, 4, Some(30))?.finish()?;
+    cluster.sync(4, 1)?;
+    cluster.sync(4, 2)?;
+    four.kill_server()?;
+    one.exec(database, "SELECT ha.node_part('n4', force => true)")?;
+    // Both had everything, so nothing was copied after the join.
+    let copies = "SELECT count(*) FROM ha.subscription_tables WHERE existing_rows = 'truncate'";
+    for number in [1, 2] {
+        expect(cluster.node(number)?, &cluster, copies, "0")?;
+    }
+
+    three.start()?;
+    await_value(
+        three,
+        &cluster,
+        "SELECT count(*) FROM ha.status_subscriptions WHERE status = 'replicating'",
+        "2",
+    )?;
+    await_value(
+        one,
+        &cluster,
+        "SELECT count(*) FROM ha.status_subscriptions WHERE status = 'replicating'",
+        "2",
+    )?;
+    expect(one, &cluster, "SELECT count(*) FROM ha.nodes", "3")?;
+    cluster.wait_replicating_on(cluster.node(2)?)?;
+    one.exec(database, "SELECT ha.node_part('n4', force => true)")?;
+    books_agree(&cluster, &[1, 2, 3], &[(4, &last)])?;
+    has_peers(&cluster, three, 2)
+}

@@ -1,0 +1,137 @@
+//! What the scenarios on joining and parting share.
+
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::node::Node;
+use crate::harness::sql::{self, literal};
+use crate::harness::template;
+use crate::runner::scenario::Stage;
+use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::workload::tpcb::{self, Account, Branches, Schema, TABLES, Writer};
+
+/// The call by which one node joins through another.
+pub(crate) fn call(cluster: &Cluster, new: usize, existing: usize) -> Result<String> {
+    let dsn = |number| Ok::<_, anyhow::Error>(literal(&cluster.node(number)?.dsn(&cluster.database)));
+    Ok(format!(
+        "SELECT ha.node_join({}, 'n{new}', {})",
+        dsn(existing)?,
+        dsn(new)?
+    ))
+}
+
+/// Gives a server the empty database with the extension, and joins it.
+pub(crate) fn join(cluster: &Cluster, new: usize, existing: usize) -> Result<()> {
+    let node = cluster.node(new)?;
+    template::use_ready_database(node, &cluster.database)?;
+    node.exec(&cluster.database, &call(cluster, new, existing)?)?;
+    wait_ready(cluster, node)
+}
+
+pub(crate) fn wait_ready(cluster: &Cluster, node: &Node) -> Result<()> {
+    let ready = node.text(&cluster.database, "SELECT ha.wait_for_join('90 s')")?;
+    let status = sql::show(&node.rows(&cluster.database, "TABLE ha.status_join")?);
+    ensure!(ready == "t", "{} has not joined: {status}", node.name);
+    Ok(())
+}
+
+/// Lets [`hold_before`] stop the join of a server that is not a node yet.
+pub(super) fn prepare_holds(cluster: &Cluster, node: &Node) -> Result<()> {
+    template::use_ready_database(node, &cluster.database)?;
+    node.exec(
+        &cluster.database,
+        "CREATE TABLE ha.held AS SELECT '' AS step;
+         CREATE FUNCTION ha.hold() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN
+             IF NEW.step <> OLD.step AND NEW.step = (SELECT step FROM ha.held) THEN
+                 RAISE serialization_failure USING MESSAGE = 'held before ' || NEW.step;
+             END IF;
+             RETURN NEW;
+         END $$;
+         CREATE TRIGGER hold BEFORE UPDATE ON ha.join_state FOR EACH ROW EXECUTE FUNCTION ha.hold()",
+    )
+}
+
+/// Makes the commit fail that would begin this step, so that the step before it is done again and again.
+pub(super) fn hold_before(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
+    node.exec(&cluster.database, &format!("UPDATE ha.held SET step = '{step}'"))
+}
+
+pub(super) fn await_hold(cluster: &Cluster, node: &Node, step: &str) -> Result<()> {
+    let query = format!("SELECT last_error FROM ha.status_join WHERE step IS NOT NULL -- {step}");
+    await_value(node, cluster, &query, &format!("held before {step}"))
+}
+
+const SCHEMA: Schema = Schema {
+    scale: 2,
+    accounts_per_branch: 1000,
+};
+
+/// Node 1 with the tables of TPC-B: balances are counters, and the history has no key.
+pub(super) fn bank(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(plan.with("ha.retry_max", "1s"))?;
+    let first = cluster.node(1)?;
+    template::use_ready_database(first, &cluster.database)?;
+    cluster.create_node(first)?;
+    first.exec(&cluster.database, &tpcb::initial_sql(SCHEMA))?;
+    first.exec(
+        &cluster.database,
+        "SELECT ha.column_set_merge('pgbench_accounts', 'abalance', 'delta'),
+                ha.column_set_merge('pgbench_branches', 'bbalance', 'delta'),
+                ha.column_set_merge('pgbench_tellers', 'tbalance', 'delta');
+         SELECT * FROM ha.repset_add_tables('default', 'pgbench_*')",
+    )?;
+    Ok(cluster)
+}
+
+/// A client on all branches, so that the nodes' changes conflict.
+pub(super) fn writer(stage: &Stage, cluster: &Cluster, number: usize, limit: Option<u64>) -> Result<Writer> {
+    let all = Branches::share(1, 1, SCHEMA)?;
+    Ok(Writer::start(
+        cluster.node(number)?,
+        &cluster.database,
+        all,
+        stage.seed,
+        limit,
+    ))
+}
+
+/// These nodes have equal tables, every acknowledged transaction once, and no change in quarantine.
+pub(super) fn books_agree(
+    cluster: &Cluster,
+    numbers: &[usize],
+    accounts: &[(usize, &Account)],
+) -> Result<()> {
+    for (from, to) in numbers
+        .iter()
+        .flat_map(|from| numbers.iter().map(move |to| (from, to)))
+    {
+        if from != to {
+            cluster.sync(*from, *to)?;
+        }
+    }
+    let sums =
+        TABLES.map(|table| format!("(SELECT sum(hashtextextended(t::text, 0)::numeric) FROM {table} t)"));
+    let checksums = format!("SELECT {}", sums.join(", "));
+    let mut first = None;
+    for number in numbers {
+        let node = cluster.node(*number)?;
+        for (writer, account) in accounts {
+            tpcb::audit(node, &cluster.database, &format!("n{writer}"), account)?;
+        }
+        tpcb::balanced(node, &cluster.database)?;
+        let found = sql::show(&node.rows(&cluster.database, &checksums)?);
+        expect(node, cluster, &checksums, first.get_or_insert(found))?;
+        expect(node, cluster, "SELECT count(*) FROM ha.exceptions", "0")?;
+    }
+    Ok(())
+}
+
+/// Waits until a node has so many other nodes, subscriptions and slots, and knows of no join.
+pub(super) fn has_peers(cluster: &Cluster, node: &Node, count: usize) -> Result<()> {
+    let query = "SELECT (SELECT count(*) - 1 FROM ha.nodes), (SELECT count(*) FROM ha.subscriptions),
+                        (SELECT count(*) FROM pg_replication_slots), (SELECT count(*) FROM ha.joins)";
+    await_value(node, cluster, query, &format!("{count} | {count} | {count} | 0"))
+}

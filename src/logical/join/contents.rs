@@ -1,0 +1,191 @@
+//! The contents of the local database, as a join describes, fills and empties it.
+
+use pg_ha_join::checks::Installation;
+use pg_ha_join::request::{Capacity, Inventory};
+use pg_ha_join::roles::{self, Access};
+use pgrx::JsonB;
+use serde::de::DeserializeOwned;
+
+use super::member::invalid;
+use crate::logical::catalog::join_state;
+use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
+use crate::pg::error::{Report, SqlResult, catch_as_report};
+use crate::pg::{run_as, server, spi, subxact};
+
+/// Runs a query that returns one JSON value.
+pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
+    let found = spi::read_one(sql, &[], |row| row.get::<JsonB>(1))?;
+    serde_json::from_value(found.map(|JsonB(value)| value).unwrap_or_default()).map_err(invalid)
+}
+
+pub(crate) fn capacity() -> SqlResult<Capacity> {
+    query(include_str!("capacity.sql"))
+}
+
+pub(crate) fn inventory() -> SqlResult<Inventory> {
+    Ok(Inventory {
+        access: access()?,
+        ..query(include_str!("inventory.sql"))?
+    })
+}
+
+fn access() -> SqlResult<Access> {
+    query(include_str!("access.sql"))
+}
+
+/// A sequence in a replication set counts as used up to the value that subscribers were told.
+pub(crate) fn sequence_values() -> SqlResult<Vec<SequenceValue>> {
+    query(
+        "WITH used AS MATERIALIZED ( \
+             SELECT n.nspname AS schema, c.relname AS name, s.seqincrement > 0 AS ascending, \
+                    CASE WHEN s.seqincrement > 0 THEN greatest(pg_sequence_last_value(c.oid), t.told_value) \
+                         ELSE least(pg_sequence_last_value(c.oid), t.told_value) END AS value \
+               FROM pg_sequence s \
+               JOIN pg_class c ON c.oid = s.seqrelid AND c.relpersistence = 'p' \
+               JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname <> 'ha' \
+               LEFT JOIN ha.sequence_states t ON t.relation = c.oid) \
+         SELECT coalesce(jsonb_agg(used), '[]') FROM used WHERE value IS NOT NULL",
+    )
+}
+
+/// Advances the local sequences to at least these values. Another group may have sequences of its own.
+pub(super) fn advance_sequences(values: &[SequenceValue]) -> SqlResult<()> {
+    for value in values {
+        if let Err(SetError::Catalog(error)) = sequences::set(value) {
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn installation() -> SqlResult<Installation> {
+    let names = |sql| spi::read(sql, &[], |row| row.get(1));
+    Ok(Installation {
+        server_version: server::version_number(),
+        extensions: names("SELECT name::text FROM pg_available_extensions")?,
+        tablespaces: names("SELECT spcname::text FROM pg_tablespace")?,
+    })
+}
+
+/// The type and name of each object that a new database with the extension lacks. Objects within a schema other than
+/// `public` are left to that schema.
+pub(crate) fn user_objects() -> SqlResult<Vec<(String, String)>> {
+    let each = |row: &spi::Row<'_>| Ok((row.get(1)?, row.get(2)?));
+    Ok(spi::read(include_str!("user_objects.sql"), &[], each)?)
+}
+
+/// Drops all of these. The database was empty when the join began, and has taken no local write since.
+pub(super) fn drop_user_objects() -> SqlResult<()> {
+    for (kind, name) in user_objects()? {
+        let kind = match kind.as_str() {
+            "statistics object" => "statistics".to_owned(),
+            other => other.replace('-', " "),
+        };
+        spi::execute(&format!("DROP {kind} IF EXISTS {name} CASCADE"), &[])?;
+    }
+    Ok(())
+}
+
+/// Creates the source's roles, and records how to remove them.
+pub(super) fn copy_access(source: &Access) -> SqlResult<()> {
+    let changes = roles::changes(source, &access()?);
+    for change in &changes {
+        // The error's context would show the statement, and so a password's verifier.
+        catch_as_report(
+            |code, words| {
+                Report::new(code, "could not copy the roles of the cluster")
+                    .detail(words)
+                    .hint("Create that role or setting on this server yourself. The join leaves existing ones alone.")
+            },
+            || spi::execute(&change.statement, &[]),
+        )??;
+    }
+    Ok(join_state::add_undo(
+        changes.into_iter().filter_map(|change| change.undo).collect(),
+    )?)
+}
+
+/// Undoes [`copy_access`]. A role that has come into use in another database stays.
+pub(super) fn undo_access(statements: &[String]) {
+    for statement in statements.iter().rev() {
+        let outcome = subxact::run(|| spi::execute(statement, &[]).map_err(Report::from));
+        if let Err(error) = outcome.map_err(Report::from).flatten() {
+            error.log_as("pg_ha could not undo a change of the canceled join");
+        }
+    }
+}
+
+/// Runs DDL for which the event triggers that came with the schema have fired on the source already.
+fn without_event_triggers(work: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
+    server::with_settings_restored(|| {
+        spi::execute("SET LOCAL session_replication_role = replica", &[])?;
+        work()
+    })
+}
+
+/// Gives this node the source's replication sets, with their tables and sequences.
+pub(super) fn copy_sets(source: &Inventory) -> SqlResult<()> {
+    for set in &source.sets {
+        let [insert, update, delete, truncate] = set.actions;
+        spi::execute(
+            "SELECT CASE WHEN EXISTS (SELECT FROM ha.replication_sets WHERE set_name = $1::name) \
+                    THEN ha.repset_alter($1::name, $2, $3, $4, $5) ELSE ha.repset_create($1::name, $2, $3, $4, $5) END",
+            &[
+                set.name.as_str().into(),
+                insert.into(),
+                update.into(),
+                delete.into(),
+                truncate.into(),
+            ],
+        )?;
+    }
+    without_event_triggers(|| {
+        for table in &source.set_tables {
+            spi::execute(
+                "SELECT ha.repset_add_table($1::name, $2::regclass, false, $3, $4, $5)",
+                &[
+                    table.set.as_str().into(),
+                    table.relation.as_str().into(),
+                    table.columns.clone().into(),
+                    table.row_filter.clone().into(),
+                    table.include_partitions.into(),
+                ],
+            )?;
+        }
+        for sequence in &source.set_sequences {
+            spi::execute(
+                "SELECT ha.repset_add_seq($1::name, $2::regclass)",
+                &[sequence.set.as_str().into(), sequence.relation.as_str().into()],
+            )?;
+        }
+        Ok(())
+    })
+}
+
+/// The relations that [`analyze`] is for, in the order of their creation, and whether each is a materialized view. pg_dump
+/// creates a view after those that it reads.
+pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<(String, bool)>> {
+    Ok(spi::read(
+        "SELECT c.oid::regclass::text, c.relkind = 'm' FROM pg_class c \
+          WHERE c.oid >= 16384 AND c.relnamespace <> 'ha'::regnamespace AND c.relpersistence = 'p' \
+            AND (c.relkind IN ('r', 'p') AND NOT c.relispartition \
+                 OR c.relkind = 'm' AND c.oid::regclass::text = ANY ($1)) \
+          ORDER BY 2, c.oid",
+        &[populated_views.to_vec().into()],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?)
+}
+
+/// Fills a materialized view, and gathers a relation's statistics.
+pub(super) fn analyze(relation: &str, is_view: bool) -> SqlResult<()> {
+    without_event_triggers(|| {
+        // Functions in the view or in an index may rely on the usual search path.
+        run_as::search_path::enabled_for(|| {
+            if is_view {
+                spi::execute(&format!("REFRESH MATERIALIZED VIEW {relation}"), &[])?;
+            }
+            spi::execute(&format!("ANALYZE {relation}"), &[])?;
+            Ok(())
+        })
+    })
+}

@@ -1,0 +1,143 @@
+//! The write gate: refuses the writes of sessions while the node joins, parts or has parted.
+//!
+//! The step in `ha.join_state` decides, so the gate holds from the first connection after a crash or failover. A process
+//! that found it open does not look again until the catalog generation changes.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
+
+use pg_ha_join::step::Step;
+use pgrx::pg_sys::NodeTag::*;
+use pgrx::{PgSqlErrorCode, pg_sys};
+
+use crate::logical::capture::trigger_guard::in_own_worker;
+use crate::pg::error::Report;
+use crate::pg::utility::{AfterStep, Statement, members};
+use crate::pg::{server, systable};
+use crate::shmem;
+
+/// The catalog generation at which this process found the gate open.
+static OPEN_AT: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// Statements about the server rather than this database. A failed join may need them to be repaired.
+const SERVER_STATEMENTS: [pg_sys::NodeTag; 11] = [
+    T_AlterDatabaseSetStmt,
+    T_AlterExtensionStmt,
+    T_AlterRoleSetStmt,
+    T_AlterRoleStmt,
+    T_AlterSystemStmt,
+    T_CreateRoleStmt,
+    T_CreateTableSpaceStmt,
+    T_CreatedbStmt,
+    T_DropRoleStmt,
+    T_DropdbStmt,
+    T_GrantRoleStmt,
+];
+
+/// The current generation, unless the gate is known to be open at it.
+fn unchecked_generation() -> Option<u64> {
+    let generation = shmem::area()?.catalog_generation.load(Acquire);
+    (generation != OPEN_AT.load(Relaxed)).then_some(generation)
+}
+
+/// Whether [`before_query`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
+    !plan.resultRelations.is_null()
+        && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
+        && unchecked_generation().is_some()
+}
+
+/// Refuses a query that writes to a table outside schema `ha` while the gate is closed.
+///
+/// # Safety
+/// The executor is about to start this plan.
+pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
+    let Some(step) = closed_by() else { return };
+    // SAFETY: the caller's promise; a range table is a list of its entries, and the lookups are in a transaction.
+    let writes = unsafe {
+        let ours = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
+        members(plan.rtable).any(|entry| {
+            let entry = &*entry.cast::<pg_sys::RangeTblEntry>();
+            entry.rtekind == pg_sys::RTEKind::RTE_RELATION
+                && entry.rellockmode == pg_sys::RowExclusiveLock as c_int
+                && pg_sys::get_rel_namespace(entry.relid) != ours
+        })
+    };
+    if writes {
+        refusal(step).raise();
+    }
+}
+
+/// The feature of the utility hook.
+pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    unchecked_generation()?;
+    // SAFETY: the statement is alive during the hook, and has a parse tree.
+    let writes = unsafe {
+        let tree = (*statement.planned()).utilityStmt;
+        !SERVER_STATEMENTS.contains(&(*tree).type_)
+            && pg_sys::IsTransactionState()
+            && pg_sys::GetCommandLogLevel(tree) != pg_sys::LogStmtLevel::LOGSTMT_ALL
+    };
+    if writes && !server::runs_extension_script() {
+        refusal(closed_by()?).raise();
+    }
+    None
+}
+
+/// The step that closes the gate for this process, if any. In a transaction.
+fn closed_by() -> Option<Step> {
+    let generation = unchecked_generation()?;
+    // A standby refuses writes itself, and its generation does not follow the table.
+    if server::in_recovery() {
+        return None;
+    }
+    let closing = if in_own_worker() { None } else { stored_step() }.filter(|step| !step.accepts_writes());
+    if closing.is_none() {
+        OPEN_AT.store(generation, Relaxed);
+    }
+    closing
+}
+
+/// Reads the step as last committed, whatever the session's role and snapshot are.
+fn stored_step() -> Option<Step> {
+    let mut step = None;
+    // SAFETY: in a transaction; the table exists, and its column is of type text.
+    unsafe {
+        let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
+        let table = pg_sys::get_relname_relid(c"join_state".as_ptr(), schema);
+        if table == pg_sys::InvalidOid || !server::has_extension() || server::runs_extension_script() {
+            return None;
+        }
+        // Changes of this table send no invalidation that would renew the snapshot.
+        pg_sys::InvalidateCatalogSnapshot();
+        systable::scan(table, pg_sys::InvalidOid, None, |row| {
+            step = row
+                .text(c"step")
+                .and_then(|name| Step::parse(&name.to_string_lossy()));
+        });
+    }
+    step
+}
+
+fn refusal(step: Step) -> Report {
+    let (message, hint) = match step {
+        Step::Drain => (
+            "cannot write on a node that is parting from its cluster",
+            "Connect to another node. If ha.node_part() was interrupted, call it again.",
+        ),
+        _ if step.has_parted() => (
+            "cannot write on a node that was parted from its cluster",
+            "Connect to another node. To use this database on its own, call ha.node_accept_writes().",
+        ),
+        _ => (
+            "cannot write on a node that has not finished joining its cluster",
+            "Wait with ha.wait_for_join(), or connect to another node.",
+        ),
+    };
+    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+        .detail(format!("Its state in ha.status_join is \"{}\".", step.state()))
+        .hint(hint)
+}

@@ -1,0 +1,39 @@
+-- pg_ha_join::request::Inventory, without its access. The reader is the role of the connection.
+WITH relations AS (
+    SELECT c.oid, c.oid::regclass::text AS name, c.relkind, c.relispopulated, c.relrowsecurity, c.relforcerowsecurity,
+           c.relowner, c.relnamespace,
+           EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')
+               AS of_extension,
+           ARRAY(SELECT DISTINCT s.set_name
+                   FROM ha.replication_set_tables m JOIN ha.replication_sets s USING (set_id)
+                  WHERE s.replicate_insert
+                    AND m.relation = ANY (c.oid::regclass || ARRAY(SELECT relid FROM pg_partition_ancestors(c.oid)))
+                    AND (m.include_partitions OR m.relation = c.oid)) AS sets
+      FROM pg_class c
+     WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'm') AND c.relpersistence <> 't'
+       AND c.relnamespace <> 'ha'::regnamespace)
+SELECT jsonb_build_object(
+    'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
+    'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace WHERE oid IN (SELECT reltablespace FROM pg_class) ORDER BY 1),
+    'large_objects', (SELECT count(*) FROM pg_largeobject_metadata),
+    'reader', quote_ident(session_user),
+    'unreadable', ARRAY(SELECT name FROM relations
+                         WHERE relkind <> 'm' AND (NOT of_extension OR sets <> '{}')
+                           AND NOT (has_table_privilege(session_user, oid, 'SELECT')
+                                    AND has_schema_privilege(session_user, relnamespace, 'USAGE')) ORDER BY 1),
+    'row_security', ARRAY(SELECT name FROM relations, pg_roles r
+                           WHERE r.rolname = session_user AND NOT (r.rolsuper OR r.rolbypassrls) AND sets <> '{}'
+                             AND relrowsecurity AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE'))
+                           ORDER BY 1),
+    'tables', ARRAY(SELECT jsonb_build_object('name', name, 'sets', sets) FROM relations
+                     WHERE relkind = 'r' AND NOT of_extension ORDER BY name),
+    'populated_views', ARRAY(SELECT name FROM relations WHERE relkind = 'm' AND relispopulated),
+    'sets', ARRAY(SELECT jsonb_build_object('name', set_name, 'actions',
+                             ARRAY[replicate_insert, replicate_update, replicate_delete, replicate_truncate])
+                    FROM ha.replication_sets ORDER BY set_id),
+    'set_tables', ARRAY(SELECT jsonb_build_object('set', set_name, 'relation', relation::text, 'columns', columns,
+                                                  'row_filter', row_filter, 'include_partitions', include_partitions)
+                          FROM ha.replication_set_tables JOIN ha.replication_sets USING (set_id)
+                         ORDER BY relation, set_id),
+    'set_sequences', ARRAY(SELECT jsonb_build_object('set', set_name, 'relation', relation::text)
+                             FROM ha.replication_set_sequences JOIN ha.replication_sets USING (set_id)))

@@ -1,0 +1,218 @@
+//! A member of the cluster: a connection to a group's primary, for the requests of a join or part.
+
+use std::time::Duration;
+
+use pg_ha_join::plan;
+use pg_ha_join::request::{Description, Provider, Request};
+use pg_ha_join::step::sqlstate_in;
+use pg_ha_model::Epoch;
+use pgrx::PgSqlErrorCode as Code;
+use serde::de::DeserializeOwned;
+
+use crate::guc;
+use crate::node::catalog::Node;
+use crate::node::peer::connection::Peer;
+use crate::node::peer::find_primary::{self, FindPrimaryError};
+use crate::node::peer::handshake::Response;
+use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sentence};
+use crate::pg::libpq::InterruptMode;
+
+pub(crate) struct Member {
+    pub(crate) peer: Peer,
+    /// The connection string that leads to the primary.
+    pub(crate) dsn: String,
+    pub(crate) response: Response,
+    /// As of the last [`Member::refresh`].
+    pub(crate) about: Description,
+}
+
+/// A request may wait for a third node, and for workers to stop.
+fn request_timeout() -> Duration {
+    guc::connect_timeout() * 6
+}
+
+/// An error of the request or its answer.
+pub(crate) fn invalid(error: serde_json::Error) -> Report {
+    Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        "invalid join request or answer",
+    )
+    .detail(format!(
+        "The JSON value is not of the expected form ({:?} error).",
+        error.classify()
+    ))
+    .hint("ha.join_request() is called by other nodes. Install the same version of pg_ha on all of them.")
+}
+
+impl Member {
+    /// Connects to the primary of a group, which may be any of its members among `nodes`, or one that they know.
+    pub(crate) fn connect(nodes: &[Node], group: &str) -> SqlResult<Member> {
+        Member::connect_as(nodes, group, InterruptMode::Interruptible)
+    }
+
+    pub(crate) fn connect_as(nodes: &[Node], group: &str, interrupts: InterruptMode) -> SqlResult<Member> {
+        let of_group = || nodes.iter().filter(|node| node.group_name == group);
+        let members: Vec<Node> = of_group().filter(|node| node.has_data()).cloned().collect();
+        let Some(first) = members.first().or(of_group().next()) else {
+            return Err(unreachable(group, "None of its members is known."));
+        };
+        let member = Member::find(&first.dsn, &members, interrupts).map_err(|error| match error.code() {
+            Code::ERRCODE_FEATURE_NOT_SUPPORTED => error,
+            _ => unreachable(group, &sentence(error.message())),
+        })?;
+        if !of_group().any(|node| node.node_uid == member.about.group.node_uid) {
+            return Err(unreachable(
+                group,
+                &format!("{} is another node.", member.peer.name()),
+            ));
+        }
+        Ok(member)
+    }
+
+    /// Connects to the primary of the group that `dsn` leads to.
+    pub(crate) fn find(dsn: &str, members: &[Node], interrupts: InterruptMode) -> SqlResult<Member> {
+        let found = find_primary::primary(dsn, members, Epoch::default(), interrupts, guc::connect_timeout())
+            .map_err(|error| match error {
+                FindPrimaryError::Unreachable(report) => report,
+                other => Report::new(Code::ERRCODE_CONNECTION_FAILURE, other.to_string()),
+            })?;
+        let mut member = Member {
+            peer: found.peer,
+            dsn: found.dsn,
+            response: found.response,
+            about: Description::default(),
+        };
+        let Some(node) = &member.response.node else {
+            return Err(Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("{} is not a node", member.peer.name()),
+            )
+            .detail("The database has the extension, but no node was created in it.")
+            .hint("Run in that database: SELECT ha.cluster_create('<name>', '<dsn>');"));
+        };
+        if member.response.extension_version == "0.1.0" {
+            return Err(Report::new(
+                Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("node \"{}\" does not support joining and parting", node.node_name),
+            )
+            .detail("Its extension pg_ha has version 0.1.0.")
+            .hint("Install the current version on every node, and run ALTER EXTENSION pg_ha UPDATE."));
+        }
+        member.peer.set_timeout(request_timeout())?;
+        member.refresh()?;
+        Ok(member)
+    }
+
+    /// The group's name.
+    pub(crate) fn name(&self) -> &str {
+        self.about.name()
+    }
+
+    pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> SqlResult<T> {
+        let text = serde_json::to_string(request).map_err(invalid)?;
+        let rows = self
+            .peer
+            .query("SELECT ha.join_request($1::jsonb)::text", &[&text])?;
+        serde_json::from_str(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
+            .map_err(invalid)
+    }
+
+    /// A request without an answer.
+    pub(crate) fn tell(&mut self, request: &Request) -> SqlResult<()> {
+        self.ask(request)
+    }
+
+    /// The same for a request that waits for running transactions.
+    pub(crate) fn tell_patiently(&mut self, request: &Request) -> SqlResult<()> {
+        self.peer
+            .set_timeout(guc::slot_timeout() * 2 + request_timeout())?;
+        self.tell(request)?;
+        Ok(self.peer.set_timeout(request_timeout())?)
+    }
+
+    pub(crate) fn refresh(&mut self) -> SqlResult<()> {
+        self.about = self.ask(&Request::Describe)?;
+        Ok(())
+    }
+
+    /// Waits until this group has applied what `provider` has committed so far. `go_on` is asked between two short waits.
+    pub(crate) fn catch_up_with(
+        &mut self,
+        provider: &mut Member,
+        mut go_on: impl FnMut() -> SqlResult<()>,
+    ) -> SqlResult<()> {
+        let (group, lsn) = (provider.name().to_owned(), provider.ask(&Request::Marker)?);
+        let request = Request::Await { group, lsn };
+        while !self.ask::<bool>(&request)? {
+            // A marker that is lost in a failover never arrives. This notices the failover.
+            provider.ask::<u64>(&Request::Marker)?;
+            self.refresh()?;
+            if let Some(subscription) = self.about.provider(provider.name()) {
+                require_running(self.name(), subscription)?;
+            }
+            go_on()?;
+        }
+        Ok(())
+    }
+}
+
+fn unreachable(group: &str, detail: &str) -> Report {
+    Report::new(
+        Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+        format!("could not reach the primary of group \"{group}\""),
+    )
+    .detail(detail)
+    .hint("Check the connection strings in ha.nodes. If that group is gone for good, remove it with ha.node_part(..., force => true).")
+}
+
+/// Fails if a subscription of `subscriber` makes no progress.
+pub(crate) fn require_running(subscriber: &str, subscription: &Provider) -> SqlResult<()> {
+    let Provider {
+        status,
+        subscription: name,
+        last_error,
+        ..
+    } = subscription;
+    let code = match status.as_str() {
+        "down" => Code::ERRCODE_CONNECTION_FAILURE,
+        "failed" | "disabled" => last_error
+            .as_deref()
+            .and_then(sqlstate_in)
+            .map_or(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, code_of_sqlstate),
+        _ => return Ok(()),
+    };
+    let verb = if status == "failed" { "has" } else { "is" };
+    Err(Report::new(
+        code,
+        format!("subscription \"{name}\" of node \"{subscriber}\" {verb} {status}"),
+    )
+    .detail(sentence(last_error.as_deref().unwrap_or("it applies nothing")))
+    .hint("See ha.status_subscriptions on that node."))
+}
+
+/// Replaces what `nodes` says of each group that `newer` knows.
+pub(crate) fn learn(nodes: &mut Vec<Node>, newer: &[Node]) {
+    nodes.retain(|node| !newer.iter().any(|other| other.group_name == node.group_name));
+    nodes.extend_from_slice(newer);
+}
+
+/// Connects to all groups that take part in a join, beginning with `source`. Updates `nodes` from their answers.
+pub(crate) fn discover(nodes: &mut Vec<Node>, source: &str) -> SqlResult<Vec<Member>> {
+    let mut members = Vec::new();
+    let mut next = Some(source.to_owned());
+    while let Some(group) = next {
+        let member = Member::connect(nodes, &group)?;
+        learn(nodes, &member.response.nodes);
+        members.push(member);
+        next = plan::next_group(&descriptions(&members));
+    }
+    Ok(members)
+}
+
+pub(crate) fn descriptions(members: &[Member]) -> Vec<&Description> {
+    members.iter().map(|member| &member.about).collect()
+}
+
+pub(crate) fn names(members: &[Member]) -> Vec<String> {
+    members.iter().map(|member| member.name().to_owned()).collect()
+}

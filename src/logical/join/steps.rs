@@ -1,0 +1,306 @@
+//! The steps of a join, in their order. [`Step`] says what each is for.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_join::request::{Inventory, Provider, Request};
+use pg_ha_join::step::Step;
+use pg_ha_join::{checks, plan};
+use pg_ha_model::text::count;
+use pgrx::PgSqlErrorCode as Code;
+use serde_json::json;
+
+use super::contents;
+use super::member::{self, Member, descriptions, require_running};
+use super::worker::{Attempt, transaction};
+use crate::logical::catalog::join_state;
+use crate::logical::catalog::sequences::SequenceValue;
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{bgworker, latch, spi};
+
+/// The node has caught up when a marker takes less than this,
+const CAUGHT_UP: Duration = Duration::from_secs(2);
+/// or after this many markers.
+const MAX_ROUNDS: usize = 10;
+
+/// How long to wait for standbys to copy the new slots. A standby may be down.
+const SLOT_COPY_WAIT: Duration = Duration::from_secs(10);
+
+pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
+    let mut nodes = attempt.state.nodes.clone();
+    let mut members = member::discover(&mut nodes, attempt.source_name())?;
+    let groups = member::names(&members);
+    if groups != attempt.state.groups {
+        // A cancellation must know whom this attempt has asked.
+        return attempt.commit(|| Ok(join_state::set_groups(&groups, &nodes)?));
+    }
+    // Two nodes that ask in the same order do not take a turn each.
+    members.sort_by_key(|member| member.about.group.node_id);
+    let (name, applicant) = (attempt.local.node_name.clone(), attempt.applicant());
+    let request = Request::TakeTurn { applicant };
+    for index in 0..members.len() {
+        if let Some(reason) = members[index].ask::<Option<String>>(&request)? {
+            for member in &mut members {
+                member.tell(&Request::YieldTurn { name: name.clone() })?;
+            }
+            return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, reason));
+        }
+    }
+    // Another node may have finished its join since the first look.
+    let members = member::discover(&mut nodes, attempt.source_name())?;
+    if member::names(&members) != groups {
+        return Ok(());
+    }
+    checks::require_mesh(&descriptions(&members))?;
+    attempt.finish(|| Ok(join_state::set_groups(&groups, &nodes)?))
+}
+
+pub(super) fn roles(attempt: &Attempt) -> SqlResult<()> {
+    let inventory: Inventory = attempt.connect(attempt.source_name())?.ask(&Request::Inventory)?;
+    attempt.finish(|| contents::copy_access(&inventory.access))
+}
+
+pub(super) fn slots(attempt: &Attempt) -> SqlResult<()> {
+    let (here, members) = (attempt.connect_here()?, attempt.connect_all()?);
+    for member in members.iter().skip(1) {
+        if here.about.provider(member.name()).is_none() {
+            let sets = plan::sets_of(&member.about, &descriptions(&members));
+            attempt.commit(|| super::subscribe(member, &sets, false, false))?;
+        }
+    }
+    attempt.finish(|| Ok(()))
+}
+
+pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
+    let mut members = attempt.connect_all()?;
+    let Some(sets) = members
+        .first()
+        .map(|source| plan::sets_of(&source.about, &descriptions(&members)))
+    else {
+        return Ok(());
+    };
+    let source = &mut members[0];
+    attempt.finish(|| {
+        super::subscribe(source, &sets, true, true)?;
+        contents::copy_sets(&source.ask(&Request::Inventory)?)?;
+        let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;
+        spi::execute(
+            "INSERT INTO ha.parted_nodes (node_uid, node_id, node_name, group_name) \
+             SELECT node_uid, node_id, node_name, group_name FROM jsonb_populate_recordset(NULL::ha.parted_nodes, $1) \
+             ON CONFLICT DO NOTHING",
+            &[pgrx::JsonB(parted).into()],
+        )?;
+        Ok(())
+    })
+}
+
+fn subscription_to<'m>(subscriber: &'m Member, group: &str) -> SqlResult<&'m Provider> {
+    subscriber.about.provider(group).ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_UNDEFINED_OBJECT,
+            format!(
+                "node \"{}\" has no subscription to group \"{group}\"",
+                subscriber.name()
+            ),
+        )
+        .detail("It was dropped during the join.")
+        .hint("Cancel the join with ha.node_join_cancel(), and start it again.")
+    })
+}
+
+pub(super) fn copy(attempt: &Attempt) -> SqlResult<()> {
+    let mut here = attempt.connect_here()?;
+    let started = Instant::now();
+    loop {
+        let subscription = subscription_to(&here, attempt.source_name())?;
+        require_running(here.name(), subscription)?;
+        if subscription.pending_copies == 0 {
+            return attempt.finish(|| Ok(()));
+        }
+        // A copy that waits for another node says why.
+        if let Some(reason) = &subscription.last_error {
+            return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, reason.clone()));
+        }
+        if attempt.state.error.is_some() {
+            return Ok(());
+        }
+        latch::wait((started.elapsed() / 10).clamp(Duration::from_millis(20), Duration::from_secs(1)));
+        bgworker::handle_interrupts(0);
+        here.refresh()?;
+    }
+}
+
+/// Waits until this node has what the others have committed, and is not far behind them afterwards.
+fn catch_up_with_all(here: &mut Member, members: &mut [Member]) -> SqlResult<()> {
+    for _ in 0..MAX_ROUNDS {
+        let started = Instant::now();
+        for member in members.iter_mut() {
+            here.catch_up_with(member, || Ok(()))?;
+        }
+        if started.elapsed() < CAUGHT_UP {
+            break;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn catch_up(attempt: &Attempt) -> SqlResult<()> {
+    attempt.commit(|| {
+        spi::execute(
+            "SELECT ha.sub_enable(subscription_name) FROM ha.subscription_catalog",
+            &[],
+        )?;
+        Ok(())
+    })?;
+    catch_up_with_all(&mut attempt.connect_here()?, &mut attempt.connect_all()?)?;
+    attempt.finish(|| Ok(()))
+}
+
+pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
+    let inventory: Inventory = attempt.connect(attempt.source_name())?.ask(&Request::Inventory)?;
+    for (relation, is_view) in transaction(|| contents::relations_to_analyze(&inventory.populated_views))? {
+        // A view that cannot be filled here says so when it is read, and need not hold up the join.
+        if let Err(error) = transaction(|| contents::analyze(&relation, is_view)) {
+            let verb = if is_view { "refresh" } else { "analyze" };
+            let message = format!("the join could not {verb} {relation}: {error}");
+            events::record("join", Severity::Warning, &message, json!({"relation": relation}));
+        }
+    }
+    attempt.finish(|| Ok(()))
+}
+
+fn has_slot(provider: &Member, subscription: &Provider) -> bool {
+    provider
+        .about
+        .slots
+        .iter()
+        .any(|slot| slot.name == subscription.slot)
+}
+
+pub(super) fn subscribe(attempt: &Attempt) -> SqlResult<()> {
+    // In this order: a subscription that the members report has its slot by then.
+    let (mut members, here) = (attempt.connect_all()?, attempt.connect_here()?);
+    let (group, sets) = (here.name(), plan::sets_of(&here.about, &descriptions(&members)));
+    for member in &mut members {
+        match member.about.provider(group) {
+            Some(subscription) if has_slot(&here, subscription) => continue,
+            Some(_) => member.tell(&Request::Unsubscribe {
+                group: group.to_owned(),
+            })?,
+            None => {}
+        }
+        member.tell_patiently(&Request::Subscribe {
+            group: group.to_owned(),
+            sets: sets.clone(),
+        })?;
+    }
+    attempt.finish(|| Ok(()))
+}
+
+pub(super) fn sequences(attempt: &Attempt) -> SqlResult<()> {
+    let mut values: Vec<SequenceValue> = Vec::new();
+    for member in &mut attempt.connect_all()? {
+        values.append(&mut member.ask(&Request::Sequences)?);
+    }
+    attempt.finish(|| contents::advance_sequences(&values))
+}
+
+pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
+    let (mut here, mut members) = (attempt.connect_here()?, attempt.connect_all()?);
+    let started = Instant::now();
+    for member in members.iter_mut().chain([&mut here]) {
+        while member.about.slots.iter().any(|slot| !slot.copied) && started.elapsed() < SLOT_COPY_WAIT {
+            latch::wait(Duration::from_millis(100));
+            member.refresh()?;
+        }
+    }
+    for member in &mut members {
+        member.catch_up_with(&mut here, || Ok(()))?;
+    }
+    catch_up_with_all(&mut here, &mut members)?;
+    here.refresh()?;
+    let exceptions: u64 = here
+        .about
+        .providers
+        .iter()
+        .map(|provider| provider.exceptions)
+        .sum();
+    if exceptions > 0 {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("{} could not be applied on the new node", count(exceptions, "change", "changes")),
+        )
+        .detail("They are in ha.exceptions. The schema may have changed during the join.")
+        .hint("Resolve them with ha.exception_retry() or ha.exception_discard(), or cancel the join and start it again."));
+    }
+    attempt.finish(|| Ok(()))
+}
+
+pub(super) fn release(attempt: &Attempt) -> SqlResult<()> {
+    let name = &attempt.local.node_name;
+    let (mut members, unreachable) = reachable(attempt);
+    for member in &mut members {
+        member.tell(&Request::Release { name: name.clone() })?;
+    }
+    unreachable?;
+    attempt.finish(|| Ok(()))?;
+    let message = format!("node \"{name}\" has joined the cluster and accepts writes");
+    events::record(
+        "join",
+        Severity::Info,
+        &message,
+        json!({"groups": attempt.state.groups}),
+    );
+    Ok(())
+}
+
+/// The groups that can be reached, and the error for one that cannot and has not been parted.
+pub(super) fn reachable(attempt: &Attempt) -> (Vec<Member>, SqlResult<()>) {
+    let (mut members, mut errors) = (Vec::new(), Vec::new());
+    for group in &attempt.state.groups {
+        match attempt.connect(group) {
+            Ok(member) => members.push(member),
+            Err(error) => errors.push((group, error)),
+        }
+    }
+    let has_parted = |group: &String| {
+        let mut nodes = attempt
+            .state
+            .nodes
+            .iter()
+            .filter(|node| node.group_name == *group);
+        nodes.any(|node| {
+            members
+                .iter()
+                .any(|member| member.about.parted(&node.node_uid).is_some())
+        })
+    };
+    let error = errors.into_iter().find(|(group, _)| !has_parted(group));
+    (members, error.map_or(Ok(()), |(_, error)| Err(error)))
+}
+
+/// Goes back to an earlier step if a failover has lost a slot before the standbys had copied it.
+pub(super) fn recover_lost_slots(attempt: &Attempt) -> SqlResult<()> {
+    if !matches!(attempt.state.step, Step::Copy | Step::CatchUp | Step::Verify) {
+        return Ok(());
+    }
+    let (here, members) = (attempt.connect_here()?, attempt.connect_all()?);
+    let lacks_slot = |provider: &Member, subscriber: &Member| {
+        let subscription = subscriber.about.provider(provider.name());
+        subscription.is_some_and(|subscription| !has_slot(provider, subscription))
+    };
+    let step = if members.iter().any(|member| lacks_slot(member, &here)) {
+        Step::Reset
+    } else if attempt.state.step == Step::Verify && members.iter().any(|member| lacks_slot(&here, member)) {
+        Step::Subscribe
+    } else {
+        return Ok(());
+    };
+    attempt.commit_and_go(Some(step), || Ok(()))?;
+    let message = format!(
+        "the join returns to step \"{}\" because a replication slot was lost",
+        step.name()
+    );
+    events::record("join", Severity::Warning, &message, json!({"step": step.name()}));
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! The join launcher: keeps the join worker running while `ha.join_state` has a step for it.
+
+use std::sync::atomic::Ordering::Acquire;
+use std::time::{Duration, Instant};
+
+use pg_ha_join::step::Step;
+
+use crate::pg::bgworker;
+use crate::pg::error::{LastLogged, Report};
+use crate::shmem::{self, layout};
+
+/// Shortest time between two starts.
+const START_INTERVAL: Duration = Duration::from_millis(300);
+
+#[derive(Default)]
+pub(super) struct JoinLauncher {
+    wanted: bool,
+    started: Option<Instant>,
+    last_logged: LastLogged,
+}
+
+impl JoinLauncher {
+    /// Called when the catalogs have changed.
+    pub(super) fn plan(&mut self, step: Option<Step>) {
+        self.wanted = step.is_some_and(Step::needs_worker);
+        shmem::set_database_closed(step.is_some_and(|step| !step.accepts_writes()));
+    }
+
+    /// Starts the worker if necessary. Returns when to check again.
+    pub(super) fn maintain(&mut self, area: &layout::Area) -> Option<Duration> {
+        if !self.wanted || area.join_worker_pid.load(Acquire) != 0 {
+            return None;
+        }
+        if self.started.is_none_or(|at| at.elapsed() >= START_INTERVAL) {
+            self.started = Some(Instant::now());
+            if bgworker::start_join_worker().is_none() {
+                let code = pgrx::PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED;
+                let error = Report::new(code, "all max_worker_processes are in use");
+                self.last_logged
+                    .log("pg_ha could not start the join worker", error);
+            }
+        }
+        Some(START_INTERVAL)
+    }
+}
