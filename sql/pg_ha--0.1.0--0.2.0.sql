@@ -305,6 +305,90 @@ COMMENT ON FUNCTION ha.note_rewrite(oid) IS 'internal: no longer used';
 
 -- Schema mode and replicated DDL -----------------------------------------------------------------------------
 
+-- The event trigger must follow renamed columns where DDL is replayed, too.
+ALTER EVENT TRIGGER ha_follow_altered_columns ENABLE ALWAYS;
+
+CREATE TABLE ha.schema_state (
+    only_row     boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    automatic    boolean NOT NULL DEFAULT false,
+    ddl_position bigint NOT NULL DEFAULT 0,
+    suspended_by name
+);
+INSERT INTO ha.schema_state DEFAULT VALUES;
+COMMENT ON TABLE ha.schema_state IS 'one row: the schema mode of this node, and how far it has applied the cluster''s DDL';
+COMMENT ON COLUMN ha.schema_state.ddl_position IS 'the ddl_id of the last entry of ha.ddl_history';
+COMMENT ON COLUMN ha.schema_state.suspended_by IS 'the joining node for which DDL is suspended';
+
+CREATE TABLE ha.ddl_vote (
+    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    holder   name NOT NULL,
+    attempt  text NOT NULL
+);
+COMMENT ON TABLE ha.ddl_vote IS
+    'the group that has this group''s vote for the DDL lock, and its attempt. No row: no other group has it';
+
+CREATE FUNCTION ha.schema_mode() RETURNS text
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT CASE WHEN automatic THEN 'automatic' ELSE 'manual' END FROM ha.schema_state $$;
+COMMENT ON FUNCTION ha.schema_mode() IS 'returns the schema mode: manual or automatic';
+
+CREATE FUNCTION ha.cluster_create(node_name name, dsn text, region text = NULL) RETURNS integer
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'cluster_create_wrapper';
+COMMENT ON FUNCTION ha.cluster_create(name, text, text) IS
+    'makes this database, which may hold data, the first node of a cluster in schema mode automatic: all present and '
+    'future tables and all DDL are replicated. The DSN must lead back to it. Returns the node''s id';
+
+CREATE FUNCTION ha.ddl_position() RETURNS bigint
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT ddl_position FROM ha.schema_state $$;
+COMMENT ON FUNCTION ha.ddl_position() IS 'returns the ddl_id of the last DDL that this node has applied';
+
+CREATE FUNCTION ha.ddl_start_at(ddl_position bigint, mode text) RETURNS void
+    LANGUAGE sql SET search_path = pg_catalog, pg_temp
+    AS $$
+    DELETE FROM ha.ddl_vote;
+    UPDATE ha.schema_state SET ddl_position = $1, automatic = $2 = 'automatic', suspended_by = NULL;
+$$;
+COMMENT ON FUNCTION ha.ddl_start_at(bigint, text) IS 'internal: gives a joining node the cluster''s DDL position and schema mode';
+
+CREATE FUNCTION ha.ddl_suspend(node_name name) RETURNS bigint
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+BEGIN
+    UPDATE ha.schema_state SET suspended_by = node_name WHERE coalesce(suspended_by, node_name) = node_name;
+    IF NOT FOUND THEN
+        RAISE 'another node is joining' USING ERRCODE = 'lock_not_available';
+    END IF;
+    RETURN ha.ddl_position();
+END
+$$;
+COMMENT ON FUNCTION ha.ddl_suspend(name) IS
+    'internal: suspends DDL in the cluster while a node joins, and returns the DDL position';
+
+CREATE FUNCTION ha.ddl_resume(node_name name) RETURNS boolean
+    LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+    WITH resumed AS (UPDATE ha.schema_state SET suspended_by = NULL WHERE suspended_by = $1 RETURNING 1)
+    SELECT EXISTS (SELECT FROM resumed)
+$$;
+COMMENT ON FUNCTION ha.ddl_resume(name) IS 'internal: ends ha.ddl_suspend. Returns false if DDL was not suspended for that node';
+
+CREATE FUNCTION ha.ddl_forget(group_name name) RETURNS void
+    LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+    DELETE FROM ha.ddl_vote WHERE holder = $1;
+    UPDATE ha.schema_state SET suspended_by = NULL WHERE suspended_by = $1;
+$$;
+COMMENT ON FUNCTION ha.ddl_forget(name) IS
+    'internal: takes this group''s vote back from a parted group, and ends a suspension of DDL for it';
+
+REVOKE ALL ON FUNCTION ha.schema_mode(), ha.cluster_create(name, text, text), ha.ddl_position(),
+    ha.ddl_start_at(bigint, text), ha.ddl_suspend(name), ha.ddl_resume(name), ha.ddl_forget(name) FROM PUBLIC;
+GRANT SELECT ON ha.schema_state, ha.ddl_vote TO pg_monitor, ha_replication;
+GRANT EXECUTE ON FUNCTION ha.schema_mode(), ha.ddl_position() TO pg_monitor, ha_replication;
+GRANT EXECUTE ON FUNCTION ha.ddl_suspend(name), ha.ddl_resume(name), ha.ddl_forget(name) TO ha_replication;
+
 -- Sequences that are safe on every group ---------------------------------------------------------------------
 
 CREATE TABLE ha.sequence_slots (

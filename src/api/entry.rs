@@ -7,6 +7,7 @@
     reason = "pg_extern reads the columns from the signature itself"
 )]
 
+mod cluster;
 mod group;
 mod join;
 mod router;

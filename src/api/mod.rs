@@ -2,6 +2,7 @@
 //! points in [`entry`] raise them.
 
 mod arguments;
+mod cluster;
 pub(crate) mod conflict;
 mod doctor;
 mod entry;

@@ -14,7 +14,9 @@ use super::doctor::{connection, server as doctor_server};
 use super::group::{self, witness};
 use super::subscription::slots;
 use super::{arguments, local_node, quoted_list, reject_in_recovery, require_local_node};
-use crate::logical::catalog::{conflict_rules, subscription_names, subscriptions, worker_config};
+use crate::logical::catalog::{
+    conflict_rules, schema_mode, subscription_names, subscriptions, worker_config,
+};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
@@ -333,6 +335,7 @@ fn drop_local(name: String) -> SqlResult<bool> {
     standby_slots::wait_for_dropped_members()?;
     standby_slots::drop_all()?;
     catalog::delete_all()?;
+    schema_mode::reset()?;
     identity::drop_at_commit(lock);
     xact::after_commit(move || {
         subscription_names::clear();

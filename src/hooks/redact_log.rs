@@ -15,6 +15,7 @@ static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
 const CONNINFO_FUNCTIONS: &[&str] = &[
     "parameter_set",
     "node_create",
+    "cluster_create",
     "standby_create",
     "witness_create",
     "node_set",

@@ -4,6 +4,7 @@ pub(crate) mod apply;
 pub(crate) mod capture;
 pub(crate) mod catalog;
 pub(crate) mod clock;
+pub(crate) mod ddl;
 pub(crate) mod join;
 pub(crate) mod output;
 pub(crate) mod receiver;

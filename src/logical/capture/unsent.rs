@@ -1,5 +1,5 @@
 //! Changes of a replicated table that none of its sets sends: a warning for the session, and a row in
-//! `ha.unsent_changes` for `ha.doctor()`.
+//! `ha.unsent_changes` for `ha.doctor()`. In schema mode `automatic`, an error if the table has no key.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -8,9 +8,10 @@ use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 
 use crate::logical::apply::conflict::tombstones;
 use crate::logical::catalog::membership::extension_relation;
-use crate::pg::error::Report;
-use crate::pg::relation;
+use crate::logical::catalog::schema_mode;
+use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::systable::scan;
+use crate::pg::{relation, server};
 
 /// A table and an SQL command.
 type Change = (pg_sys::Oid, &'static str);
@@ -29,15 +30,15 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
         if std::mem::replace(started, statement) != statement {
             changes.clear();
         }
-        let first = !changes.contains(&(table, operation));
-        if first {
-            changes.push((table, operation));
-        }
-        first
+        !changes.contains(&(table, operation))
     });
     if !first {
         return;
     }
+    if operation != "TRUNCATE" && schema_mode::is_automatic() {
+        or_raise(server::with_fixed_search_path(|| require_key(table, operation)));
+    }
+    WARNED.with_borrow_mut(|(_, changes)| changes.push((table, operation)));
     Report::new(
         PgSqlErrorCode::ERRCODE_WARNING,
         format!(
@@ -54,6 +55,24 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
     )
     .warn();
     record(table, operation);
+}
+
+/// In schema mode `automatic` nobody chose to send only the inserts of a table without a key, so other changes fail.
+fn require_key(table: pg_sys::Oid, operation: &str) -> SqlResult<()> {
+    let mut tables: Vec<_> = relation::by_oid(table)?.into_iter().collect();
+    tables.extend(relation::leaf_partitions(table)?);
+    let Some(keyless) = tables.iter().find(|table| !table.has_identity) else {
+        return Ok(());
+    };
+    let name = keyless.quoted();
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("cannot replicate {operation} on table {name} because it has no primary key"),
+    )
+    .detail("Other nodes could not identify the rows.")
+    .hint(format!(
+        "Add a primary key that is not deferrable, or run: ALTER TABLE {name} REPLICA IDENTITY FULL"
+    )))
 }
 
 /// Adds a row unless there is one. Concurrent sessions may each add their own, so that none waits for another.

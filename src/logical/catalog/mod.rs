@@ -17,6 +17,7 @@ pub(crate) mod repset_tables;
 pub(crate) mod repsets;
 pub(crate) mod row_filter;
 pub(crate) mod row_versions;
+pub(crate) mod schema_mode;
 pub(crate) mod seen_origins;
 pub(crate) mod sequences;
 pub(crate) mod subscription_names;

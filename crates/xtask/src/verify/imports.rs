@@ -31,6 +31,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     (CLOCK, &[BASE]),
     (SEQUENCE, &[BASE, &[CATALOG, CLOCK]]),
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
+    ("logical::ddl", &[BASE, &[CATALOG]]),
     ("logical::output", &[BASE, &[CATALOG]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (

@@ -1,0 +1,37 @@
+//! The schema mode in `ha.schema_state`: whether DDL is replicated and tables join replication sets by themselves.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys;
+
+use super::membership::extension_relation;
+use crate::pg::server;
+use crate::pg::spi::{Error, execute};
+use crate::pg::systable::scan;
+
+/// Whether the mode is `automatic`, as last committed. False without the extension and on the 0.1.0 catalog. In a
+/// transaction; needs no privilege and no snapshot.
+pub(crate) fn is_automatic() -> bool {
+    let mut automatic = false;
+    if let Some(table) = extension_relation(c"schema_state").filter(|_| server::has_extension()) {
+        // SAFETY: in a transaction; the table exists.
+        unsafe {
+            scan(table, pg_sys::InvalidOid, None, |row| {
+                automatic = row.boolean(c"automatic");
+            });
+        }
+    }
+    automatic
+}
+
+/// Sets the mode of this node alone.
+pub(crate) fn set(automatic: bool) -> Result<(), Error> {
+    execute("UPDATE ha.schema_state SET automatic = $1", &[automatic.into()]).map(drop)
+}
+
+/// Returns to the state of a database that is no node.
+pub(crate) fn reset() -> Result<(), Error> {
+    if extension_relation(c"schema_state").is_some() {
+        execute("SELECT ha.ddl_start_at(0, 'manual')", &[])?;
+    }
+    Ok(())
+}

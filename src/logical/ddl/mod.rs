@@ -1,0 +1,3 @@
+//! Replicated DDL.
+
+pub(crate) mod sets;

@@ -1,0 +1,96 @@
+//! The replication set of each table in schema mode `automatic`: `default` with a key, else `default_insert_only`.
+//!
+//! A table that the user has given a column list or a row filter, or has taken out of both sets, is left alone.
+
+use pgrx::pg_sys::Oid;
+
+use crate::logical::catalog::repset_tables::{self as members, Member};
+use crate::pg::error::SqlResult;
+use crate::pg::relation::{self, Relation};
+use crate::pg::spi;
+
+/// The ids of the predefined sets.
+const DEFAULT: i32 = 1;
+const INSERT_ONLY: i32 = 2;
+
+/// Adds every table that is in no set, and moves those whose key has come or gone.
+pub(crate) fn add_all_tables() -> SqlResult<()> {
+    let tables: Vec<(Oid, bool)> = spi::read(
+        "SELECT c.oid, NOT EXISTS (SELECT FROM ha.replication_set_tables t \
+                                    WHERE t.relation = c.oid \
+                                       OR t.relation IN (SELECT relid FROM pg_catalog.pg_partition_tree(c.oid))) \
+           FROM pg_catalog.pg_class c \
+          WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND NOT c.relispartition ORDER BY 1",
+        &[],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?;
+    tables
+        .into_iter()
+        .try_for_each(|(table, is_in_no_set)| assign(table, is_in_no_set))
+}
+
+/// Puts a table into the set that fits its definition. Unless `is_new`, it must be in one of the two already.
+pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
+    let Some(table) = relation::by_oid(table)?.filter(is_user_table) else {
+        return Ok(());
+    };
+    let mut present = Vec::new();
+    for set in [DEFAULT, INSERT_ONLY] {
+        match members::member(set, table.oid)? {
+            Some(member) if !is_whole(&member) => return Ok(()),
+            Some(_) => present.push(set),
+            None => {}
+        }
+    }
+    if let Some(root) = table.partition_root {
+        // The root's membership covers its partitions.
+        if members::contains(DEFAULT, root)? || members::contains(INSERT_ONLY, root)? {
+            for set in present {
+                members::delete(set, table.oid)?;
+            }
+        }
+        return assign(root, false);
+    }
+    if present.is_empty() && (!is_new || members::extension_of(table.oid)?.is_some()) {
+        return Ok(());
+    }
+    let wanted = if has_key(&table)? { DEFAULT } else { INSERT_ONLY };
+    // Added first, so that the table keeps its trigger.
+    if !present.contains(&wanted) {
+        members::insert(wanted, &Member::whole(table.oid))?;
+    }
+    for set in present.into_iter().filter(|set| *set != wanted) {
+        members::delete(set, table.oid)?;
+    }
+    Ok(())
+}
+
+fn is_user_table(table: &Relation) -> bool {
+    matches!(table.kind, 'r' | 'p') && table.persistence == 'p' && !table.is_system
+}
+
+fn is_whole(member: &Member) -> bool {
+    member.columns.is_none() && member.row_filter.is_none() && member.include_partitions
+}
+
+/// Whether the updates and deletes of a table, and of all its partitions, carry what finds their rows.
+fn has_key(table: &Relation) -> SqlResult<bool> {
+    let mut tables = vec![table.clone()];
+    if table.kind == 'p' {
+        tables.extend(relation::leaf_partitions(table.oid)?);
+    }
+    for table in tables {
+        if !table.has_identity {
+            return Ok(false);
+        }
+        // Generated columns are not sent.
+        let sent = relation::columns(table.oid)?;
+        if !relation::identity_columns(table.oid)?
+            .iter()
+            .all(|column| sent.contains(column))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
