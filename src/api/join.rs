@@ -19,6 +19,7 @@ use super::{arguments, local_node, reject_in_recovery};
 use crate::logical::catalog::join_state;
 use crate::logical::join::contents;
 use crate::logical::join::member::{self, Member, descriptions};
+use crate::logical::sequence;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::pg::error::{Report, SqlResult};
@@ -138,6 +139,8 @@ fn check(members: &mut [Member], nodes: &[Node]) -> SqlResult<Vec<Report>> {
     checks::require_mesh(&described)?;
     checks::require_room(&contents::capacity()?, &described)?;
     checks::require_copyable(&contents::installation()?, source, &inventory)?;
+    let connect = |member: &Member| Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible);
+    sequence::check_free_slot(&mut members.iter().map(connect).collect::<Result<Vec<_>, _>>()?)?;
     let takes_part = |group: &String| {
         described
             .iter()

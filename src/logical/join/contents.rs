@@ -83,6 +83,11 @@ pub(super) fn drop_user_objects() -> SqlResult<()> {
         };
         spi::execute(&format!("DROP {kind} IF EXISTS {name} CASCADE"), &[])?;
     }
+    // With a slot, the sequences of the next copy of the schema would be interleaved a second time.
+    spi::execute(
+        "DELETE FROM ha.sequence_slots; DELETE FROM ha.sequence_kinds",
+        &[],
+    )?;
     Ok(())
 }
 

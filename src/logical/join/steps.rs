@@ -14,6 +14,7 @@ use super::member::{self, Member, descriptions, require_running};
 use super::worker::{Attempt, transaction};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::sequences::SequenceValue;
+use crate::logical::sequence;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, latch, spi};
@@ -198,11 +199,15 @@ pub(super) fn subscribe(attempt: &Attempt) -> SqlResult<()> {
 }
 
 pub(super) fn sequences(attempt: &Attempt) -> SqlResult<()> {
-    let mut values: Vec<SequenceValue> = Vec::new();
-    for member in &mut attempt.connect_all()? {
+    let (mut values, mut peers): (Vec<SequenceValue>, _) = (Vec::new(), Vec::new());
+    for mut member in attempt.connect_all()? {
         values.append(&mut member.ask(&Request::Sequences)?);
+        peers.push(member.peer);
     }
-    attempt.finish(|| contents::advance_sequences(&values))
+    attempt.finish(|| {
+        contents::advance_sequences(&values)?;
+        sequence::join(&mut peers)
+    })
 }
 
 pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {

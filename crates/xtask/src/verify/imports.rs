@@ -45,10 +45,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::apply::conflict", &[BASE, EXECUTOR]),
     ("logical::capture", &[BASE, &[CATALOG, APPLY]]),
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
-    (
-        "logical::join",
-        &[BASE, &[CATALOG, "logical::capture", "logical::sequence"]],
-    ),
+    ("logical::join", &[BASE, &[CATALOG, "logical::capture", SEQUENCE]]),
     ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
     ("api", &[BASE, FEATURES]),
     ("hooks", &[BASE, FEATURES, &["api"]]),

@@ -1,12 +1,14 @@
 //! Failure story: a node joins while the others take writes, and some of those writes reach it twice or never; or two nodes
 //! join at once and never hear of each other.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
 use super::support::{bank, books_agree, call, has_peers, join, wait_ready, writer};
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::harness::template;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -110,6 +112,11 @@ fn two_at_once(stage: &Stage) -> Result<()> {
     let cluster = bank(stage, Plan::nodes(4))?;
     join(&cluster, 2, 1)?;
     let (first, database) = (writer(stage, &cluster, 1, None)?, &cluster.database);
+    cluster.node(1)?.exec(database, "CREATE SEQUENCE ids")?;
+    cluster.node(2)?.exec(database, "CREATE SEQUENCE ids")?;
+    cluster
+        .node(1)?
+        .exec(database, "SELECT ha.sequence_set_kind('ids', 'interleaved')")?;
     cluster.on_all(|node| {
         if node.number > 2 {
             template::use_ready_database(node, database)?;
@@ -126,6 +133,13 @@ fn two_at_once(stage: &Stage) -> Result<()> {
     })?;
     let written = first.stop()?.acknowledged.len();
     ensure!(written > 0, "nothing was written during the joins");
+    let slot = |node: &Node| node.number(database, "SELECT nextval('ids') % 16");
+    let slots = cluster
+        .nodes
+        .iter()
+        .map(slot)
+        .collect::<Result<BTreeSet<i64>>>()?;
+    ensure!(slots.len() == 4, "the nodes draw from the slots {slots:?}");
     for number in [3, 4] {
         writer(stage, &cluster, number, Some(10))?.finish()?;
     }
