@@ -19,7 +19,8 @@ use super::wait::require_own_transaction;
 use crate::api::{arguments, reject_in_recovery, require_origin};
 use crate::guc;
 use crate::logical::catalog::join_state;
-use crate::logical::join::member::{Member, descriptions, require_running};
+use crate::logical::join::ddl;
+use crate::logical::join::member::{Member, descriptions, require_running, tell_all};
 use crate::node::catalog::{self, Node};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::latch;
@@ -44,6 +45,7 @@ pub(crate) fn node_part(node_name: Option<String>, force: Option<bool>) -> SqlRe
     if let Some(target) = target {
         part(&target, &nodes, &mut survivors, force)?;
     }
+    ddl::forget(&mut survivors, &group)?;
     tell_all(&mut survivors, &Request::Release { name: group })
 }
 
@@ -130,10 +132,6 @@ fn connect_survivors(nodes: &[Node], target: Option<&Group>, force: bool) -> Sql
         .hint("To make this server stop being a node, call ha.node_drop()."));
     }
     Ok(survivors)
-}
-
-fn tell_all(members: &mut [Member], request: &Request) -> SqlResult<()> {
-    members.iter_mut().try_for_each(|member| member.tell(request))
 }
 
 fn part(target: &Group, nodes: &[Node], survivors: &mut [Member], force: bool) -> SqlResult<()> {

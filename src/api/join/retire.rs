@@ -209,6 +209,10 @@ pub(super) fn isolate(local: &Node) -> SqlResult<()> {
                 drop_subscription(subscription.name.clone(), &other.node_uid)?;
             }
             remove_group(&other)?;
+            spi::execute(
+                "SELECT ha.ddl_forget($1::name)",
+                &[other.group_name.as_str().into()],
+            )?;
         }
     }
     spi::execute("DELETE FROM ha.joins", &[])?;

@@ -5,9 +5,10 @@ use pg_ha_join::step::Step;
 use pgrx::JsonB;
 use serde_json::json;
 
+use super::member::{self, tell_all};
 use super::worker::{Attempt, transaction};
-use super::{contents, member, steps};
-use crate::logical::catalog::join_state;
+use super::{contents, ddl, steps};
+use crate::logical::catalog::{join_state, schema_mode};
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
 use crate::pg::error::SqlResult;
@@ -36,18 +37,24 @@ pub(super) fn isolate() -> SqlResult<()> {
 
 pub(super) fn withdraw(attempt: &Attempt) -> SqlResult<()> {
     let (mut members, unreachable) = steps::reachable(attempt);
-    let mut tell_all = |request: Request| members.iter_mut().try_for_each(|member| member.tell(&request));
     let (name, uid) = (&attempt.local.node_name, || attempt.local.node_uid.clone());
     // The mark keeps the groups from learning of this node again from each other, until all have forgotten it.
-    tell_all(Request::Retire {
-        group: attempt.group(),
-    })?;
-    tell_all(Request::Detach { uid: uid() })?;
+    tell_all(
+        &mut members,
+        &Request::Retire {
+            group: attempt.group(),
+        },
+    )?;
+    tell_all(&mut members, &Request::Detach { uid: uid() })?;
     isolate()?;
-    tell_all(Request::Forget { uid: uid() })?;
-    tell_all(Request::Release { name: name.clone() })?;
+    if unreachable.is_ok() {
+        ddl::resume(&mut members, name)?;
+    }
+    ddl::forget(&mut members, name)?;
+    tell_all(&mut members, &Request::Forget { uid: uid() })?;
+    tell_all(&mut members, &Request::Release { name: name.clone() })?;
     match unreachable {
-        Ok(()) => tell_all(Request::Purge { uid: uid() })?,
+        Ok(()) => tell_all(&mut members, &Request::Purge { uid: uid() })?,
         Err(_) if attempt.state.step == Step::Abandon => {}
         Err(error) => return Err(error),
     }
@@ -70,6 +77,7 @@ pub(super) fn erase(attempt: &Attempt) -> SqlResult<()> {
              SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin JOIN mapped USING (roident)",
             &[],
         )?;
+        schema_mode::reset()?;
         join_state::delete()?;
         // A node that has got standbys meanwhile stays, as a group of its own.
         if catalog::all()?.len() == 1 {

@@ -110,11 +110,14 @@ impl Member {
 
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> SqlResult<T> {
         let text = serde_json::to_string(request).map_err(invalid)?;
-        let rows = self
-            .peer
-            .query("SELECT ha.join_request($1::jsonb)::text", &[&text])?;
-        serde_json::from_str(&rows.into_iter().flatten().flatten().next().unwrap_or_default())
+        serde_json::from_str(&self.value("SELECT ha.join_request($1::jsonb)::text", &[&text])?)
             .map_err(invalid)
+    }
+
+    /// Runs a query that returns one value.
+    pub(super) fn value(&mut self, sql: &str, parameters: &[&str]) -> SqlResult<String> {
+        let rows = self.peer.query(sql, parameters)?;
+        Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
     }
 
     /// A request without an answer.
@@ -215,4 +218,8 @@ pub(crate) fn descriptions(members: &[Member]) -> Vec<&Description> {
 
 pub(crate) fn names(members: &[Member]) -> Vec<String> {
     members.iter().map(|member| member.name().to_owned()).collect()
+}
+
+pub(crate) fn tell_all(members: &mut [Member], request: &Request) -> SqlResult<()> {
+    members.iter_mut().try_for_each(|member| member.tell(request))
 }

@@ -3,6 +3,7 @@
 
 mod cancel;
 pub(crate) mod contents;
+pub(crate) mod ddl;
 pub(crate) mod gate;
 pub(crate) mod member;
 mod steps;

@@ -9,9 +9,9 @@ use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::contents;
 use super::member::{self, Member, descriptions, require_running};
 use super::worker::{Attempt, transaction};
+use super::{contents, ddl};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::sequences::SequenceValue;
 use crate::logical::sequence;
@@ -48,12 +48,16 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
         }
     }
     // Another node may have finished its join since the first look.
-    let members = member::discover(&mut nodes, attempt.source_name())?;
+    let mut members = member::discover(&mut nodes, attempt.source_name())?;
     if member::names(&members) != groups {
         return Ok(());
     }
     checks::require_mesh(&descriptions(&members))?;
-    attempt.finish(|| Ok(join_state::set_groups(&groups, &nodes)?))
+    let position = ddl::suspend(&mut members[0], &name)?;
+    attempt.finish(|| {
+        position.adopt()?;
+        Ok(join_state::set_groups(&groups, &nodes)?)
+    })
 }
 
 pub(super) fn roles(attempt: &Attempt) -> SqlResult<()> {
@@ -244,6 +248,7 @@ pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
 pub(super) fn release(attempt: &Attempt) -> SqlResult<()> {
     let name = &attempt.local.node_name;
     let (mut members, unreachable) = reachable(attempt);
+    ddl::resume(&mut members, name)?;
     for member in &mut members {
         member.tell(&Request::Release { name: name.clone() })?;
     }

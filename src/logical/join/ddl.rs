@@ -1,0 +1,43 @@
+//! The cluster's DDL during a join or part. A join suspends it, so that the schema that it copies stays the cluster's.
+
+use super::member::Member;
+use crate::pg::error::SqlResult;
+use crate::pg::spi;
+
+/// What a new node inherits: the number of the last DDL, and the schema mode.
+pub(super) struct Position {
+    number: String,
+    mode: String,
+}
+
+impl Position {
+    pub(super) fn adopt(&self) -> SqlResult<()> {
+        let arguments = [self.number.as_str().into(), self.mode.as_str().into()];
+        spi::execute("SELECT ha.ddl_start_at($1::bigint, $2)", &arguments)?;
+        Ok(())
+    }
+}
+
+/// Suspends DDL on behalf of a joining node, until [`resume`].
+pub(super) fn suspend(source: &mut Member, joiner: &str) -> SqlResult<Position> {
+    Ok(Position {
+        number: source.value("SELECT ha.ddl_suspend($1)::text", &[joiner])?,
+        mode: source.value("SELECT ha.schema_mode()", &[])?,
+    })
+}
+
+/// In schema mode manual only the source knows of the suspension, so it must come first if it is among `members`.
+pub(super) fn resume(members: &mut [Member], joiner: &str) -> SqlResult<()> {
+    if let Some(member) = members.first_mut() {
+        member.value("SELECT ha.ddl_resume($1)::text", &[joiner])?;
+    }
+    Ok(())
+}
+
+/// Takes back the votes that a group holds for the DDL lock, and ends a suspension for it. Needs no majority.
+pub(crate) fn forget(members: &mut [Member], group: &str) -> SqlResult<()> {
+    for member in members {
+        member.value("SELECT ha.ddl_forget($1)::text", &[group])?;
+    }
+    Ok(())
+}
