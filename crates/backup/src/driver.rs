@@ -1,0 +1,145 @@
+//! Drivers: one interface to the tools that store backups and WAL.
+
+mod command;
+mod directory;
+mod pgbackrest;
+
+use std::path::{Path, PathBuf};
+
+use fs_err as fs;
+use pg_ha_backup_policy::config::{Driver, Repository};
+use pg_ha_backup_policy::job::Member;
+use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::wal;
+
+use crate::error::{Error, Result};
+use crate::files::{self, Temporary};
+use crate::progress::Progress;
+
+/// Where a backup is unpacked.
+pub(crate) struct Destination {
+    /// An empty directory.
+    pub(crate) data: PathBuf,
+    /// Gets one subdirectory per tablespace. The original locations may be in use.
+    pub(crate) tablespaces: PathBuf,
+}
+
+/// A backup to take.
+pub(crate) struct Order<'a> {
+    pub(crate) member: &'a Member,
+    /// The full backup on which it may build.
+    pub(crate) parent: Option<&'a Backup>,
+    /// The archive may lack the WAL before this position.
+    pub(crate) wal_start: u64,
+}
+
+/// A repository, through its driver. All paths are absolute.
+pub(crate) trait Store {
+    /// Checks the repository, and prepares it if it is new. Returns whether standbys can take backups.
+    fn initialize(&self, member: &Member) -> Result<bool>;
+
+    /// Stores a WAL file durably. Succeeds if the same file is there already.
+    fn push(&self, path: &Path) -> Result<()>;
+
+    /// Writes a WAL file to `path`, for the server in `data`. False: it is not archived.
+    fn fetch(&self, data: &Path, name: &str, path: &Path) -> Result<bool>;
+
+    /// The history file of a timeline. Needs no data directory.
+    fn history(&self, timeline: u32) -> Result<Option<String>> {
+        let directory = Temporary::new()?;
+        let path = directory.path().join("history");
+        if !self.fetch(directory.path(), &wal::history_name(timeline), &path)? {
+            return Ok(None);
+        }
+        Ok(Some(String::from_utf8_lossy(&fs::read(path)?).into_owned()))
+    }
+
+    /// The name of the last segment of the newest timeline, if there is one and the driver can tell.
+    fn newest_segment(&self) -> Result<Option<String>>;
+
+    /// The finished backups.
+    fn list(&self) -> Result<Vec<Backup>>;
+
+    /// Those of which the archive has reached the end.
+    fn restorable(&self) -> Result<Vec<Backup>> {
+        self.list()
+    }
+
+    /// Takes a backup, which [`Store::list`] then shows.
+    fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()>;
+
+    /// Unpacks a backup and checks its files.
+    fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()>;
+
+    /// Removes these backups, which are the oldest, and the WAL that only they need.
+    fn expire(&self, expired: &[&Backup]) -> Result<()>;
+}
+
+/// Reads a driver's name, for clap.
+pub(crate) fn parse(name: &str) -> std::result::Result<Driver, &'static str> {
+    Driver::parse(name).ok_or("the drivers are directory, pgbackrest and command")
+}
+
+pub(crate) fn open(repository: &Repository) -> Result<Box<dyn Store>> {
+    let location = repository.location.as_str();
+    if repository.driver != Driver::Pgbackrest && !location.starts_with('/') {
+        return Err(Error::new(format!(
+            "location \"{location}\" is not an absolute path"
+        )));
+    }
+    Ok(match repository.driver {
+        Driver::Directory => Box::new(directory::Directory::new(location)),
+        Driver::Pgbackrest => Box::new(pgbackrest::PgBackRest::new(location)?),
+        Driver::Command => Box::new(command::Program::new(location)),
+    })
+}
+
+/// The repository at a location that a person has typed, which may be a relative path.
+pub(crate) fn recognize(location: &str, driver: Option<Driver>) -> Result<Repository> {
+    let path = std::path::absolute(location)?;
+    let is_stanza = !location.contains(['/', ':']) && !path.exists();
+    let driver = match driver {
+        Some(driver) => driver,
+        None if pgbackrest::split_config(location).is_some() => Driver::Pgbackrest,
+        None if path.join(directory::MARKER).exists() => Driver::Directory,
+        None if path.join("archive").is_dir() && path.join("backup").is_dir() => Driver::Pgbackrest,
+        None if path.is_file() => Driver::Command,
+        None => {
+            let problem = match files::if_exists(fs::read_dir(&path))? {
+                Some(_) => "is not a backup repository",
+                None => "does not exist",
+            };
+            return Err(Error::new(format!("location \"{location}\" {problem}")).hint(
+                "Pass the location that was given to ha.backup_configure(). For the name of a pgBackRest stanza, \
+                 add --driver pgbackrest.",
+            ));
+        }
+    };
+    let location = match driver {
+        Driver::Pgbackrest if is_stanza => location.to_owned(),
+        _ => path.to_string_lossy().into_owned(),
+    };
+    Ok(Repository { driver, location })
+}
+
+/// Fails unless `path` is a directory. A location is never created, since a missing one may be a missing mount.
+fn require_directory(path: &Path) -> Result<()> {
+    match files::if_exists(fs::metadata(path))? {
+        Some(found) if found.is_dir() => Ok(()),
+        Some(_) => Err(Error::new(format!(
+            "location \"{}\" is not a directory",
+            path.display()
+        ))),
+        None => Err(
+            Error::new(format!("location \"{}\" does not exist", path.display()))
+                .hint("Create or mount it on every member, writable by the server's user."),
+        ),
+    }
+}
+
+/// The last component of a WAL file's path.
+fn file_name(path: &Path) -> Result<&str> {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.filter(|name| wal::timeline_of(name).is_some())
+        .ok_or_else(|| Error::new(format!("\"{}\" is not a WAL file", path.display())))
+}

@@ -1,0 +1,146 @@
+//! The driver `command`: a program of the user's, which is run with an action and its arguments, without a shell.
+//! `docs/guides/backup-drivers.md` specifies the actions.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use pg_ha_backup_policy::job::Member;
+use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::time::{self, Written};
+use pg_ha_model::Lsn;
+
+use super::{Destination, Order, Store};
+use crate::error::{Error, Result};
+use crate::progress::{Progress, megabytes};
+use crate::{files, process};
+
+pub(super) struct Program(PathBuf);
+
+impl Program {
+    pub(super) fn new(location: &str) -> Program {
+        Program(location.into())
+    }
+
+    fn command(&self, action: &str) -> Command {
+        let mut command = Command::new(&self.0);
+        command.arg(action).env("PG_HA_BINDIR", process::bindir());
+        command
+    }
+
+    fn on(&self, action: &str, member: &Member) -> Command {
+        let mut command = self.command(action);
+        command
+            .env("PGDATA", &member.data_directory)
+            .env("PGPORT", member.port.to_string())
+            .envs(member.socket_directory.iter().map(|path| ("PGHOST", path)))
+            .env("PG_HA_CONNINFO", &member.conninfo);
+        command
+    }
+}
+
+/// Reads `LABEL TIMELINE START_LSN STOP_LSN BYTES TIME`. An LSN may be a decimal number, and the size may be `-`.
+fn parse_backup(line: &str) -> Option<Backup> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [label, timeline, start, stop, bytes, finished @ ..] = &words[..] else {
+        return None;
+    };
+    let lsn = |text: &str| text.parse().ok().or_else(|| Some(text.parse::<Lsn>().ok()?.0));
+    let Written::Absolute(finished_at) = time::parse(&finished.join(" "))? else {
+        return None;
+    };
+    Some(Backup {
+        label: (*label).to_owned(),
+        parent: None,
+        timeline: timeline.parse().ok()?,
+        start_lsn: lsn(start)?,
+        stop_lsn: lsn(stop)?,
+        finished_at,
+        bytes: bytes.parse().ok(),
+        has_wal: false,
+    })
+}
+
+impl Store for Program {
+    fn initialize(&self, member: &Member) -> Result<bool> {
+        let output = process::run(&mut self.on("init", member))?;
+        self.list()?;
+        Ok(output.lines().any(|line| line.trim() == "standby"))
+    }
+
+    fn push(&self, path: &Path) -> Result<()> {
+        process::run(self.command("wal-push").arg(path).arg(super::file_name(path)?)).map(drop)
+    }
+
+    fn fetch(&self, _data: &Path, name: &str, path: &Path) -> Result<bool> {
+        let output = process::output(self.command("wal-fetch").arg(name).arg(path), || ())?;
+        match output.status.code() {
+            Some(1) => Ok(false),
+            _ => output.success().map(|_| true),
+        }
+    }
+
+    fn newest_segment(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    fn list(&self) -> Result<Vec<Backup>> {
+        let output = process::run(&mut self.command("list"))?;
+        let parse = |line: &str| {
+            parse_backup(line).ok_or_else(|| {
+                Error::new(format!(
+                    "\"{}\" listed a backup in an unknown form: {line}",
+                    self.0.display()
+                ))
+                .hint("Each line must be: LABEL TIMELINE START_LSN STOP_LSN BYTES TIME_WITH_OFFSET.")
+            })
+        };
+        output
+            .lines()
+            .filter(|line| !line.trim().is_empty())
+            .map(parse)
+            .collect()
+    }
+
+    fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
+        progress.step(&format!("running {} backup", self.0.display()));
+        process::run(&mut self.on("backup", order.member)).map(drop)
+    }
+
+    fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {
+        let mut command = self.command("restore");
+        command
+            .arg(&backup.label)
+            .arg(&destination.data)
+            .arg(&destination.tablespaces);
+        let tick = || progress.update(|| format!("unpacking: {}", megabytes(files::size(&destination.data))));
+        process::output(&mut command, tick)?.success().map(drop)
+    }
+
+    fn expire(&self, expired: &[&Backup]) -> Result<()> {
+        let mut oldest_first = expired.iter().rev();
+        oldest_first.try_for_each(|backup| process::run(self.command("expire").arg(&backup.label)).map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_a_listed_backup() {
+        let backup = parse_backup("b1 2 0/100 512 - 1970-01-01 01:00:01.5+01:00").unwrap();
+        assert_eq!(
+            (backup.timeline, backup.start_lsn, backup.stop_lsn),
+            (2, 256, 512)
+        );
+        assert_eq!((backup.bytes, backup.finished_at), (None, 1_500_000));
+        for wrong in [
+            "b1",
+            "b1 2 0/100 512 7",
+            "b1 2 0/100 512 7 1970-01-01 01:00:01",
+            "b1 x 1 2 7 1970-01-01T00:00Z",
+        ] {
+            assert_eq!(parse_backup(wrong), None, "{wrong}");
+        }
+    }
+}

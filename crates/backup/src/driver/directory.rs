@@ -1,0 +1,180 @@
+//! The driver `directory`: `pg_basebackup`'s archives and compressed WAL files in a directory that all members share.
+//!
+//! ```text
+//! pg_ha_backup.json                       whose repository this is
+//! base/LABEL/                             pg_basebackup's files, and backup.json
+//! wal/0000000100000000/SEGMENT.zst
+//! wal/00000002.history.zst
+//! ```
+
+mod archive;
+mod base;
+
+use std::path::{Path, PathBuf};
+
+use fs_err as fs;
+use pg_ha_backup_policy::job::Member;
+use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::wal::Segment;
+use serde::{Deserialize, Serialize};
+
+use super::{Destination, Order, Store};
+use crate::error::{Context, Error, Result};
+use crate::progress::Progress;
+use crate::{files, process};
+
+/// The file that marks a directory as a repository.
+pub(super) const MARKER: &str = "pg_ha_backup.json";
+/// The version of the layout and of its JSON files.
+const FORMAT: u32 = 1;
+
+/// The content of [`MARKER`].
+#[derive(Debug, Serialize, Deserialize)]
+struct Marker {
+    format: u32,
+    system_identifier: u64,
+    group: String,
+    major_version: u32,
+    segment_size: u64,
+}
+
+pub(super) struct Directory {
+    root: PathBuf,
+}
+
+impl Directory {
+    pub(super) fn new(location: &str) -> Directory {
+        Directory {
+            root: location.into(),
+        }
+    }
+
+    fn marker(&self) -> Result<Marker> {
+        super::require_directory(&self.root)?;
+        let path = self.root.join(MARKER);
+        let content = files::if_exists(fs::read(&path))?.ok_or_else(|| {
+            Error::new(format!(
+                "location \"{}\" has no file \"{MARKER}\"",
+                self.root.display()
+            ))
+            .hint("The location must be the same storage on every member. Check that it is mounted.")
+        })?;
+        let marker: Marker =
+            serde_json::from_slice(&content).context(|| format!("file \"{}\" is damaged", path.display()))?;
+        if marker.format != FORMAT {
+            let message = format!(
+                "repository \"{}\" has format {}",
+                self.root.display(),
+                marker.format
+            );
+            return Err(Error::new(message).hint("Use the version of pg_ha that wrote it."));
+        }
+        Ok(marker)
+    }
+
+    fn foreign(&self, owner: &str) -> Error {
+        Error::new(format!("location \"{}\" belongs to {owner}", self.root.display())).hint(
+            "Use an empty directory. Each group needs its own, also after a restore or a major upgrade.",
+        )
+    }
+
+    fn require_own(&self, member: &Member) -> Result<()> {
+        let marker = self.marker()?;
+        if marker.system_identifier != member.system_identifier {
+            let identifier = marker.system_identifier;
+            return Err(self.foreign(&format!("another cluster, with system identifier {identifier}")));
+        }
+        // Two groups from one backup would give different WAL the same timeline numbers.
+        if marker.group != member.group {
+            return Err(self.foreign("another group with a copy of the same data"));
+        }
+        Ok(())
+    }
+}
+
+impl Store for Directory {
+    fn initialize(&self, member: &Member) -> Result<bool> {
+        super::require_directory(&self.root)?;
+        if fs::canonicalize(&self.root)?.starts_with(fs::canonicalize(&member.data_directory)?) {
+            let message = format!(
+                "location \"{}\" is inside the data directory",
+                self.root.display()
+            );
+            return Err(Error::new(message).hint("Use storage that survives the loss of this server."));
+        }
+        let marker = self.root.join(MARKER);
+        if marker.exists() {
+            self.require_own(member)?;
+        } else if let Some(name) = ["base", "wal"].iter().find(|name| self.root.join(name).exists()) {
+            // Retention would remove files from it.
+            return Err(self.foreign(&format!(
+                "something else: it has an entry \"{name}\" but no \"{MARKER}\""
+            )));
+        }
+        let content = serde_json::to_vec_pretty(&Marker {
+            format: FORMAT,
+            system_identifier: member.system_identifier,
+            group: member.group.clone(),
+            major_version: process::major_version()?,
+            segment_size: member.segment_size,
+        })?;
+        // Written also if it exists, to show that the location is writable.
+        files::write_durably(&marker, &content)
+            .context(|| format!("could not write to location \"{}\"", self.root.display()))?;
+        files::ensure_directory(&self.root.join("base"))?;
+        files::ensure_directory(&self.root.join("wal"))?;
+        Ok(true)
+    }
+
+    fn push(&self, path: &Path) -> Result<()> {
+        archive::push(self, path)
+    }
+
+    fn fetch(&self, _data: &Path, name: &str, path: &Path) -> Result<bool> {
+        self.marker()?;
+        let content = archive::read(self, name)?;
+        Ok(content
+            .map(|content| fs::write(path, content))
+            .transpose()?
+            .is_some())
+    }
+
+    fn newest_segment(&self) -> Result<Option<String>> {
+        archive::newest(self)
+    }
+
+    fn list(&self) -> Result<Vec<Backup>> {
+        self.marker()?;
+        base::list(self)
+    }
+
+    fn restorable(&self) -> Result<Vec<Backup>> {
+        let size = self.marker()?.segment_size;
+        let newest = self
+            .newest_segment()?
+            .and_then(|name| Segment::parse(&name, size));
+        let (timeline, end) = newest.map_or((0, 0), |newest| (newest.timeline, (newest.number + 1) * size));
+        let mut backups = self.list()?;
+        backups.retain(|backup| backup.has_wal || (backup.timeline, backup.stop_lsn) <= (timeline, end));
+        Ok(backups)
+    }
+
+    fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
+        self.require_own(order.member)?;
+        base::take(self, order, progress)
+    }
+
+    fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {
+        process::require_major_version(self.marker()?.major_version)?;
+        base::extract(self, backup, destination, progress)
+    }
+
+    fn expire(&self, expired: &[&Backup]) -> Result<()> {
+        let size = self.marker()?.segment_size;
+        base::remove(self, expired)?;
+        match self.list()?.iter().map(|backup| backup.start_lsn).min() {
+            Some(start) => archive::remove_before(self, start / size.max(1), size),
+            None => Ok(()),
+        }
+    }
+}

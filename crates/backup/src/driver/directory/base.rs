@@ -1,0 +1,298 @@
+//! The base backups of a repository directory. A backup is written under a name that ends in `.partial`, and renamed
+//! when it is complete.
+
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use fs_err as fs;
+use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::time;
+use pg_ha_model::Lsn;
+use serde::Deserialize;
+
+use super::Directory;
+use crate::driver::{Destination, Order};
+use crate::error::{Context, Error, Result};
+use crate::files::{self, Temporary};
+use crate::process;
+use crate::progress::{Progress, megabytes};
+
+const PARTIAL: &str = ".partial";
+const DESCRIPTION: &str = "backup.json";
+const MANIFEST: &str = "backup_manifest";
+
+fn path_of(directory: &Directory, label: &str) -> PathBuf {
+    directory.root.join("base").join(label)
+}
+
+/// A backup with a damaged description is an error: retention would otherwise remove its WAL, and a restore would
+/// pass it over in silence.
+pub(super) fn list(directory: &Directory) -> Result<Vec<Backup>> {
+    let read = |label: String| {
+        let path = path_of(directory, &label).join(DESCRIPTION);
+        let parsed = || -> Result<Backup> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
+        let backup =
+            parsed().context(|| format!("backup {label} has a damaged or missing \"{DESCRIPTION}\""));
+        let hint = || {
+            format!(
+                "Move \"{}\" out of the repository.",
+                path_of(directory, &label).display()
+            )
+        };
+        let backup = backup.map_err(|error| error.hint(hint()))?;
+        Ok(Backup { label, ..backup })
+    };
+    let labels = files::names(&directory.root.join("base"))?.into_iter();
+    labels.filter(|label| is_label(label)).map(read).collect()
+}
+
+fn is_label(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
+}
+
+/// Removes these backups, and what interrupted ones have left.
+pub(super) fn remove(directory: &Directory, expired: &[&Backup]) -> Result<()> {
+    for backup in expired {
+        let path = path_of(directory, &backup.label);
+        fs::rename(&path, files::with_suffix(&path, PARTIAL))?;
+        files::sync_parent(&path)?;
+    }
+    let names = files::names(&directory.root.join("base"))?;
+    let mut partial = names
+        .iter()
+        .filter(|name| name.strip_suffix(PARTIAL).is_some_and(is_label));
+    partial.try_for_each(|name| files::remove(&path_of(directory, name)))
+}
+
+pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress) -> Result<()> {
+    remove(directory, &[])?;
+    // 2026-03-01 14:05:09.250000+00 becomes 20260301-140509-250.
+    let label = time::format(process::now())
+        .replace(['-', ':'], "")
+        .replace([' ', '.'], "-");
+    let label = label.get(..19).unwrap_or_default().to_owned();
+    let path = path_of(directory, &label);
+    let partial = Temporary::at(files::with_suffix(&path, PARTIAL))?;
+    let has_tablespaces =
+        !files::names(&Path::new(&order.member.data_directory).join("pg_tblspc"))?.is_empty();
+    let can_combine = process::major_version()? >= 17 && !has_tablespaces;
+    let mut parent = order
+        .parent
+        .filter(|_| can_combine)
+        .map(|parent| parent.label.clone());
+    let mut compress = true;
+    loop {
+        let mut command = process::postgres("pg_basebackup");
+        command
+            .args([
+                "--format=tar",
+                "--checkpoint=fast",
+                "--no-password",
+                "--no-estimate-size",
+            ])
+            .arg(format!("--label=pg_ha {label}"))
+            .args([
+                "--wal-method",
+                if order.member.archives_here {
+                    "none"
+                } else {
+                    "stream"
+                },
+            ])
+            .args(compress.then_some("--compress=client-zstd"))
+            .args(["--dbname", &order.member.conninfo, "--pgdata"])
+            .arg(partial.path());
+        if let Some(parent) = &parent {
+            command
+                .arg("--incremental")
+                .arg(path_of(directory, parent).join(MANIFEST));
+        }
+        let output = process::output(&mut command, || {
+            progress.update(|| format!("copying: {} stored", megabytes(files::size(partial.path()))));
+        })?;
+        if output.status.success() {
+            break;
+        } else if compress && output.stderr.contains("does not support compression") {
+            compress = false;
+        } else if parent.take().is_none() {
+            // Else the member may lack the WAL summaries since the parent, and a full backup is tried.
+            return output.success().map(drop);
+        }
+        files::empty(partial.path())?;
+    }
+    let backup = Backup {
+        label,
+        parent,
+        has_wal: !order.member.archives_here,
+        ..describe(partial.path())?
+    };
+    if !backup.has_wal && backup.start_lsn < order.wal_start {
+        return Err(Error::new(format!(
+            "the backup begins at {}, but the archive at {}: this member has not replayed a later checkpoint",
+            Lsn(backup.start_lsn),
+            Lsn(order.wal_start)
+        )));
+    }
+    files::write_durably(
+        &partial.path().join(DESCRIPTION),
+        &serde_json::to_vec_pretty(&backup)?,
+    )?;
+    fs::rename(partial.path(), &path)?;
+    files::sync_parent(&path)
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    #[serde(rename = "WAL-Ranges")]
+    ranges: Vec<Range>,
+}
+
+#[derive(Deserialize)]
+struct Range {
+    #[serde(rename = "Timeline")]
+    timeline: u32,
+    #[serde(rename = "Start-LSN")]
+    start: String,
+    #[serde(rename = "End-LSN")]
+    end: String,
+}
+
+/// What the files of a backup that has just finished say about it.
+fn describe(path: &Path) -> Result<Backup> {
+    let manifest: Manifest = serde_json::from_reader(BufReader::new(fs::File::open(path.join(MANIFEST))?))?;
+    let by_timeline = |range: &&Range| range.timeline;
+    let (first, last) = (manifest.ranges.iter().min_by_key(by_timeline))
+        .zip(manifest.ranges.iter().max_by_key(by_timeline))
+        .ok_or_else(|| Error::new("the backup manifest names no WAL"))?;
+    Ok(Backup {
+        label: String::new(),
+        parent: None,
+        timeline: last.timeline,
+        start_lsn: first.start.parse::<Lsn>()?.0,
+        stop_lsn: last.end.parse::<Lsn>()?.0,
+        finished_at: process::now(),
+        bytes: Some(files::size(path)),
+        has_wal: false,
+    })
+}
+
+pub(super) fn extract(
+    directory: &Directory,
+    backup: &Backup,
+    destination: &Destination,
+    progress: &Progress,
+) -> Result<()> {
+    let Some(parent) = &backup.parent else {
+        return unpack(&path_of(directory, &backup.label), destination, progress);
+    };
+    // Within the data directory, which may be a mount point.
+    let work = Temporary::at(destination.data.join("pg_ha_combine"))?;
+    let mut command = process::postgres("pg_combinebackup");
+    for label in [parent, &backup.label] {
+        let part = Destination {
+            data: work.path().join(label),
+            tablespaces: work.path().join("tablespaces"),
+        };
+        files::create_private(&part.data)?;
+        unpack(&path_of(directory, label), &part, progress)?;
+        fs::copy(path_of(directory, label).join(MANIFEST), part.data.join(MANIFEST))?;
+        // It names the original locations of tablespaces, of which these backups have none.
+        files::remove(&part.data.join("tablespace_map"))?;
+        command.arg(part.data);
+    }
+    progress.step("combining the incremental backup with its full backup");
+    let combined = work.path().join("combined");
+    process::run(
+        command
+            .args(["--no-manifest", "--no-sync", "--output"])
+            .arg(&combined),
+    )?;
+    for name in files::names(&combined)? {
+        fs::rename(combined.join(&name), destination.data.join(&name))?;
+    }
+    Ok(())
+}
+
+/// Unpacks the archives of one backup, and compares the result with its manifest.
+fn unpack(source: &Path, destination: &Destination, progress: &Progress) -> Result<()> {
+    let names = files::names(source)?;
+    let archives = names.iter().filter_map(|name| {
+        let part = name.strip_suffix(".zst").unwrap_or(name).strip_suffix(".tar")?;
+        Some((part, source.join(name)))
+    });
+    let (base, others): (Vec<_>, Vec<_>) = archives.partition(|(part, _)| *part == "base");
+    if base.is_empty() {
+        return Err(Error::new(format!(
+            "file \"{}\" is missing",
+            source.join("base.tar.zst").display()
+        )));
+    }
+    for (part, path) in base.into_iter().chain(others) {
+        let into = match part {
+            "base" => destination.data.clone(),
+            "pg_wal" => destination.data.join("pg_wal"),
+            oid => {
+                let (location, link) = (
+                    destination.tablespaces.join(oid),
+                    destination.data.join("pg_tblspc").join(oid),
+                );
+                files::ensure_directory(&destination.tablespaces)?;
+                files::create_private(&location)?;
+                files::remove(&link)?;
+                fs::os::unix::fs::symlink(&location, link)?;
+                location
+            }
+        };
+        let unpacked = unpack_archive(&path, &into, progress);
+        process::check_interrupt()?;
+        unpacked.context(|| format!("could not unpack \"{}\"", path.display()))?;
+    }
+    progress.step("comparing the files with the backup manifest");
+    let mut command = process::postgres("pg_verifybackup");
+    command
+        .args([
+            "--no-parse-wal",
+            "--quiet",
+            "--ignore=lost+found",
+            "--manifest-path",
+        ])
+        .arg(source.join(MANIFEST))
+        .arg(&destination.data);
+    process::run(&mut command).context(|| format!("backup \"{}\" is damaged", source.display()))?;
+    Ok(())
+}
+
+fn unpack_archive(path: &Path, into: &Path, progress: &Progress) -> Result<()> {
+    let file = fs::File::open(path)?;
+    let metered = Metered {
+        total: file.metadata()?.len(),
+        done: 0,
+        file,
+        progress,
+    };
+    let input: Box<dyn Read + '_> = match path.extension().is_some_and(|extension| extension == "zst") {
+        true => Box::new(zstd::Decoder::new(metered)?),
+        false => Box::new(metered),
+    };
+    Ok(tar::Archive::new(BufReader::with_capacity(1 << 18, input)).unpack(into)?)
+}
+
+/// A file that reports how much of it was read, and fails after a signal.
+struct Metered<'a> {
+    file: fs::File,
+    done: u64,
+    total: u64,
+    progress: &'a Progress,
+}
+
+impl Read for Metered<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        process::check_interrupt().map_err(|error| io::Error::other(error.message))?;
+        let count = self.file.read(buffer)?;
+        self.done += count as u64;
+        let percent = self.done * 100 / self.total.max(1);
+        self.progress
+            .update(|| format!("unpacking: {percent}% of {}", megabytes(self.total)));
+        Ok(count)
+    }
+}

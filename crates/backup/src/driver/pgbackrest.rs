@@ -1,0 +1,266 @@
+//! The driver `pgbackrest`. A location is one of:
+//!
+//! - a stanza of the default configuration;
+//! - a configuration file, `/path/name.conf`, optionally followed by `:STANZA`;
+//! - a directory, which becomes a repository without any configuration file.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::Path;
+use std::process::Command;
+
+use pg_ha_backup_policy::job::Member;
+use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::time::SECOND;
+use pg_ha_backup_policy::wal;
+use pg_ha_model::Lsn;
+use serde_json::Value;
+
+use super::{Destination, Order, Store};
+use crate::error::{Error, Result};
+use crate::progress::{Progress, megabytes};
+use crate::{files, process};
+
+const DEFAULT_STANZA: &str = "pg_ha";
+
+pub(super) struct PgBackRest {
+    stanza: String,
+    arguments: Vec<String>,
+    /// Options in the environment. Unlike arguments, they are ignored by the commands that do not know them.
+    options: Vec<(&'static str, String)>,
+}
+
+/// The file and the stanza of a location that names a configuration file.
+pub(super) fn split_config(location: &str) -> Option<(&str, Option<&str>)> {
+    match location.rsplit_once(':') {
+        Some((file, stanza)) if file.ends_with(".conf") => Some((file, Some(stanza))),
+        _ => location.ends_with(".conf").then_some((location, None)),
+    }
+}
+
+/// The stanza of a configuration file that has at most one.
+fn only_stanza(file: &str) -> Result<String> {
+    let text = fs_err::read_to_string(file)?;
+    let sections = text
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix('[')?.strip_suffix(']'));
+    let stanzas: Vec<&str> = sections
+        .filter(|name| *name != "global" && !name.contains(':'))
+        .collect();
+    match stanzas[..] {
+        [] => Ok(DEFAULT_STANZA.to_owned()),
+        [stanza] => Ok(stanza.to_owned()),
+        _ => Err(Error::new(format!("file \"{file}\" has several stanzas"))
+            .hint(format!("Name one in the location: \"{file}:STANZA\"."))),
+    }
+}
+
+impl PgBackRest {
+    pub(super) fn new(location: &str) -> Result<PgBackRest> {
+        let (mut arguments, mut options) = (Vec::new(), Vec::new());
+        let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+        let stanza = match split_config(location) {
+            _ if !location.is_empty() && location.chars().all(is_name) => location.to_owned(),
+            _ if !location.starts_with('/') => {
+                return Err(
+                    Error::new("the location is neither a stanza nor an absolute path").hint(
+                        "Describe an S3 or other remote repository in a configuration file of pgBackRest.",
+                    ),
+                );
+            }
+            Some((file, stanza)) => {
+                arguments.push(format!("--config={file}"));
+                stanza.map_or_else(|| only_stanza(file), |stanza| Ok(stanza.to_owned()))?
+            }
+            None => {
+                super::require_directory(Path::new(location))?;
+                // Locks are named after the stanza, which all such repositories share.
+                let mut hasher = DefaultHasher::new();
+                (location, nix::unistd::geteuid()).hash(&mut hasher);
+                let locks = std::env::temp_dir().join(format!("pg_ha_pgbackrest_{:x}", hasher.finish()));
+                arguments.push("--no-config".to_owned());
+                options = vec![
+                    ("REPO1_PATH", location.to_owned()),
+                    ("COMPRESS_TYPE", "zst".to_owned()),
+                    ("LOG_LEVEL_FILE", "off".to_owned()),
+                    ("LOCK_PATH", locks.to_string_lossy().into_owned()),
+                ];
+                DEFAULT_STANZA.to_owned()
+            }
+        };
+        arguments.push(format!("--stanza={stanza}"));
+        Ok(PgBackRest {
+            stanza,
+            arguments,
+            options,
+        })
+    }
+
+    fn command(&self, name: &str) -> Command {
+        let mut command = Command::new("pgbackrest");
+        command
+            .args(&self.arguments)
+            .args(["--log-level-console=off", "--log-level-stderr=error", name]);
+        command.envs(
+            self.options
+                .iter()
+                .map(|(name, value)| (format!("PGBACKREST_{name}"), value)),
+        );
+        command
+    }
+
+    /// A command that connects to the member. Members differ in these options, so no shared file can have them.
+    fn on(&self, name: &str, member: &Member) -> Command {
+        let mut command = self.command(name);
+        command
+            .arg(format!("--pg1-path={}", member.data_directory))
+            .arg(format!("--pg1-port={}", member.port))
+            .args(
+                member
+                    .socket_directory
+                    .iter()
+                    .map(|path| format!("--pg1-socket-path={path}")),
+            );
+        command
+    }
+
+    /// The stanza's entry in the output of `info`.
+    fn info(&self) -> Result<Value> {
+        let all: Value = serde_json::from_str(&process::run(self.command("info").arg("--output=json"))?)?;
+        let info = all[0].clone();
+        // 2 means that there is no backup yet.
+        if matches!(info["status"]["code"].as_u64(), Some(0 | 2)) {
+            return Ok(info);
+        }
+        let status = info["repo"][0]["status"]["message"]
+            .as_str()
+            .or(info["status"]["message"].as_str());
+        let status: Vec<&str> = status.unwrap_or("no status").lines().map(str::trim).collect();
+        Err(Error::new(format!(
+            "pgbackrest could not read stanza \"{}\": {}",
+            self.stanza,
+            status.join("; ")
+        )))
+    }
+}
+
+/// The entries of `info[list]` in the first repository that belong to the present cluster, not to one before an upgrade.
+fn current<'a>(info: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    let databases = info["db"].as_array().into_iter().flatten();
+    let id = databases.filter_map(|database| database["id"].as_u64()).max();
+    let is_current =
+        move |entry: &&Value| entry["database"]["id"].as_u64() == id && entry["database"]["repo-key"] == 1;
+    info[list].as_array().into_iter().flatten().filter(is_current)
+}
+
+fn parse_backup(entry: &Value) -> Option<Backup> {
+    let label = entry["label"].as_str()?;
+    let lsn = |end: &str| Some(entry["lsn"][end].as_str()?.parse::<Lsn>().ok()?.0);
+    Some(Backup {
+        label: label.to_owned(),
+        parent: label.split_once('_').map(|(full, _)| full.to_owned()),
+        timeline: wal::timeline_of(entry["archive"]["stop"].as_str()?)?,
+        start_lsn: lsn("start")?,
+        stop_lsn: lsn("stop")?,
+        // pgBackRest rounds it down.
+        finished_at: (entry["timestamp"]["stop"].as_i64()? + 1) * SECOND,
+        bytes: entry["info"]["repository"]["delta"].as_u64(),
+        has_wal: false,
+    })
+}
+
+/// The output of a command that exits with 1 if a file is missing.
+fn unless_missing(command: &mut Command) -> Result<Option<String>> {
+    let output = process::output(command, || ())?;
+    match output.status.code() {
+        Some(1) => Ok(None),
+        _ => output.success().map(Some),
+    }
+}
+
+impl Store for PgBackRest {
+    fn initialize(&self, member: &Member) -> Result<bool> {
+        process::run(Command::new("pgbackrest").arg("version"))
+            .map_err(|error| error.hint("Install pgBackRest on every member."))?;
+        process::run(&mut self.on("stanza-create", member))?;
+        // On a standby it needs SSH or its TLS server on the primary.
+        Ok(false)
+    }
+
+    fn push(&self, path: &Path) -> Result<()> {
+        let data = format!("--pg1-path={}", std::env::current_dir()?.display());
+        process::run(self.command("archive-push").arg(data).arg(path)).map(drop)
+    }
+
+    fn fetch(&self, data: &Path, name: &str, path: &Path) -> Result<bool> {
+        let mut command = self.command("archive-get");
+        // The spool directory may belong to a running server.
+        command
+            .arg("--no-archive-async")
+            .arg(format!("--pg1-path={}", data.display()));
+        Ok(unless_missing(command.arg(name).arg(path))?.is_some())
+    }
+
+    fn history(&self, timeline: u32) -> Result<Option<String>> {
+        let info = self.info()?;
+        let Some(id) = current(&info, "archive").find_map(|archive| archive["id"].as_str()) else {
+            return Ok(None);
+        };
+        let path = format!("archive/{}/{id}/{}", self.stanza, wal::history_name(timeline));
+        unless_missing(self.command("repo-get").args(["--ignore-missing", &path]))
+    }
+
+    fn newest_segment(&self) -> Result<Option<String>> {
+        let info = self.info()?;
+        Ok(current(&info, "archive").find_map(|archive| archive["max"].as_str().map(str::to_owned)))
+    }
+
+    fn list(&self) -> Result<Vec<Backup>> {
+        // An offline backup has no WAL positions, and is of no use for recovery.
+        Ok(current(&self.info()?, "backup")
+            .filter_map(parse_backup)
+            .collect())
+    }
+
+    fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
+        let kind = if order.parent.is_some() { "diff" } else { "full" };
+        progress.step(&format!("running pgbackrest backup --type={kind}"));
+        let mut command = self.on("backup", order.member);
+        process::run(command.args(["--start-fast", "--no-expire-auto", "--type", kind])).map(drop)
+    }
+
+    fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {
+        let mut command = self.command("restore");
+        // A restore that is started by a job has the stanza's lock directory in common with the group's backups.
+        let locks = files::Temporary::new()?;
+        command
+            .env("PGBACKREST_LOCK_PATH", locks.path())
+            // It would empty the spool directory of a running server.
+            .env("PGBACKREST_SPOOL_PATH", locks.path())
+            .args([
+                "--target-timeline=current",
+                "--no-link-all",
+                "--set",
+                &backup.label,
+            ])
+            .arg(format!("--pg1-path={}", destination.data.display()))
+            .arg(format!(
+                "--tablespace-map-all={}",
+                destination.tablespaces.display()
+            ));
+        let tick = || progress.update(|| format!("unpacking: {}", megabytes(files::size(&destination.data))));
+        process::output(&mut command, tick)?.success().map(drop)
+    }
+
+    fn expire(&self, expired: &[&Backup]) -> Result<()> {
+        let full = |backup: &&Backup| backup.parent.is_none();
+        let kept = self
+            .list()?
+            .iter()
+            .filter(full)
+            .filter(|backup| !expired.contains(backup))
+            .count();
+        let mut command = self.command("expire");
+        command.args(["--repo=1", "--repo1-retention-full-type=count"]);
+        process::run(command.arg(format!("--repo1-retention-full={}", kept.max(1)))).map(drop)
+    }
+}

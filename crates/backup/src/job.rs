@@ -1,0 +1,79 @@
+//! Jobs of the backup worker and of `ha.backup_configure`.
+
+use pg_ha_backup_policy::job::{Action, Message, Outcome, Request};
+use pg_ha_backup_policy::plan::Inventory;
+
+use crate::driver::{self, Order};
+use crate::error::{Error, Result};
+use crate::progress::{self, Progress};
+use crate::{process, verify};
+
+/// Runs a job and prints its outcome. An interrupted job has none.
+pub(crate) fn run(request: &str) -> Result<bool> {
+    process::catch_signals()?;
+    // A scratch server must not outlive a worker that is killed.
+    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM)?;
+    let outcome = perform(&serde_json::from_str(request)?);
+    process::check_interrupt()?;
+    let succeeded = outcome.is_ok();
+    let failed = |Error { message, hint }| Outcome::Failed { message, hint };
+    progress::send(&Message::Done(outcome.unwrap_or_else(failed)));
+    Ok(succeeded)
+}
+
+fn perform(request: &Request) -> Result<Outcome> {
+    let (store, member) = (driver::open(&request.repository)?, &request.member);
+    let (history, progress) = (&member.history, Progress::new(true));
+    match &request.action {
+        Action::Initialize => Ok(Outcome::Initialized {
+            on_standby: store.initialize(member)?,
+        }),
+        Action::Backup {
+            wal_start,
+            retention,
+            unusable,
+        } => {
+            let backups = &store.list()?;
+            let order = Order {
+                member,
+                parent: Inventory {
+                    backups,
+                    history,
+                    unusable,
+                }
+                .parent(process::now(), *retention),
+                wal_start: *wal_start,
+            };
+            store.backup(&order, &progress)?;
+            let mut added = store.list()?;
+            added.retain(|backup| backups.iter().all(|known| known.label != backup.label));
+            let newest = added.into_iter().max_by_key(|backup| backup.finished_at);
+            let missing = || Error::new("the driver reported success, but lists no new backup");
+            newest.map(Outcome::Copied).ok_or_else(missing)
+        }
+        Action::Expire { retention, unusable } => {
+            let backups = &store.list()?;
+            let cutoff = process::now().saturating_sub(*retention);
+            store.expire(
+                &Inventory {
+                    backups,
+                    history,
+                    unusable,
+                }
+                .expired(cutoff),
+            )?;
+            let kept = store.list()?;
+            Ok(Outcome::Expired {
+                oldest: kept.iter().map(|backup| backup.finished_at).min(),
+                wal_start: kept.iter().map(|backup| backup.start_lsn).min().unwrap_or(0),
+            })
+        }
+        Action::Verify {
+            label,
+            target,
+            scratch,
+        } => Ok(Outcome::Verified {
+            restore_time: verify::run(request, label, *target, scratch.as_ref(), &progress)?,
+        }),
+    }
+}

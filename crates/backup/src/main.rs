@@ -1,0 +1,129 @@
+//! `pg_ha_backup`: archives and fetches WAL, runs the backup worker's jobs, and restores a server. It is installed in
+//! PostgreSQL's `bindir` and uses the programs beside it. `docs/internals/backups.md` describes the design.
+#![forbid(unsafe_code)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
+
+mod driver;
+mod error;
+mod files;
+mod job;
+mod process;
+mod progress;
+mod recovery;
+mod restore;
+mod verify;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Parser, Subcommand};
+use pg_ha_backup_policy::config::{ARCHIVE_ERROR_FILE, Driver, Repository, STATE_VARIABLE};
+
+use crate::error::Result;
+
+/// A recovery takes a lower exit status of `restore_command` for the end of the archive.
+const ABORT_RECOVERY: u8 = 200;
+
+/// Archives WAL and restores backups for pg_ha.
+#[derive(Parser)]
+#[command(name = "pg_ha_backup", version)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Args)]
+struct Place {
+    /// directory, pgbackrest or command
+    #[arg(value_parser = driver::parse)]
+    driver: Driver,
+    /// As in ha.backup_configure()
+    location: String,
+}
+
+impl Place {
+    fn open(self) -> Result<Box<dyn driver::Store>> {
+        driver::open(&Repository {
+            driver: self.driver,
+            location: self.location,
+        })
+    }
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Stores a WAL file; for archive_command
+    WalPush {
+        #[command(flatten)]
+        place: Place,
+        /// %p
+        path: PathBuf,
+    },
+    /// Reads a WAL file; for restore_command. Exits with 1 if it is not archived, and with 200 on an error
+    WalFetch {
+        #[command(flatten)]
+        place: Place,
+        /// %f
+        name: String,
+        /// %p
+        path: PathBuf,
+        /// The private directory of the recovery that asks
+        #[arg(long, hide = true)]
+        recovery: Option<PathBuf>,
+    },
+    /// Restores a backup to a point in time, and starts it as a server of its own
+    Restore(restore::Options),
+    /// Runs a job of the backup worker
+    #[command(hide = true)]
+    Job { request: String },
+}
+
+fn push(place: Place, path: PathBuf) -> Result<bool> {
+    let path = std::path::absolute(path)?;
+    let pushed = place.open().and_then(|store| store.push(&path));
+    if let (Err(error), Some(state)) = (&pushed, std::env::var_os(STATE_VARIABLE)) {
+        let text = format!(
+            "{}\n{}",
+            path.file_name().unwrap_or_default().display(),
+            error.message
+        );
+        let _also_in_the_log = std::fs::write(PathBuf::from(state).join(ARCHIVE_ERROR_FILE), text);
+    }
+    pushed.map(|()| true)
+}
+
+fn fetch(place: Place, name: &str, path: PathBuf, recovery: Option<PathBuf>) -> Result<bool> {
+    let (store, data, path) = (
+        place.open()?,
+        std::env::current_dir()?,
+        std::path::absolute(path)?,
+    );
+    match recovery {
+        Some(private) => recovery::fetch::run(&*store, &private, &data, name, &path),
+        None => store.fetch(&data, name, &path),
+    }
+}
+
+fn main() -> ExitCode {
+    let (result, failure) = match Arguments::parse().command {
+        Command::WalPush { place, path } => (push(place, path), 1),
+        Command::WalFetch {
+            place,
+            name,
+            path,
+            recovery,
+        } => (fetch(place, &name, path, recovery), ABORT_RECOVERY),
+        Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
+        Command::Job { request } => (job::run(&request), 1),
+    };
+    match result {
+        Ok(done) => ExitCode::from(u8::from(!done)),
+        Err(error) => {
+            eprintln!("pg_ha: error: {}", error.message);
+            if let Some(hint) = error.hint {
+                eprintln!("pg_ha: hint: {hint}");
+            }
+            ExitCode::from(failure)
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Child processes, PostgreSQL's programs, and the signals that end this program.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use nix::sys::signal::{self, Signal};
+use nix::unistd::Pid;
+use pg_ha_backup_policy::config::BINDIR_VARIABLE;
+
+use crate::error::{Context, Error, Result};
+
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Turns SIGINT, SIGTERM and SIGHUP into an error of [`check_interrupt`], so that destructors clean up.
+pub(crate) fn catch_signals() -> Result<()> {
+    Ok(ctrlc::set_handler(|| INTERRUPTED.store(true, Ordering::Relaxed))?)
+}
+
+pub(crate) fn check_interrupt() -> Result<()> {
+    match INTERRUPTED.load(Ordering::Relaxed) {
+        true => Err(Error::new("interrupted by a signal")),
+        false => Ok(()),
+    }
+}
+
+/// Microseconds since 1970.
+pub(crate) fn now() -> i64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_micros() as i64)
+}
+
+/// The directory of PostgreSQL's programs: the one that the server names, or else that of this program.
+pub(crate) fn bindir() -> PathBuf {
+    let own = || Some(std::env::current_exe().ok()?.parent()?.to_owned());
+    let named = std::env::var_os(BINDIR_VARIABLE).map(PathBuf::from);
+    named.or_else(own).unwrap_or_default()
+}
+
+/// A program of PostgreSQL's, with messages in English, since some are parsed.
+pub(crate) fn postgres(program: &str) -> Command {
+    let mut command = Command::new(bindir().join(program));
+    command.env("LC_ALL", "C");
+    command
+}
+
+/// The major version of PostgreSQL's programs.
+pub(crate) fn major_version() -> Result<u32> {
+    let text = run(postgres("postgres").arg("--version"))?;
+    let digits = text
+        .split(|c: char| !c.is_ascii_digit())
+        .find(|digits| !digits.is_empty());
+    Ok(digits.unwrap_or_default().parse()?)
+}
+
+/// Fails unless the programs are of this major version.
+pub(crate) fn require_major_version(wanted: u32) -> Result<()> {
+    match major_version()? {
+        found if found == wanted => Ok(()),
+        found => Err(Error::new(format!(
+            "the backup is of PostgreSQL {wanted}, but the programs in \"{}\" are of version {found}",
+            bindir().display()
+        ))
+        .hint(format!(
+            "Pass the directory of PostgreSQL {wanted} with --bindir."
+        ))),
+    }
+}
+
+/// A child that is ended with a signal, and waited for, when this value is dropped.
+pub(crate) struct Guard {
+    child: Child,
+    signal: Signal,
+}
+
+impl Guard {
+    pub(crate) fn spawn(command: &mut Command, signal: Signal) -> Result<Guard> {
+        let child = command.stdin(Stdio::null()).spawn();
+        let child = child.context(|| format!("could not run \"{}\"", command.get_program().display()))?;
+        Ok(Guard { child, signal })
+    }
+
+    pub(crate) fn send(&mut self, signal: Signal) {
+        if matches!(self.child.try_wait(), Ok(None)) {
+            let _gone = signal::kill(Pid::from_raw(self.child.id().cast_signed()), signal);
+        }
+    }
+
+    /// Waits for the child's exit, or until `is_done` says so.
+    pub(crate) fn wait_until(&mut self, mut is_done: impl FnMut() -> bool) -> Result<Option<ExitStatus>> {
+        let started = Instant::now();
+        loop {
+            check_interrupt()?;
+            let status = self.child.try_wait()?;
+            if status.is_some() || is_done() {
+                return Ok(status);
+            }
+            thread::sleep(
+                (started.elapsed() / 16).clamp(Duration::from_millis(1), Duration::from_millis(50)),
+            );
+        }
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        self.send(self.signal);
+        let _reaped = self.child.wait();
+    }
+}
+
+/// What a child has left.
+pub(crate) struct Output {
+    program: String,
+    pub(crate) status: ExitStatus,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+impl Output {
+    /// Its standard output; or an error with its last words, if it has failed.
+    pub(crate) fn success(self) -> Result<String> {
+        if self.status.success() {
+            return Ok(self.stdout);
+        }
+        let words = if self.stderr.trim().is_empty() {
+            &self.stdout
+        } else {
+            &self.stderr
+        };
+        let lines: Vec<&str> = words
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+            .collect();
+        let last = lines
+            .get(lines.len().saturating_sub(6)..)
+            .unwrap_or_default()
+            .join("; ");
+        Err(Error::new(format!(
+            "{} failed ({}): {last}",
+            self.program, self.status
+        )))
+    }
+}
+
+fn collect(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
+    thread::spawn(|| {
+        let mut bytes = Vec::new();
+        let _keep_what_was_read = pipe.map(|mut pipe| pipe.read_to_end(&mut bytes));
+        String::from_utf8_lossy(&bytes).into_owned()
+    })
+}
+
+/// Runs a child to its end, and calls `tick` meanwhile.
+pub(crate) fn output(command: &mut Command, mut tick: impl FnMut()) -> Result<Output> {
+    let program = Path::new(command.get_program())
+        .file_name()
+        .unwrap_or_default()
+        .display()
+        .to_string();
+    let mut guard = Guard::spawn(
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()),
+        Signal::SIGTERM,
+    )?;
+    let (stdout, stderr) = (
+        collect(guard.child.stdout.take()),
+        collect(guard.child.stderr.take()),
+    );
+    let status = guard.wait_until(|| {
+        tick();
+        false
+    })?;
+    Ok(Output {
+        program,
+        status: status.unwrap_or_default(),
+        stdout: stdout.join().unwrap_or_default(),
+        stderr: stderr.join().unwrap_or_default(),
+    })
+}
+
+/// The standard output of a child that succeeds.
+pub(crate) fn run(command: &mut Command) -> Result<String> {
+    output(command, || ())?.success()
+}

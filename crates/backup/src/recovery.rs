@@ -1,0 +1,364 @@
+//! Point-in-time recovery, for `pg_ha restore` and for verification: choose a timeline and a backup, unpack it, replay
+//! the WAL in an isolated server, and prove that the target was reached.
+
+pub(crate) mod fetch;
+pub(crate) mod server;
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use fs_err as fs;
+use pg_ha_backup_policy::config::{self, Repository};
+use pg_ha_backup_policy::plan::{self, Backup, NoBackup, Target};
+use pg_ha_backup_policy::scan::{Record, Scanner};
+use pg_ha_backup_policy::time;
+use pg_ha_backup_policy::wal::{self, History, Segment};
+use pg_ha_model::Lsn;
+
+use self::fetch::Journal;
+use self::server::{Control, Server};
+use crate::driver::{Destination, Store};
+use crate::error::{Error, Result};
+use crate::files::{self, Temporary};
+use crate::process;
+use crate::progress::Progress;
+
+/// If a driver cannot name its newest segment, a recovery looks this many segments past its end for a gap.
+const LOOKAHEAD: u64 = 8;
+
+/// Where the user wants a recovery to stop.
+pub(crate) enum Goal {
+    Target(Target),
+    /// A restore point.
+    Name(String),
+}
+
+pub(crate) struct Recovery<'a> {
+    pub(crate) repository: &'a Repository,
+    pub(crate) store: &'a dyn Store,
+    pub(crate) destination: &'a Destination,
+    pub(crate) log: &'a Path,
+    /// A verification, which may write nowhere but in its destination.
+    pub(crate) is_trial: bool,
+    pub(crate) progress: &'a Progress,
+}
+
+/// A server that has reached its target and left recovery.
+pub(crate) struct Recovered {
+    pub(crate) server: Server,
+    /// The end of the replayed WAL.
+    pub(crate) lsn: u64,
+}
+
+fn no_backup(reason: NoBackup) -> Error {
+    let error = Error::new(reason.to_string());
+    match reason {
+        NoBackup::Empty => error.hint("A backup counts once the WAL up to its end is archived."),
+        NoBackup::OtherTimeline(_) => error.hint("Choose another timeline with --target-timeline."),
+        NoBackup::TooEarly { .. } => error.hint("Choose a later target."),
+    }
+}
+
+impl Recovery<'_> {
+    /// `timeline` defaults to the newest, and `label` to the last backup before the goal.
+    pub(crate) fn run(&self, goal: &Goal, timeline: Option<u32>, label: Option<&str>) -> Result<Recovered> {
+        let mut backups = self.store.restorable()?;
+        if let Some(label) = label {
+            backups.retain(|backup| backup.label == label);
+            if backups.is_empty() {
+                let message =
+                    format!("backup {label} is not in the repository, or its WAL is not in the archive");
+                return Err(Error::new(message));
+            }
+        }
+        let newest = self.store.newest_segment()?;
+        let history = self.history(&backups, timeline, newest.as_deref())?;
+        let choose = |target| plan::choose(&backups, &history, target).map_err(no_backup);
+        let (target, unpacked) = match goal {
+            Goal::Target(target) => (*target, None),
+            Goal::Name(name) => {
+                // Some drivers fetch WAL only for an existing data directory. The newest backup is usually the one.
+                let guess = choose(Target::End)?;
+                self.unpack(guess)?;
+                (
+                    Target::Lsn(self.find_restore_point(name, &backups, &history)?),
+                    Some(guess),
+                )
+            }
+        };
+        let backup = choose(target)?;
+        if unpacked != Some(backup) {
+            self.unpack(backup)?;
+        }
+        self.replay(backup, history, target, newest.as_deref())
+    }
+
+    /// The wanted timeline, or else the newest one that has WAL or a backup. PostgreSQL's `latest` would also take a
+    /// timeline that was reserved and never used.
+    fn history(&self, backups: &[Backup], wanted: Option<u32>, newest: Option<&str>) -> Result<History> {
+        let load = |timeline| {
+            Ok::<_, Error>(
+                self.store
+                    .history(timeline)?
+                    .map(|text| History::parse(timeline, &text)),
+            )
+        };
+        let known = backups
+            .iter()
+            .map(|backup| backup.timeline)
+            .chain(newest.and_then(wal::timeline_of));
+        let timeline = wanted.or(known.max()).ok_or_else(|| no_backup(NoBackup::Empty))?;
+        let mut history = match if timeline > 1 { load(timeline)? } else { None } {
+            Some(history) => history,
+            // Archiving may have begun on this timeline.
+            None if backups.is_empty() || backups.iter().any(|backup| backup.timeline == timeline) => {
+                History::parse(timeline, "")
+            }
+            None => {
+                let message = format!(
+                    "history file \"{}\" is missing from the archive",
+                    wal::history_name(timeline)
+                );
+                return Err(
+                    Error::new(message).hint("To restore an earlier timeline, pass --target-timeline.")
+                );
+            }
+        };
+        if wanted.is_none() && newest.is_none() {
+            let mut next = timeline + 1;
+            while let Some(later) = load(next)? {
+                if !later.past.is_empty() {
+                    history = later;
+                }
+                next += 1;
+            }
+        }
+        Ok(history)
+    }
+
+    fn unpack(&self, backup: &Backup) -> Result<()> {
+        let Destination { data, tablespaces } = self.destination;
+        let (label, finished) = (&backup.label, time::format(backup.finished_at));
+        self.progress
+            .step(&format!("restoring backup {label} of {finished}"));
+        files::empty(data)?;
+        files::empty(tablespaces)?;
+        self.store.extract(backup, self.destination, self.progress)?;
+        fs::set_permissions(data, std::fs::Permissions::from_mode(0o700))?;
+        process::require_major_version(fs::read_to_string(data.join("PG_VERSION"))?.trim().parse()?)?;
+        // Without this file the server would take the backup for a crashed server, and open it inconsistent.
+        fs::metadata(data.join("backup_label"))?;
+        // The server would link the tablespaces to the locations in this file, which may be in use.
+        let map = files::if_exists(fs::read(data.join("tablespace_map")))?.unwrap_or_default();
+        let map = String::from_utf8_lossy(&map);
+        let mapped = map
+            .lines()
+            .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()));
+        let own = [fs::canonicalize(data).ok(), fs::canonicalize(tablespaces).ok()];
+        for oid in files::names(&data.join("pg_tblspc"))?.into_iter().chain(mapped) {
+            let location = fs::canonicalize(data.join("pg_tblspc").join(&oid));
+            if !location.is_ok_and(|location| own.iter().flatten().any(|own| location.starts_with(own))) {
+                let message = format!(
+                    "tablespace {oid} was not restored below \"{}\"",
+                    tablespaces.display()
+                );
+                return Err(Error::new(message));
+            }
+        }
+        for name in [
+            "tablespace_map",
+            "standby.signal",
+            "postmaster.pid",
+            "backup_manifest",
+        ] {
+            files::remove(&data.join(name))?;
+        }
+        Ok(())
+    }
+
+    /// The position of a restore point. Reads the WAL after the newest backup first, and then further back.
+    fn find_restore_point(&self, name: &str, backups: &[Backup], history: &History) -> Result<u64> {
+        self.progress
+            .step(&format!("looking for restore point \"{name}\""));
+        let size = Control::read(&self.destination.data)?.segment_size;
+        let private = Temporary::new()?;
+        let (path, wanted) = (
+            private.path().join("segment"),
+            Record::RestorePoint(name.as_bytes().to_vec()),
+        );
+        let (mut last, mut ends) = (u64::MAX, Vec::new());
+        for backup in plan::on_history(backups, history).map_err(no_backup)? {
+            let mut scanner = Scanner::default();
+            for number in backup.stop_lsn / size..=last {
+                process::check_interrupt()?;
+                let segment = history.segment(number, size).name(size);
+                self.progress.update(|| format!("reading WAL segment {segment}"));
+                if !self.store.fetch(&self.destination.data, &segment, &path)? {
+                    ends.push(segment);
+                    break;
+                }
+                let records = scanner.feed(&fs::read(&path)?);
+                let is_wanted = |(lsn, record): &&(u64, Record)| *lsn >= backup.stop_lsn && *record == wanted;
+                if let Some((lsn, _)) = records.iter().find(is_wanted) {
+                    return Ok(*lsn);
+                }
+            }
+            last = backup.stop_lsn / size;
+        }
+        Err(Error::new(format!(
+            "restore point \"{name}\" is not in the archived WAL after the oldest backup"
+        ))
+        .hint(format!(
+            "Check the name. The archive ends before segment {}.",
+            ends.join(", and before ")
+        )))
+    }
+
+    fn replay(
+        &self,
+        backup: &Backup,
+        history: History,
+        target: Target,
+        newest: Option<&str>,
+    ) -> Result<Recovered> {
+        let data = &self.destination.data;
+        let control = Control::read(data)?;
+        let (size, private) = (control.segment_size, Temporary::new()?);
+        let newest = newest.and_then(|name| Segment::parse(name, size));
+        let mut journal = Journal {
+            segment_size: size,
+            start_lsn: backup.start_lsn,
+            target_lsn: if let Target::Lsn(lsn) = target {
+                lsn
+            } else {
+                u64::MAX
+            },
+            is_trial: self.is_trial,
+            is_history_complete: newest.is_some_and(|newest| newest.timeline >= history.timeline),
+            history,
+            last_segment: backup.has_wal.then(|| backup.stop_lsn.saturating_sub(1) / size),
+            last_commit: None,
+            error: None,
+        };
+        journal.save(private.path())?;
+        let restore_command = format!(
+            "{} wal-fetch {} %f %p --recovery {}",
+            config::command_word(&std::env::current_exe()?.to_string_lossy()),
+            self.repository.words(),
+            config::command_word(&private.path().to_string_lossy()),
+        );
+        let timeline = match journal.history.past[..] {
+            [] => "current".to_owned(),
+            _ => journal.history.timeline.to_string(),
+        };
+        let mut settings = vec![
+            ("restore_command", restore_command),
+            ("recovery_target_timeline", timeline),
+        ];
+        settings.extend(match target {
+            Target::End => None,
+            Target::Time(time) => Some(("recovery_target_time", time::format(time))),
+            Target::Lsn(lsn) => Some(("recovery_target_lsn", Lsn(lsn).to_string())),
+        });
+        fs::write(data.join("recovery.signal"), "")?;
+        self.progress
+            .step(&format!("replaying WAL to timeline {}", journal.history.timeline));
+        let started = Server::start(data, self.log, &control, &settings, || {
+            let describe = || Journal::load(private.path()).map(|journal| journal.describe(newest));
+            self.progress.update(|| describe().unwrap_or_default());
+        });
+        process::check_interrupt()?;
+        journal = Journal::load(private.path())?;
+        if let Some(error) = journal.error.take() {
+            return Err(error);
+        }
+        let server = match started {
+            Ok(server) => server,
+            Err(error) => return Err(self.explain(error, &journal, newest)),
+        };
+        let lsn = server
+            .query("template1", "SELECT pg_last_wal_replay_lsn()")?
+            .trim()
+            .parse::<Lsn>()?
+            .0;
+        // With a target the server fails by itself if it ends early. Without one it takes any gap for the end.
+        if target == Target::End {
+            self.require_no_gap(&journal, newest)?;
+            if journal.last_commit.is_some_and(|(commit, _)| commit >= lsn) {
+                return Err(
+                    Error::new(format!("the WAL is damaged at {}: replay ended there", Lsn(lsn)))
+                        .hint("To restore what comes before, pass an earlier target."),
+                );
+            }
+        }
+        Ok(Recovered { server, lsn })
+    }
+
+    /// Fails if the archive goes on after the first segment that the recovery did not get.
+    fn require_no_gap(&self, journal: &Journal, newest: Option<Segment>) -> Result<()> {
+        let (history, size, next) = (&journal.history, journal.segment_size, journal.next_segment());
+        let mut goes_on = false;
+        match newest {
+            Some(newest) if history.reads(newest, size) => goes_on = newest.number >= next,
+            _ => {
+                let private = Temporary::new()?;
+                for number in next + 1..=next + LOOKAHEAD {
+                    let (name, path) = (
+                        history.segment(number, size).name(size),
+                        private.path().join("segment"),
+                    );
+                    goes_on = goes_on || self.store.fetch(&self.destination.data, &name, &path)?;
+                }
+            }
+        }
+        if !goes_on {
+            return Ok(());
+        }
+        let name = history.segment(next, size).name(size);
+        let hint = match journal.last_commit {
+            Some((_, time)) => format!(
+                "This backup can be restored to a time before {}.",
+                time::format(time)
+            ),
+            None => "Restore another backup with --backup.".to_owned(),
+        };
+        let message =
+            format!("WAL segment {name} is missing from the archive, or the one before it is damaged");
+        Err(Error::new(message).hint(hint))
+    }
+
+    /// The reason why the server has failed, in terms of the archive if it ran out of WAL.
+    fn explain(&self, error: Error, journal: &Journal, newest: Option<Segment>) -> Error {
+        let ran_out = [
+            "before configured recovery target",
+            "before end of online backup",
+            "checkpoint record",
+        ];
+        if !ran_out.iter().any(|words| error.message.contains(words)) {
+            return error;
+        }
+        if let Err(gap) = self.require_no_gap(journal, newest) {
+            return gap;
+        }
+        let next = journal
+            .history
+            .segment(journal.next_segment(), journal.segment_size);
+        let name = next.name(journal.segment_size);
+        if !error.message.contains(ran_out[0]) {
+            return Error::new(format!(
+                "WAL segment {name}, which the backup needs, is missing from the archive"
+            ));
+        }
+        let last = journal.last_commit.map_or_else(String::new, |(lsn, time)| {
+            format!(
+                "; its last commit is of {} (LSN {})",
+                time::format(time),
+                Lsn(lsn)
+            )
+        });
+        Error::new(format!(
+            "the recovery target is past the end of the archive, which lacks segment {name}{last}"
+        ))
+        .hint("Choose an earlier target, or none to restore everything that is archived.")
+    }
+}

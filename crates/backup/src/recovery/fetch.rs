@@ -1,0 +1,143 @@
+//! The `restore_command` of a recovery. Besides fetching a file, it records how far the recovery has come, and stops it
+//! before a record that would write into another server's files.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use fs_err as fs;
+use pg_ha_backup_policy::scan::{Record, Scanner};
+use pg_ha_backup_policy::time;
+use pg_ha_backup_policy::wal::{History, Segment};
+use pg_ha_model::Lsn;
+use serde::{Deserialize, Serialize};
+
+use crate::driver::Store;
+use crate::error::{Error, Result};
+use crate::files;
+
+/// The file through which a recovery and its `restore_command` communicate.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Journal {
+    pub(super) history: History,
+    /// The archive has segments of the last timeline, so those of its ancestors are needed only before the forks.
+    pub(super) is_history_complete: bool,
+    pub(super) segment_size: u64,
+    pub(super) start_lsn: u64,
+    pub(super) target_lsn: u64,
+    pub(super) is_trial: bool,
+    /// The highest number of a segment that the server has got.
+    pub(super) last_segment: Option<u64>,
+    /// The position and time of the last commit in those segments.
+    pub(super) last_commit: Option<(u64, i64)>,
+    /// Why the recovery was aborted.
+    pub(super) error: Option<Error>,
+}
+
+impl Journal {
+    pub(super) fn load(private: &Path) -> Result<Journal> {
+        Ok(serde_json::from_slice(&fs::read(private.join("journal"))?)?)
+    }
+
+    pub(super) fn save(&self, private: &Path) -> Result<()> {
+        fs::write(private.join("journal.new"), serde_json::to_vec(self)?)?;
+        Ok(fs::rename(private.join("journal.new"), private.join("journal"))?)
+    }
+
+    /// The number of the first segment that the server has not got.
+    pub(super) fn next_segment(&self) -> u64 {
+        let first = self.start_lsn / self.segment_size;
+        self.last_segment.map_or(first, |last| last + 1)
+    }
+
+    /// A line of progress.
+    pub(super) fn describe(&self, newest: Option<Segment>) -> String {
+        let first = self.start_lsn / self.segment_size;
+        let total = newest.map(|newest| format!(" of at most {}", (newest.number + 1).saturating_sub(first)));
+        let time = self
+            .last_commit
+            .map(|(_, time)| format!(", up to {}", time::format(time)));
+        let done = self.next_segment().saturating_sub(first);
+        format!(
+            "replaying WAL: segment {done}{}{}",
+            total.unwrap_or_default(),
+            time.unwrap_or_default()
+        )
+    }
+}
+
+/// Fetches a file for the recovery in `data`. False: it is not archived.
+pub(crate) fn run(store: &dyn Store, private: &Path, data: &Path, name: &str, path: &Path) -> Result<bool> {
+    let mut journal = Journal::load(private)?;
+    let result = fetch(store, &mut journal, data, name, path);
+    journal.error = result.as_ref().err().map(|error| Error {
+        message: error.message.clone(),
+        hint: error.hint.clone(),
+    });
+    journal.save(private)?;
+    result
+}
+
+fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path: &Path) -> Result<bool> {
+    let size = journal.segment_size;
+    let Some(segment) = Segment::parse(name, size) else {
+        return store.fetch(data, name, path);
+    };
+    // If a segment is missing, the server tries the older timelines, whose files have discarded WAL after the fork.
+    let is_discarded = journal.is_history_complete && !journal.history.reads(segment, size);
+    if is_discarded || !store.fetch(data, name, path)? {
+        return Ok(false);
+    }
+    let mut scanner = Scanner::default();
+    let mut records = scanner.feed(&fs::read(path)?);
+    // The backup's first checkpoint is read before the segments in front of it.
+    if segment.number <= journal.next_segment() {
+        journal.last_segment = journal.last_segment.max(Some(segment.number));
+        let commits = records.iter().filter_map(|(lsn, record)| match record {
+            Record::Commit(time) => Some((*lsn, *time)),
+            _ => None,
+        });
+        journal.last_commit = journal.last_commit.max(commits.max());
+    }
+    if scanner.may_be_in_tablespace_record() {
+        let next = journal.history.segment(segment.number + 1, size).name(size);
+        let ahead = files::with_suffix(path, ".next");
+        if store.fetch(data, &next, &ahead)? {
+            records.extend(scanner.feed(&fs::read(&ahead)?).into_iter().take(1));
+            files::remove(&ahead)?;
+        }
+    }
+    for (lsn, record) in records {
+        if let Record::Tablespace { oid, path } = record
+            && (journal.start_lsn..=journal.target_lsn).contains(&lsn)
+        {
+            check_tablespace(journal, data, oid, Path::new(OsStr::from_bytes(&path)), lsn)?;
+        }
+    }
+    Ok(true)
+}
+
+/// PostgreSQL replays `CREATE TABLESPACE` at the original location, even if a running server has its files there.
+fn check_tablespace(journal: &Journal, data: &Path, oid: u32, location: &Path, lsn: u64) -> Result<()> {
+    let is_in_place = location.as_os_str().is_empty();
+    let is_replayed = fs::read_link(data.join(format!("pg_tblspc/{oid}"))).is_ok_and(|link| link == location);
+    if is_in_place || is_replayed {
+        return Ok(());
+    }
+    let message = format!(
+        "the WAL creates a tablespace in \"{}\" at {}",
+        location.display(),
+        Lsn(lsn)
+    );
+    if journal.is_trial {
+        return Err(Error::new(format!("{message}, outside the scratch directory"))
+            .hint("Take a new backup, and verify that."));
+    }
+    if files::names(location)?.iter().any(|name| name.starts_with("PG_")) {
+        return Err(Error::new(format!(
+            "{message}, and that directory has another server's files"
+        ))
+        .hint("Restore on another host, or pass an earlier --target-lsn."));
+    }
+    Ok(())
+}

@@ -1,0 +1,291 @@
+//! The isolated server in which WAL is replayed. It has a configuration of its own, no TCP port, no archiver and no
+//! background workers, so it reaches neither the archive nor any peer.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
+use nix::sys::signal::Signal;
+use pg_ha_model::auto_conf;
+
+use crate::error::{Error, Result};
+use crate::files::{self, Temporary};
+use crate::process::{self, Guard};
+
+const AUTO_CONF: &str = "postgresql.auto.conf";
+/// The backup's [`AUTO_CONF`] while the isolated server runs. The server reads that file whatever its `config_file` is.
+const SAVED_AUTO_CONF: &str = "postgresql.auto.conf.restored";
+/// Names the socket only.
+const PORT: &str = "5432";
+
+/// What a recovery needs from the control file.
+pub(super) struct Control {
+    pub(super) segment_size: u64,
+    /// Settings that must be at least those of the original server.
+    settings: Vec<(&'static str, String)>,
+}
+
+impl Control {
+    pub(super) fn read(data: &Path) -> Result<Control> {
+        let text = process::run(process::postgres("pg_controldata").arg(data))?;
+        let value = |label: &str| {
+            let found = text
+                .lines()
+                .find_map(|line| line.strip_prefix(label)?.strip_prefix(':'));
+            found
+                .map(str::trim)
+                .ok_or_else(|| Error::new(format!("pg_controldata shows no \"{label}\"")))
+        };
+        // The WAL may raise it.
+        let prepared = value("max_prepared_xacts setting")?.parse::<u32>()?.max(200);
+        Ok(Control {
+            segment_size: value("Bytes per WAL segment")?.parse::<u64>()?.max(1),
+            settings: vec![
+                ("max_prepared_transactions", prepared.to_string()),
+                (
+                    "max_locks_per_transaction",
+                    value("max_locks_per_xact setting")?.to_owned(),
+                ),
+                // If it were off, the server would delete the commit timestamps, which are pg_ha's row versions.
+                ("track_commit_timestamp", "on".to_owned()),
+            ],
+        })
+    }
+}
+
+/// A setting according to the configuration files in a data directory.
+pub(crate) fn configured(data: &Path, name: &str) -> Option<String> {
+    let mut command = process::postgres("postgres");
+    command
+        .args(["-C", name, "-D"])
+        .arg(data)
+        .arg(format!("--data-directory={}", data.display()));
+    process::run(&mut command)
+        .ok()
+        .map(|value| value.trim().to_owned())
+}
+
+/// Removes what this process has inherited from the server that started it, or from the user's session.
+pub(crate) fn clear_environment(command: &mut Command) -> &mut Command {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text == "NOTIFY_SOCKET"
+            || text.starts_with("PG") && !text.starts_with("PGBACKREST") && text != "PG_HA_BINDIR"
+        {
+            command.env_remove(&name);
+        }
+    }
+    command
+}
+
+/// The errors at the end of a server's log.
+pub(crate) fn last_errors(log: &Path) -> String {
+    let content = fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&content);
+    let recent: Vec<&str> = text.lines().rev().take(30).collect();
+    let is_error = |line: &&&str| ["FATAL:", "PANIC:"].iter().any(|level| line.contains(level));
+    let errors: Vec<&str> = recent.iter().rev().filter(is_error).copied().collect();
+    match errors[..] {
+        [] => recent.first().copied().unwrap_or_default().to_owned(),
+        _ => errors.join("; "),
+    }
+}
+
+/// The running server. Dropping it ends the server at once.
+pub(crate) struct Server {
+    postmaster: Option<Guard>,
+    data: PathBuf,
+    log: PathBuf,
+    /// Its configuration and its socket.
+    private: Temporary,
+    superuser: String,
+}
+
+impl Server {
+    /// Starts the server and waits until it has left recovery. Calls `tick` meanwhile.
+    pub(super) fn start(
+        data: &Path,
+        log: &Path,
+        control: &Control,
+        recovery: &[(&'static str, String)],
+        tick: impl FnMut(),
+    ) -> Result<Server> {
+        // Other libraries may have WAL records or access methods of their own.
+        let libraries = configured(data, "shared_preload_libraries").unwrap_or_else(|| "pg_ha".to_owned());
+        files::if_exists(fs::rename(data.join(AUTO_CONF), data.join(SAVED_AUTO_CONF)))?;
+        let private = Temporary::new()?;
+        let inside = |name: &str| private.path().join(name).to_string_lossy().into_owned();
+        let fixed = [
+            ("shared_preload_libraries", libraries),
+            ("hba_file", inside("pg_hba.conf")),
+            ("ident_file", inside("pg_ident.conf")),
+            (
+                "unix_socket_directories",
+                format!("\"{}\"", private.path().display()),
+            ),
+            ("ha.state_directory", inside("state")),
+        ];
+        let isolated = [
+            ("port", PORT),
+            ("listen_addresses", ""),
+            // With it on, the server would need the original's max_worker_processes.
+            ("hot_standby", "off"),
+            ("max_worker_processes", "0"),
+            ("max_logical_replication_workers", "0"),
+            ("autovacuum", "off"),
+            ("max_wal_size", "256MB"),
+            ("checkpoint_warning", "0"),
+            ("recovery_target_action", "promote"),
+            ("log_line_prefix", ""),
+        ];
+        let given = fixed.iter().chain(&control.settings).chain(recovery);
+        let all = given.map(|(name, value)| (*name, value.as_str())).chain(isolated);
+        let settings: Vec<_> = all.map(|(name, value)| (name, Some(value))).collect();
+        fs::write(inside("postgresql.conf"), auto_conf::change("", &settings))?;
+        // Only this user can enter the socket's directory.
+        fs::write(inside("pg_hba.conf"), "local all all trust\n")?;
+        fs::write(inside("pg_ident.conf"), "")?;
+        let mut server = Server {
+            postmaster: None,
+            data: data.to_owned(),
+            log: log.to_owned(),
+            private,
+            superuser: "postgres".to_owned(),
+        };
+        server.launch(tick)?;
+        server.find_superuser()?;
+        Ok(server)
+    }
+
+    fn postgres(&self, mode: &[&str]) -> Command {
+        let mut command = process::postgres("postgres");
+        let config = format!(
+            "--config-file={}",
+            self.private.path().join("postgresql.conf").display()
+        );
+        clear_environment(&mut command)
+            .args(mode)
+            .arg("-D")
+            .arg(&self.data)
+            .arg(config);
+        command
+    }
+
+    fn launch(&mut self, mut tick: impl FnMut()) -> Result<()> {
+        let log = fs::OpenOptions::new()
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(&self.log)?;
+        let mut command = self.postgres(&[]);
+        command.stdout(Stdio::null()).stderr(log.into_parts().0);
+        let postmaster = self
+            .postmaster
+            .insert(Guard::spawn(&mut command, Signal::SIGQUIT)?);
+        let lock_file = self.data.join("postmaster.pid");
+        let exited = postmaster.wait_until(|| {
+            tick();
+            fs::read_to_string(&lock_file)
+                .is_ok_and(|text| text.lines().nth(7).map(str::trim) == Some("ready"))
+        })?;
+        match exited {
+            None => Ok(()),
+            Some(_) => Err(Error::new(format!("recovery failed: {}", last_errors(&self.log)))),
+        }
+    }
+
+    /// Single-user mode needs no name, and so can tell that of the bootstrap superuser.
+    fn find_superuser(&mut self) -> Result<()> {
+        if self
+            .query("template1", "SHOW is_superuser")
+            .is_ok_and(|value| value.trim() == "on")
+        {
+            return Ok(());
+        }
+        self.shut_down()?;
+        let script = self.private.path().join("superuser.sql");
+        fs::write(
+            &script,
+            "SELECT 'name=' || encode(rolname::text::bytea, 'hex') FROM pg_authid WHERE oid = 10\n",
+        )?;
+        let mut single = self.postgres(&["--single"]);
+        let output = single
+            .arg("template1")
+            .stdin(fs::File::open(script)?.into_parts().0)
+            .output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let digits = text
+            .split_once("name=")
+            .and_then(|(_, rest)| rest.split('"').next());
+        let digits = digits.ok_or_else(|| {
+            Error::new(format!(
+                "could not find a superuser: {}",
+                String::from_utf8_lossy(&output.stderr)
+            ))
+        })?;
+        let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+        self.superuser = String::from_utf8((0..digits.len()).step_by(2).filter_map(byte).collect())?;
+        self.launch(|| ())
+    }
+
+    /// The name of the superuser that clients log in as.
+    pub(crate) fn superuser(&self) -> &str {
+        &self.superuser
+    }
+
+    /// A client program that connects as a superuser, whatever settings its role and database have.
+    pub(crate) fn client(&self, program: &str) -> Command {
+        let mut command = process::postgres(program);
+        let options = "-c default_transaction_read_only=off -c statement_timeout=0 -c search_path=pg_catalog \
+                       -c session_replication_role=replica -c client_min_messages=error -c role=none";
+        clear_environment(&mut command)
+            .env("PGHOST", self.private.path())
+            .envs([
+                ("PGPORT", PORT),
+                ("PGUSER", &self.superuser),
+                ("PGOPTIONS", options),
+            ]);
+        command
+    }
+
+    /// Runs SQL. Returns the values of the result, each followed by a zero byte, without the last one.
+    pub(crate) fn query(&self, database: &str, sql: &str) -> Result<String> {
+        let mut command = self.client("psql");
+        // As an argument, a name with "=" would be read as a connection string.
+        command.env("PGDATABASE", database);
+        command.args([
+            "--no-psqlrc",
+            "--quiet",
+            "--no-align",
+            "--tuples-only",
+            "--record-separator-zero",
+            "--command",
+            sql,
+        ]);
+        Ok(process::run(&mut command)?.trim_end_matches('\0').to_owned())
+    }
+
+    fn shut_down(&mut self) -> Result<()> {
+        let Some(mut postmaster) = self.postmaster.take() else {
+            return Ok(());
+        };
+        postmaster.send(Signal::SIGINT);
+        match postmaster.wait_until(|| false)? {
+            Some(status) if status.success() => Ok(()),
+            _ => Err(Error::new(format!(
+                "the server did not shut down cleanly: {}",
+                last_errors(&self.log)
+            ))),
+        }
+    }
+
+    /// Shuts the server down cleanly, and gives the data directory its own configuration back.
+    pub(crate) fn stop(mut self) -> Result<()> {
+        self.shut_down()?;
+        files::if_exists(fs::rename(
+            self.data.join(SAVED_AUTO_CONF),
+            self.data.join(AUTO_CONF),
+        ))
+        .map(drop)
+    }
+}

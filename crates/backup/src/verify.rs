@@ -1,0 +1,78 @@
+//! Verification: a real restore in a scratch directory, followed by `pg_amcheck`.
+
+use std::path::Path;
+
+use pg_ha_backup_policy::job::Request;
+use pg_ha_backup_policy::plan::Target;
+
+use crate::driver::Destination;
+use crate::error::{Context, Error, Result};
+use crate::files::{self, Temporary};
+use crate::progress::{Progress, megabytes};
+use crate::recovery::{Goal, Recovery};
+use crate::{driver, process};
+
+/// Returns the microseconds that the restore and the replay took. Without a target it replays to the backup's end.
+pub(crate) fn run(
+    request: &Request,
+    label: &str,
+    target: Option<(u32, u64)>,
+    scratch: &Path,
+    progress: &Progress,
+) -> Result<i64> {
+    files::remove(scratch)?;
+    let scratch = Temporary::at(scratch.to_owned())?;
+    require_space(scratch.path(), Path::new(&request.member.data_directory))?;
+    let destination = Destination {
+        data: scratch.path().join("data"),
+        tablespaces: scratch.path().join("tablespaces"),
+    };
+    files::create_private(&destination.data)?;
+    let started = process::now();
+    let recovery = Recovery {
+        repository: &request.repository,
+        store: &*driver::open(&request.repository)?,
+        destination: &destination,
+        log: &scratch.path().join("log"),
+        is_trial: true,
+        progress,
+    };
+    let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
+    let recovered = recovery.run(&goal, target.map(|(timeline, _)| timeline), Some(label))?;
+    let restore_time = process::now() - started;
+    progress.step("checking tables and indexes with pg_amcheck");
+    let mut command = recovered.server.client("pg_amcheck");
+    command.args([
+        "--all",
+        "--install-missing",
+        "--on-error-stop",
+        "--maintenance-db=template1",
+    ]);
+    let mut output = process::output(&mut command, || ())?;
+    // Corruption is reported on standard output.
+    output.stderr.push_str(&output.stdout);
+    output
+        .success()
+        .context(|| "the restored server did not pass its check".to_owned())?;
+    Ok(restore_time)
+}
+
+/// The scratch directory is often on the member's own disk, which must not fill up.
+fn require_space(scratch: &Path, data: &Path) -> Result<()> {
+    let size: u64 = ["base", "global", "pg_tblspc"]
+        .iter()
+        .map(|name| files::size(&data.join(name)))
+        .sum();
+    let needed = size + size / 4 + (128 << 20);
+    let disk = nix::sys::statvfs::statvfs(scratch)?;
+    #[allow(clippy::useless_conversion, reason = "the types differ between platforms")]
+    let free = u64::from(disk.blocks_available()) * u64::from(disk.fragment_size());
+    if free >= needed {
+        return Ok(());
+    }
+    let (path, free, needed) = (scratch.display(), megabytes(free), megabytes(needed));
+    Err(Error::new(format!(
+        "scratch directory \"{path}\" has {free} free, but a restore needs {needed}"
+    ))
+    .hint("Set ha.backup_verify_directory to a larger disk."))
+}

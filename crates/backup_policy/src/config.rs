@@ -1,0 +1,155 @@
+//! The backup configuration of a group, and the shell commands that follow from it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::schedule::Schedule;
+
+/// The key of the group entry that holds the [`Config`].
+pub const ENTRY: &str = "backup.config";
+
+/// The program that runs the drivers. It is installed in PostgreSQL's `bindir`.
+pub const PROGRAM: &str = "pg_ha_backup";
+
+/// The environment variable in which the postmaster publishes its `bindir`. Members may have different ones, but share
+/// the text of `archive_command`.
+pub const BINDIR_VARIABLE: &str = "PG_HA_BINDIR";
+
+/// The environment variable with the member's state directory.
+pub const STATE_VARIABLE: &str = "PG_HA_STATE_DIRECTORY";
+
+/// The file in which the program leaves the name of the last file that it could not archive and, on the next line, the
+/// reason. PostgreSQL keeps only the name.
+pub const ARCHIVE_ERROR_FILE: &str = "archive-error";
+
+/// The `archive_command` after `ha.backup_disable()`. With an empty one the server would keep all WAL.
+pub const DISCARD_COMMAND: &str = "true # pg_ha: backups are disabled";
+
+/// The tool that stores backups and WAL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Driver {
+    /// PostgreSQL's own programs.
+    Directory,
+    /// pgBackRest.
+    Pgbackrest,
+    /// A program of the user's.
+    Command,
+}
+
+impl Driver {
+    /// Its name in SQL and on command lines.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Driver::Directory => "directory",
+            Driver::Pgbackrest => "pgbackrest",
+            Driver::Command => "command",
+        }
+    }
+
+    /// The inverse of [`Driver::name`].
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Driver> {
+        let all = [Driver::Directory, Driver::Pgbackrest, Driver::Command];
+        all.into_iter().find(|driver| driver.name() == name)
+    }
+}
+
+/// Where a group's backups and WAL are stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repository {
+    pub driver: Driver,
+    pub location: String,
+}
+
+/// `text` as one word of `archive_command` or `restore_command`, safe from the shell and from the server's `%`.
+#[must_use]
+pub fn command_word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "'\\''").replace('%', "%%"))
+}
+
+fn invocation(action: &str) -> String {
+    format!("\"${BINDIR_VARIABLE}/{PROGRAM}\" {action} ")
+}
+
+impl Repository {
+    /// The driver and the location, as words of a command.
+    #[must_use]
+    pub fn words(&self) -> String {
+        format!("{} {}", self.driver.name(), command_word(&self.location))
+    }
+
+    /// The `archive_command` that stores WAL here.
+    #[must_use]
+    pub fn archive_command(&self) -> String {
+        format!("{}{} %p", invocation("wal-push"), self.words())
+    }
+
+    /// The `restore_command` with which a member reads WAL from here.
+    #[must_use]
+    pub fn restore_command(&self) -> String {
+        format!("{}{} %f %p", invocation("wal-fetch"), self.words())
+    }
+
+    /// Whether this `archive_command` stores WAL here. Other tools have their own commands for that, so any command
+    /// of the user's is taken to do so.
+    #[must_use]
+    pub fn is_fed_by(&self, archive_command: &str) -> bool {
+        if is_own_command(archive_command) {
+            return archive_command == self.archive_command();
+        }
+        self.driver != Driver::Directory || archive_command.contains(PROGRAM)
+    }
+}
+
+/// Whether an `archive_command` is one that pg_ha has set, and may therefore replace.
+#[must_use]
+pub fn is_own_command(command: &str) -> bool {
+    let is_alone = |rest: &str| rest.ends_with("' %p") && !rest.contains(" %p ");
+    command == DISCARD_COMMAND
+        || command
+            .strip_prefix(&invocation("wal-push"))
+            .is_some_and(is_alone)
+}
+
+/// What `ha.backup_configure` stores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Config {
+    pub repository: Repository,
+    /// Whether the driver can back up a standby.
+    pub on_standby: bool,
+    pub schedule: Option<String>,
+    pub verify_schedule: Option<String>,
+    /// In microseconds.
+    pub retention: i64,
+    /// Schedules count from this time.
+    pub configured_at: i64,
+}
+
+/// The first time of a schedule after `time`; None without a schedule.
+#[must_use]
+pub fn next_run(schedule: Option<&str>, time: i64) -> Option<i64> {
+    schedule?.parse::<Schedule>().ok()?.next_after(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_location_stays_one_word() {
+        let repository = Repository {
+            driver: Driver::Directory,
+            location: "/b/it's 100%p $(x)".to_owned(),
+        };
+        let command = repository.archive_command();
+        assert_eq!(
+            command,
+            r#""$PG_HA_BINDIR/pg_ha_backup" wal-push directory '/b/it'\''s 100%%p $(x)' %p"#
+        );
+        assert!(is_own_command(&command) && repository.is_fed_by(&command));
+        let extended = format!("{command} && cp %p /other/%f");
+        assert!(!is_own_command(&extended) && repository.is_fed_by(&extended));
+        assert!(!repository.is_fed_by("cp %p /other/%f") && !repository.is_fed_by(DISCARD_COMMAND));
+    }
+}

@@ -1,0 +1,137 @@
+//! The summary of a ledger: the recoverable window, and whether a backup or a verification is overdue.
+
+use super::{Queue, Record, State};
+use crate::config::{Config, next_run};
+use crate::time::DAY;
+
+/// What `ha.status_archive` and `ha.doctor()` say about the backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Summary {
+    /// The first and last time that a restore can reach without meeting a gap.
+    pub window: Option<(i64, i64)>,
+    pub next_backup_at: Option<i64>,
+    pub last_backup_at: Option<i64>,
+    pub last_verified_at: Option<i64>,
+    pub backup_overdue: bool,
+    pub verification_overdue: bool,
+}
+
+/// `last_commit` is the time of the newest commit that is known to be in the archive.
+#[must_use]
+pub fn summarize(
+    config: &Config,
+    queue: &Queue,
+    records: &[Record],
+    last_commit: Option<i64>,
+    now: i64,
+) -> Summary {
+    let good = || records.iter().filter(|record| record.is_good());
+    let last_backup_at = good().map(|record| record.finished_at).max();
+    let last_verified_at = good().filter_map(|record| Some(record.verified?.0)).max();
+    let from = good()
+        .filter(|record| Some(record.started_at) >= queue.gap_at)
+        .filter(|record| record.backup.as_ref().is_some_and(|backup| !backup.has_wal))
+        .map(|record| record.finished_at)
+        .min();
+    // A recovery stops at the first commit after its target, so there has to be one.
+    let to = last_backup_at.max(last_commit.map(|commit| commit - 1));
+    // A job has until the next one is due.
+    let is_late = |schedule: &Option<String>, last: i64| {
+        let due = next_run(schedule.as_deref(), last.max(config.configured_at))?;
+        Some(next_run(schedule.as_deref(), due)?.min(due + DAY) < now)
+    };
+    let newest_failed = records.last().is_some_and(|record| record.state == State::Failed);
+    let backup_overdue = match last_backup_at {
+        None => queue.jobs.is_empty() || is_late(&config.schedule, 0) == Some(true),
+        Some(last) => is_late(&config.schedule, last).unwrap_or(now - last > config.retention.max(DAY)),
+    };
+    let completed = || records.iter().filter(|record| record.state == State::Completed);
+    let newest_checked = completed().rfind(|record| record.verified.is_some() || record.error.is_some());
+    let verification_overdue = match last_verified_at {
+        _ if newest_checked.is_some_and(|record| record.error.is_some()) => true,
+        Some(last) => is_late(&config.verify_schedule, last) == Some(true),
+        // The verified backup may have expired before the next verification is due.
+        None => {
+            let last = records.iter().filter_map(|record| Some(record.verified?.0)).max();
+            let late = last.and_then(|last| is_late(&config.verify_schedule, last));
+            completed().next().is_some() && late.unwrap_or(true)
+        }
+    };
+    let since = queue.backup_scheduled_at.unwrap_or(0).max(config.configured_at);
+    Summary {
+        window: from.zip(to),
+        next_backup_at: next_run(config.schedule.as_deref(), since),
+        last_backup_at,
+        last_verified_at,
+        backup_overdue: backup_overdue || newest_failed,
+        verification_overdue,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ledger::coordinator::tests::config;
+    use crate::ledger::least_useful;
+    use crate::plan::tests::backup;
+
+    fn record(id: i64) -> Record {
+        Record {
+            id,
+            state: State::Completed,
+            node: "n1".to_owned(),
+            started_at: id * 10 - 5,
+            finished_at: id * 10,
+            backup: Some(backup(1, 10, None)),
+            verified: None,
+            error: None,
+        }
+    }
+
+    #[test]
+    fn the_window_begins_after_the_last_gap() {
+        let records = [record(1), record(2)];
+        let window = |gap_at| {
+            let queue = Queue {
+                gap_at,
+                ..Queue::default()
+            };
+            summarize(&config(None), &queue, &records, Some(100), 200).window
+        };
+        assert_eq!(window(None), Some((10, 99)));
+        assert_eq!(window(Some(12)), Some((20, 99)));
+        assert_eq!(window(Some(18)), None);
+    }
+
+    #[test]
+    fn stale_and_unverified_backups_are_overdue() {
+        let overdue = |records: &[Record], now| {
+            let summary = summarize(&config(Some("@daily")), &Queue::default(), records, None, now);
+            (summary.backup_overdue, summary.verification_overdue)
+        };
+        let verified = Record {
+            verified: Some((11, 1)),
+            ..record(1)
+        };
+        let damaged = Record {
+            error: Some("checksum".to_owned()),
+            ..record(2)
+        };
+        assert_eq!(overdue(&[], 1), (true, false));
+        assert_eq!(overdue(&[record(1)], DAY + 1), (false, true));
+        assert_eq!(
+            overdue(&[verified.clone(), record(2)], 2 * DAY + 1),
+            (true, false)
+        );
+        assert_eq!(overdue(&[verified, damaged], 30), (false, true));
+    }
+
+    #[test]
+    fn the_records_behind_the_summary_are_dropped_last() {
+        let mut records: Vec<Record> = (1..=15).map(record).collect();
+        records[1].verified = Some((30, 1));
+        assert_eq!(least_useful(&records), Some(3));
+        records[3].state = State::Expired;
+        assert_eq!(least_useful(&records), Some(4));
+    }
+}

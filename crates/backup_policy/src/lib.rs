@@ -1,0 +1,20 @@
+//! Backup policy: when and where a backup runs, which backups are kept, and which one a restore starts from.
+//!
+//! - [`config`]: the arguments of `ha.backup_configure`.
+//! - [`schedule`]: cron schedules.
+//! - [`ledger`]: the group's queue of jobs, and the primary's decisions about it.
+//! - [`job`]: the messages between the backup worker and the program `pg_ha_backup`.
+//! - [`plan`]: retention, and the choice of a backup for a recovery target.
+//! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
+//!
+//! Times are microseconds since 1970 in UTC. `docs/internals/backups.md` describes the design.
+#![forbid(unsafe_code)]
+
+pub mod config;
+pub mod job;
+pub mod ledger;
+pub mod plan;
+pub mod scan;
+pub mod schedule;
+pub mod time;
+pub mod wal;

@@ -1,0 +1,225 @@
+//! Decisions about the backups of a repository: which one a restore starts from, which are kept, and whether the next
+//! one is full.
+
+use pg_ha_model::Lsn;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::time::{self, DAY};
+use crate::wal::History;
+
+/// A finished base backup, as its driver lists it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// The driver's name for it.
+    pub label: String,
+    /// The full backup that an incremental one needs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+    pub timeline: u32,
+    pub start_lsn: u64,
+    pub stop_lsn: u64,
+    /// A time at or after its consistent point.
+    pub finished_at: i64,
+    /// Its size in the repository.
+    pub bytes: Option<u64>,
+    /// It contains the WAL up to `stop_lsn`, so it can be restored without the archive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_wal: bool,
+}
+
+/// Where a recovery stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// The end of the archive.
+    End,
+    Time(i64),
+    Lsn(u64),
+}
+
+/// Why no backup leads to a target.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum NoBackup {
+    #[error("the repository has no finished backup")]
+    Empty,
+    #[error("no backup is part of the history of timeline {0}")]
+    OtherTimeline(u32),
+    #[error("the recovery target is before the oldest backup, which ends at {} (LSN {})", time::format(*.time), Lsn(*.lsn))]
+    TooEarly { time: i64, lsn: u64 },
+}
+
+/// The backups on a history, newest first. Fails if there is none.
+pub fn on_history<'a>(backups: &'a [Backup], history: &History) -> Result<Vec<&'a Backup>, NoBackup> {
+    let is_part = |backup: &&Backup| history.contains(backup.timeline, backup.stop_lsn);
+    let mut found: Vec<&Backup> = backups.iter().filter(is_part).collect();
+    found.sort_by_key(|backup| std::cmp::Reverse((backup.stop_lsn, backup.finished_at)));
+    match (backups, &found[..]) {
+        ([], _) => Err(NoBackup::Empty),
+        (_, []) => Err(NoBackup::OtherTimeline(history.timeline)),
+        _ => Ok(found),
+    }
+}
+
+/// The newest backup from which a recovery along `history` reaches `target`.
+pub fn choose<'a>(backups: &'a [Backup], history: &History, target: Target) -> Result<&'a Backup, NoBackup> {
+    let candidates = on_history(backups, history)?;
+    let precedes = |backup: &&&Backup| match target {
+        Target::End => true,
+        Target::Time(time) => backup.finished_at <= time,
+        Target::Lsn(lsn) => backup.stop_lsn <= lsn,
+    };
+    candidates.iter().find(precedes).copied().ok_or_else(|| {
+        let (time, lsn) = candidates
+            .last()
+            .map_or((0, 0), |oldest| (oldest.finished_at, oldest.stop_lsn));
+        NoBackup::TooEarly { time, lsn }
+    })
+}
+
+/// The backups of a repository, and what the group knows about them.
+#[derive(Debug, Clone, Copy)]
+pub struct Inventory<'a> {
+    pub backups: &'a [Backup],
+    pub history: &'a History,
+    /// The labels of backups that have failed, or have failed verification.
+    pub unusable: &'a [String],
+}
+
+impl<'a> Inventory<'a> {
+    /// Newest first.
+    fn good(&self) -> impl Iterator<Item = &'a Backup> {
+        let usable = |label: &String| !self.unusable.contains(label);
+        let all = on_history(self.backups, self.history).unwrap_or_default();
+        all.into_iter()
+            .filter(move |backup| usable(&backup.label) && backup.parent.as_ref().is_none_or(usable))
+    }
+
+    /// The backups that may go, newest first, if every time from `cutoff` on must stay recoverable. The newest good
+    /// backup before that time stays, with its full backup and all later ones.
+    #[must_use]
+    pub fn expired(&self, cutoff: i64) -> Vec<&'a Backup> {
+        let anchor = self.good().find(|backup| backup.finished_at <= cutoff);
+        let label = anchor.map(|anchor| anchor.parent.as_ref().unwrap_or(&anchor.label));
+        let Some(full) = self.backups.iter().find(|backup| Some(&backup.label) == label) else {
+            return Vec::new();
+        };
+        let is_older = |backup: &Backup| backup.finished_at < full.finished_at;
+        let is_needed = |old: &Backup| {
+            let mut kept = self.backups.iter().filter(|backup| !is_older(backup));
+            kept.any(|backup| backup.parent.as_ref() == Some(&old.label))
+        };
+        let mut expired: Vec<&Backup> = self.backups.iter().collect();
+        expired.retain(|backup| is_older(backup) && !is_needed(backup));
+        expired.sort_by_key(|backup| std::cmp::Reverse(backup.finished_at));
+        expired
+    }
+
+    /// The full backup on which the next backup builds; None if that must be full itself. A full backup serves for
+    /// half the retention, and at most a week, since it cannot expire before those that need it.
+    #[must_use]
+    pub fn parent(&self, now: i64, retention: i64) -> Option<&'a Backup> {
+        let newest = self.backups.iter().max_by_key(|backup| backup.finished_at)?;
+        let label = newest.parent.as_ref().unwrap_or(&newest.label);
+        let full = self.good().find(|backup| backup.label == *label)?;
+        // A failed verification of an incremental backup may be the fault of its full backup.
+        let is_trusted = self.good().any(|backup| backup == newest);
+        (is_trusted && now - full.finished_at < (retention / 2).min(7 * DAY)).then_some(full)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// A backup that ends at position and time `at`.
+    pub(crate) fn backup(timeline: u32, at: u64, parent: Option<u64>) -> Backup {
+        Backup {
+            label: at.to_string(),
+            parent: parent.map(|parent| parent.to_string()),
+            timeline,
+            start_lsn: at - 1,
+            stop_lsn: at,
+            finished_at: at.cast_signed(),
+            bytes: None,
+            has_wal: false,
+        }
+    }
+
+    fn forked() -> History {
+        History {
+            timeline: 3,
+            past: vec![(1, 25)],
+        }
+    }
+
+    #[test]
+    fn a_restore_starts_from_the_newest_backup_on_its_history() {
+        let backups = [
+            backup(1, 10, None),
+            backup(1, 20, None),
+            backup(1, 30, None),
+            backup(3, 40, None),
+        ];
+        let chosen = |target| choose(&backups, &forked(), target).map(|backup| backup.stop_lsn);
+        assert_eq!(chosen(Target::End), Ok(40));
+        assert_eq!(chosen(Target::Time(39)), Ok(20));
+        assert_eq!(chosen(Target::Lsn(10)), Ok(10));
+        assert_eq!(
+            chosen(Target::Time(9)),
+            Err(NoBackup::TooEarly { time: 10, lsn: 10 })
+        );
+        assert_eq!(
+            choose(&backups[2..3], &forked(), Target::End),
+            Err(NoBackup::OtherTimeline(3))
+        );
+        assert_eq!(choose(&[], &forked(), Target::End), Err(NoBackup::Empty));
+    }
+
+    #[test]
+    fn retention_keeps_the_window_and_the_last_good_backup() {
+        let backups = [
+            backup(1, 10, None),
+            backup(1, 20, None),
+            backup(1, 22, Some(20)),
+            backup(1, 30, None),
+            backup(3, 40, None),
+        ];
+        let expired = |cutoff, unusable: &[&str]| {
+            let inventory = Inventory {
+                backups: &backups,
+                history: &forked(),
+                unusable: &unusable
+                    .iter()
+                    .map(|label| (*label).to_owned())
+                    .collect::<Vec<_>>(),
+            };
+            inventory
+                .expired(cutoff)
+                .iter()
+                .map(|backup| backup.stop_lsn)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(expired(19, &[]), []);
+        assert_eq!(expired(39, &[]), [10]);
+        assert_eq!(expired(1000, &[]), [30, 22, 20, 10]);
+        assert_eq!(expired(1000, &["40"]), [10]);
+        assert_eq!(expired(1000, &["40", "20"]), []);
+    }
+
+    #[test]
+    fn only_a_recent_and_trusted_full_backup_is_a_parent() {
+        let backups = [backup(1, 10, None), backup(1, 20, Some(10))];
+        let parent = |now, unusable: &[String]| {
+            let inventory = Inventory {
+                backups: &backups,
+                history: &forked(),
+                unusable,
+            };
+            inventory.parent(now, 100).map(|backup| backup.stop_lsn)
+        };
+        assert_eq!(parent(59, &[]), Some(10));
+        assert_eq!(parent(60, &[]), None);
+        assert_eq!(parent(30, &["10".to_owned()]), None);
+        assert_eq!(parent(30, &["20".to_owned()]), None);
+    }
+}

@@ -1,0 +1,211 @@
+//! A reader for the few WAL records that backups depend on. `pg_waldump` would cost a process per segment and skip the
+//! records that cross a segment's end. The layouts that are read here are the same in PostgreSQL 15 to 18.
+//!
+//! Checksums are not verified: a recovery does that, and nothing here replaces one.
+
+use pg_ha_model::PgTimestamp;
+
+const RECORD_HEADER: usize = 24;
+/// Only this much of a record is kept. The records of interest have their data in it.
+const KEPT: usize = 1200;
+const RM_XLOG: u8 = 0;
+const RM_XACT: u8 = 1;
+const RM_TABLESPACE: u8 = 5;
+
+/// A record of interest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Record {
+    /// A commit, with its time.
+    Commit(i64),
+    /// `pg_create_restore_point()`, with the name.
+    RestorePoint(Vec<u8>),
+    /// `CREATE TABLESPACE`.
+    Tablespace { oid: u32, path: Vec<u8> },
+}
+
+/// Reads consecutive segments.
+#[derive(Debug, Default)]
+pub struct Scanner {
+    /// The start of the record that is being read.
+    head: Vec<u8>,
+    lsn: u64,
+    /// Its bytes that are still to come.
+    remaining: usize,
+}
+
+fn bytes<const N: usize>(data: &[u8], at: usize) -> Option<[u8; N]> {
+    data.get(at..at.checked_add(N)?)?.try_into().ok()
+}
+
+fn word(data: &[u8], at: usize) -> Option<usize> {
+    bytes(data, at).map(|word| u32::from_ne_bytes(word) as usize)
+}
+
+impl Scanner {
+    /// The records that end in this segment, with the positions at which they begin.
+    pub fn feed(&mut self, segment: &[u8]) -> Vec<(u64, Record)> {
+        let mut found = Vec::new();
+        let page_size = word(segment, 36).unwrap_or(0).max(1024);
+        let start = bytes(segment, 8).map_or(0, u64::from_ne_bytes);
+        for (index, page) in segment.chunks(page_size).enumerate() {
+            let address = start.wrapping_add((index * page_size) as u64);
+            let header = if index == 0 { 40 } else { 24 };
+            // A page with another address is left from the file's earlier use.
+            if bytes(page, 8).map(u64::from_ne_bytes) != Some(address)
+                || self.read_page(page, header, address, &mut found).is_none()
+            {
+                self.remaining = 0;
+                break;
+            }
+        }
+        found
+    }
+
+    /// Whether the last segment ended within a record that may create a tablespace.
+    #[must_use]
+    pub fn may_be_in_tablespace_record(&self) -> bool {
+        self.remaining > 0 && self.head.get(17).is_none_or(|manager| *manager == RM_TABLESPACE)
+    }
+
+    /// None at the end of the WAL.
+    fn read_page(
+        &mut self,
+        page: &[u8],
+        header: usize,
+        address: u64,
+        found: &mut Vec<(u64, Record)>,
+    ) -> Option<()> {
+        let (mut at, continued) = (header, word(page, 16)?);
+        if continued != self.remaining {
+            // The start of that record was not seen, or a crash cut the previous record off.
+            self.remaining = 0;
+            at = at.saturating_add(continued).next_multiple_of(8);
+        }
+        while at < page.len() {
+            if self.remaining == 0 {
+                self.remaining = word(page, at).filter(|length| *length >= RECORD_HEADER)?;
+                self.lsn = address.wrapping_add(at as u64);
+                self.head.clear();
+            }
+            let length = self.remaining.min(page.len() - at);
+            let kept = length.min(KEPT - self.head.len());
+            self.head.extend_from_slice(page.get(at..at + kept)?);
+            self.remaining -= length;
+            at = (at + length).next_multiple_of(8);
+            if self.remaining == 0 {
+                found.extend(decode(&self.head).map(|record| (self.lsn, record)));
+            }
+        }
+        Some(())
+    }
+}
+
+fn decode(record: &[u8]) -> Option<Record> {
+    let text = |data: &[u8]| data.iter().copied().take_while(|byte| *byte != 0).collect();
+    match (*record.get(17)?, record.get(16)? & 0xF0) {
+        (RM_XACT, kind) if matches!(kind & 0x70, 0x00 | 0x30) => {
+            let time = PgTimestamp(i64::from_ne_bytes(bytes(main_data(record)?, 0)?));
+            Some(Record::Commit(time.unix_micros()))
+        }
+        (RM_XLOG, 0x70) => Some(Record::RestorePoint(text(main_data(record)?.get(8..)?))),
+        (RM_TABLESPACE, 0x00) => {
+            let data = main_data(record)?;
+            Some(Record::Tablespace {
+                oid: u32::from_ne_bytes(bytes(data, 0)?),
+                path: text(data.get(4..)?),
+            })
+        }
+        _ => None,
+    }
+}
+
+/// The data of a record that refers to no block.
+fn main_data(record: &[u8]) -> Option<&[u8]> {
+    let mut at = RECORD_HEADER;
+    loop {
+        match record.get(at)? {
+            255 => return record.get(at + 2..),
+            254 => return record.get(at + 5..),
+            // The replication origin, and the top-level transaction.
+            253 => at += 3,
+            252 => at += 5,
+            _ => return None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const PAGE: usize = 1024;
+    const SEGMENT: usize = 4 * PAGE;
+
+    fn record(manager: u8, info: u8, data: &[u8]) -> Vec<u8> {
+        let mut record = ((RECORD_HEADER + 5 + data.len()) as u32).to_ne_bytes().to_vec();
+        record.extend([0; 12]);
+        record.extend([info, manager, 0, 0, 0, 0, 0, 0, 254]);
+        record.extend((data.len() as u32).to_ne_bytes());
+        record.extend(data);
+        record
+    }
+
+    /// Lays records out in pages, as the server does.
+    fn write(records: &[Vec<u8>]) -> Vec<u8> {
+        let mut wal = Vec::new();
+        for record in records {
+            for (index, byte) in record.iter().enumerate() {
+                if wal.len() % PAGE == 0 {
+                    let position = wal.len();
+                    let continued = if index == 0 { 0 } else { record.len() - index };
+                    wal.extend([0; 8]);
+                    wal.extend(((SEGMENT + position) as u64).to_ne_bytes());
+                    wal.extend((continued as u32).to_ne_bytes());
+                    wal.extend([0; 4]);
+                    if position % SEGMENT == 0 {
+                        wal.extend([0; 12]);
+                        wal.extend((PAGE as u32).to_ne_bytes());
+                    }
+                }
+                wal.push(*byte);
+            }
+            wal.resize(wal.len().next_multiple_of(8), 0);
+        }
+        wal.resize(wal.len().next_multiple_of(SEGMENT), 0);
+        wal
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn finds_records_wherever_pages_cut_them(fillers in prop::collection::vec(0..5000usize, 1..8)) {
+            let (mut records, mut wanted) = (Vec::new(), Vec::new());
+            for filler in fillers {
+                records.push(record(10, 0, &vec![0xFF; filler]));
+                records.push(record(RM_TABLESPACE, 0, &[&7u32.to_ne_bytes()[..], b"/ts\0"].concat()));
+                records.push(record(RM_XACT, 0x80, &5i64.to_ne_bytes()));
+                wanted.push(Record::Tablespace { oid: 7, path: b"/ts".to_vec() });
+                wanted.push(Record::Commit(PgTimestamp(5).unix_micros()));
+            }
+            let wal = write(&records);
+            let mut scanner = Scanner::default();
+            let found: Vec<Record> = wal.chunks(SEGMENT).flat_map(|segment| scanner.feed(segment)).map(|(_, record)| record).collect();
+            prop_assert_eq!(&found, &wanted);
+            // A scan that starts within a record finds the later ones.
+            let mut scanner = Scanner::default();
+            let later: Vec<Record> = wal.chunks(SEGMENT).skip(1).flat_map(|segment| scanner.feed(segment)).map(|(_, record)| record).collect();
+            prop_assert!(wanted.ends_with(&later));
+        }
+
+        #[test]
+        fn damage_is_safe(changes in prop::collection::vec((0..SEGMENT, any::<u8>()), 0..60), length in 0..=SEGMENT) {
+            let mut wal = write(&vec![record(RM_XLOG, 0x70, &[b'a'; 72]); 30]);
+            for (at, byte) in changes {
+                wal[at] = byte;
+            }
+            Scanner::default().feed(&wal[..length]);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Times as microseconds since 1970, their calendar dates in UTC, and their ISO 8601 form.
+
+/// A second, in microseconds.
+pub const SECOND: i64 = 1_000_000;
+/// A day, in microseconds.
+pub const DAY: i64 = 86_400 * SECOND;
+
+/// Year, month and day of a day since 1970.
+pub(crate) fn date(days: i64) -> (i64, i64, i64) {
+    // Years begin in March here, so that the leap day is their last.
+    let shifted = days + 719_468;
+    let (era, of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
+    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
+    let of_year = of_era - (365 * year + year / 4 - year / 100);
+    let month = (5 * of_year + 2) / 153;
+    let day = of_year - (153 * month + 2) / 5 + 1;
+    (
+        era * 400 + year + i64::from(month >= 10),
+        (month + 2) % 12 + 1,
+        day,
+    )
+}
+
+/// The inverse of [`date`]; None if there is no such date.
+fn days(year: i64, month: i64, day: i64) -> Option<i64> {
+    let from_march = year - i64::from(month <= 2);
+    let (era, of_era) = (from_march.div_euclid(400), from_march.rem_euclid(400));
+    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468;
+    (date(days) == (year, month, day)).then_some(days)
+}
+
+/// A time as PostgreSQL reads it, for example `2026-03-01 14:05:09.250000+00`.
+#[must_use]
+pub fn format(time: i64) -> String {
+    let (year, month, day) = date(time.div_euclid(DAY));
+    let (seconds, micros) = (time.rem_euclid(DAY) / SECOND, time.rem_euclid(SECOND));
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{micros:06}+00")
+}
+
+/// A time as it was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Written {
+    /// With an offset from UTC.
+    Absolute(i64),
+    /// Without one: the value is what the text would mean in UTC.
+    Local(i64),
+}
+
+fn number(digits: &str, length: usize, below: i64) -> Option<i64> {
+    let valid = digits.len() == length && digits.bytes().all(|digit| digit.is_ascii_digit());
+    digits.parse().ok().filter(|value| valid && *value < below)
+}
+
+/// Reads `YYYY-MM-DD HH:MM[:SS[.fraction]]`, optionally followed by `Z`, `UTC` or an offset.
+#[must_use]
+pub fn parse(text: &str) -> Option<Written> {
+    let (date, rest) = text.trim().split_once([' ', 'T'])?;
+    let [year, month, day] = date.split('-').collect::<Vec<_>>().try_into().ok()?;
+    let days = days(
+        number(year, 4, 10_000)?,
+        number(month, 2, 13)?,
+        number(day, 2, 32)?,
+    )?;
+    let end = rest.find(|c: char| !c.is_ascii_digit() && c != ':' && c != '.');
+    let (clock, zone) = rest.split_at(end.unwrap_or(rest.len()));
+    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
+    let (hour, minute, second) = match clock.split(':').collect::<Vec<_>>()[..] {
+        [hour, minute] => (hour, minute, "00"),
+        [hour, minute, second] => (hour, minute, second),
+        _ => return None,
+    };
+    let seconds = number(hour, 2, 24)? * 3600 + number(minute, 2, 60)? * 60 + number(second, 2, 60)?;
+    let time = days * DAY + seconds * SECOND + number(&format!("{fraction:0<6.6}"), 6, SECOND)?;
+    Some(match zone.trim() {
+        "" => Written::Local(time),
+        "Z" | "UTC" | "GMT" => Written::Absolute(time),
+        offset => Written::Absolute(time - parse_offset(offset)?),
+    })
+}
+
+fn parse_offset(text: &str) -> Option<i64> {
+    let (sign, digits) = match text.split_at_checked(1)? {
+        ("+", digits) => (1, digits),
+        ("-", digits) => (-1, digits),
+        _ => return None,
+    };
+    let (hours, minutes) = digits.split_at_checked(2)?;
+    let minutes = match minutes {
+        "" => 0,
+        minutes => number(minutes.strip_prefix(':').unwrap_or(minutes), 2, 60)?,
+    };
+    Some(sign * (number(hours, 2, 16)? * 60 + minutes) * 60 * SECOND)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    pub(crate) fn utc(text: &str) -> i64 {
+        match parse(text).unwrap() {
+            Written::Absolute(time) | Written::Local(time) => time,
+        }
+    }
+
+    #[test]
+    fn reads_the_usual_forms() {
+        let noon = 1_709_208_000 * SECOND;
+        for text in [
+            "2024-02-29 12:00:00+00",
+            "2024-02-29T12:00Z",
+            "2024-02-29 17:30:00+05:30",
+            "2024-02-29 04:00:00.000 -0800",
+            "2024-02-29 12:00:00 UTC",
+        ] {
+            assert_eq!(parse(text), Some(Written::Absolute(noon)), "{text}");
+        }
+        assert_eq!(
+            parse("2024-02-29 12:00:00.25"),
+            Some(Written::Local(noon + 250_000))
+        );
+        for wrong in [
+            "",
+            "2023-02-29 12:00",
+            "2024-02-29",
+            "2024-02-29 24:00",
+            "2024-02-29 12:00 CET",
+        ] {
+            assert_eq!(parse(wrong), None, "{wrong}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn round_trip(time in 0..2_000_000 * DAY) {
+            prop_assert_eq!(parse(&format(time)), Some(Written::Absolute(time)));
+        }
+
+        #[test]
+        fn any_text_is_safe(text in "(2024-02-29 )?[-+0-9:. TZé]{0,30}") {
+            let _ = parse(&text);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! WAL segments, their file names, and timeline histories.
+
+use pg_ha_model::Lsn;
+use serde::{Deserialize, Serialize};
+
+/// A WAL segment of one timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Segment {
+    pub timeline: u32,
+    /// Its position divided by the segment size.
+    pub number: u64,
+}
+
+/// Whether a file name is that of a complete segment.
+#[must_use]
+pub fn is_segment_name(name: &str) -> bool {
+    name.len() == 24 && name.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+/// The timeline in the name of a WAL file.
+#[must_use]
+pub fn timeline_of(name: &str) -> Option<u32> {
+    u32::from_str_radix(name.get(..8)?, 16).ok()
+}
+
+/// The name of a timeline's history file.
+#[must_use]
+pub fn history_name(timeline: u32) -> String {
+    format!("{timeline:08X}.history")
+}
+
+fn per_directory(segment_size: u64) -> u64 {
+    ((1 << 32) / segment_size.max(1)).max(1)
+}
+
+impl Segment {
+    /// None for the name of any other file.
+    #[must_use]
+    pub fn parse(name: &str, segment_size: u64) -> Option<Segment> {
+        let part = |start: usize| u64::from_str_radix(name.get(start..start + 8)?, 16).ok();
+        let segment = Segment {
+            timeline: timeline_of(name)?,
+            number: part(8)? * per_directory(segment_size) + part(16)?,
+        };
+        is_segment_name(name).then_some(segment)
+    }
+
+    /// Its name in `pg_wal`.
+    #[must_use]
+    pub fn name(self, segment_size: u64) -> String {
+        let (timeline, per) = (self.timeline, per_directory(segment_size));
+        format!("{timeline:08X}{:08X}{:08X}", self.number / per, self.number % per)
+    }
+}
+
+/// A timeline and its ancestors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    pub timeline: u32,
+    /// Each ancestor and the position at which it ends, oldest first.
+    pub past: Vec<(u32, u64)>,
+}
+
+impl History {
+    /// Reads a history file. That of a timeline which was reserved but never used names no ancestors.
+    #[must_use]
+    pub fn parse(timeline: u32, text: &str) -> History {
+        let entry = |line: &str| {
+            let mut words = line.split_whitespace();
+            Some((words.next()?.parse().ok()?, words.next()?.parse::<Lsn>().ok()?.0))
+        };
+        let past = text.lines().filter_map(entry).collect();
+        History { timeline, past }
+    }
+
+    /// Whether the WAL of `timeline` up to `lsn` is part of this history.
+    #[must_use]
+    pub fn contains(&self, timeline: u32, lsn: u64) -> bool {
+        timeline == self.timeline
+            || self
+                .past
+                .iter()
+                .any(|&(past, end)| past == timeline && lsn <= end)
+    }
+
+    /// The file that a recovery reads for a segment number. A new timeline has a copy of the segment in which it begins.
+    #[must_use]
+    pub fn segment(&self, number: u64, segment_size: u64) -> Segment {
+        let ancestor = self
+            .past
+            .iter()
+            .find(|(_, end)| number < end / segment_size.max(1));
+        let timeline = ancestor.map_or(self.timeline, |(timeline, _)| *timeline);
+        Segment { timeline, number }
+    }
+
+    /// Whether a recovery reads this file.
+    #[must_use]
+    pub fn reads(&self, segment: Segment, segment_size: u64) -> bool {
+        self.segment(segment.number, segment_size) == segment
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_history_names_one_file_per_segment() {
+        let size = 16 << 20;
+        let history = History::parse(5, "1\t0/3000100\tno target\n\n3\t1/2000000\tno target\n");
+        let name = |number| history.segment(number, size).name(size);
+        assert_eq!(name(2), "000000010000000000000002");
+        assert_eq!(name(3), "000000030000000000000003");
+        assert_eq!(name(258), "000000050000000100000002");
+        assert_eq!(Segment::parse(&name(258), size), Some(history.segment(258, size)));
+        assert_eq!(Segment::parse("000000050000000100000002.partial", size), None);
+        assert!(
+            history.contains(1, 0x300_0100) && !history.contains(1, 0x300_0108) && !history.contains(2, 0)
+        );
+        assert_eq!(History::parse(2, "# reserved by pg_ha, never used\n").past, []);
+    }
+}
