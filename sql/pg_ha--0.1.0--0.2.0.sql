@@ -770,6 +770,97 @@ GRANT SELECT ON ha.status_router, ha.status_router_clients TO pg_monitor;
 
 -- Backups ----------------------------------------------------------------------------------------------------
 
+CREATE FUNCTION ha.backup_configure(driver text, location text, schedule text = NULL, retention interval = '7 days',
+                                    verify_schedule text = '@weekly') RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_configure_wrapper';
+COMMENT ON FUNCTION ha.backup_configure(text, text, text, interval, text) IS
+    'turns backups on for the group, or changes them. driver is directory, pgbackrest or command. The schedules are in '
+    'cron syntax and UTC; NULL means on demand only. retention is how far back a restore can go. Needs archive_mode, '
+    'and sets archive_command on all members unless the user has one. It runs programs as the server''s user, so grant '
+    'it as you would superuser. A rollback does not undo it';
+
+CREATE FUNCTION ha.backup_disable() RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_disable_wrapper';
+COMMENT ON FUNCTION ha.backup_disable() IS
+    'turns backups off and empties ha.backups. The repository is left as it is. An archive_command that pg_ha has set '
+    'then discards WAL. Returns false if backups were not configured';
+
+CREATE FUNCTION ha.backup_start() RETURNS bigint
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_start_wrapper';
+COMMENT ON FUNCTION ha.backup_start() IS
+    'queues a backup and returns its id, or that of a backup that is already waiting to start';
+
+CREATE FUNCTION ha.backup_verify(backup_id bigint = NULL) RETURNS bigint
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_verify_wrapper';
+COMMENT ON FUNCTION ha.backup_verify(bigint) IS
+    'queues the verification of a backup (NULL: the newest completed one) and returns that backup''s id. A member '
+    'restores it in a scratch directory, replays the archive to the present and runs pg_amcheck';
+
+CREATE FUNCTION ha.backup_wait(backup_id bigint, timeout interval = NULL) RETURNS boolean
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_wait_wrapper';
+COMMENT ON FUNCTION ha.backup_wait(bigint, interval) IS
+    'waits for a backup, and for its verification if one is queued. Returns false after the timeout, and raises an '
+    'error if either has failed';
+
+CREATE FUNCTION ha.backups_read() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'backups_read_wrapper';
+COMMENT ON FUNCTION ha.backups_read() IS 'internal: returns the rows of ha.backups from the group''s state';
+
+CREATE VIEW ha.backups AS
+    SELECT * FROM pg_catalog.jsonb_to_recordset(ha.backups_read()) AS backup (
+        backup_id bigint, node_name name, kind text, state text, started_at timestamptz, finished_at timestamptz,
+        timeline integer, start_lsn pg_lsn, stop_lsn pg_lsn, bytes bigint, verified_at timestamptz,
+        restore_time interval, error text, label text, verification text, progress text);
+COMMENT ON VIEW ha.backups IS
+    'the group''s backups, oldest first; the same on every member. About 200 rows are kept';
+COMMENT ON COLUMN ha.backups.node_name IS 'the member on which it was taken';
+COMMENT ON COLUMN ha.backups.kind IS 'full, or incremental on top of the last full backup';
+COMMENT ON COLUMN ha.backups.state IS
+    'pending, running, completed, failed or expired. A backup is completed once its WAL is archived';
+COMMENT ON COLUMN ha.backups.bytes IS 'its size in the repository';
+COMMENT ON COLUMN ha.backups.verified_at IS 'when it passed its last verification';
+COMMENT ON COLUMN ha.backups.restore_time IS 'how long that verification took to restore it and replay the WAL';
+COMMENT ON COLUMN ha.backups.error IS 'why the backup or its last verification failed';
+COMMENT ON COLUMN ha.backups.label IS 'its name in the repository, for pg_ha restore --backup';
+COMMENT ON COLUMN ha.backups.verification IS 'pending, running, passed or failed; NULL if there was none';
+COMMENT ON COLUMN ha.backups.progress IS 'what the running backup or verification is doing';
+
+CREATE FUNCTION ha.archive_read() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'archive_read_wrapper';
+COMMENT ON FUNCTION ha.archive_read() IS 'internal: returns the row of ha.status_archive';
+
+CREATE VIEW ha.status_archive AS
+    SELECT * FROM pg_catalog.jsonb_to_recordset(ha.archive_read()) AS archive (
+        archived_through text, segments_waiting bigint, gaps integer, last_error text, recoverable_from timestamptz,
+        recoverable_to timestamptz, driver text, location text, schedule text, retention interval,
+        next_backup_at timestamptz, last_backup_at timestamptz, last_verified_at timestamptz, backup_overdue boolean,
+        verification_overdue boolean);
+COMMENT ON VIEW ha.status_archive IS
+    'the state of the WAL archive and of the backups: one row, or none if archive_mode is off. The columns from '
+    'recoverable_from on are NULL unless backups are configured';
+COMMENT ON COLUMN ha.status_archive.archived_through IS 'the last WAL segment before the first that is not archived';
+COMMENT ON COLUMN ha.status_archive.gaps IS 'the number of ranges that a failover left unarchived, and of damaged files';
+COMMENT ON COLUMN ha.status_archive.last_error IS 'why this server''s archiver is failing; NULL while it works';
+COMMENT ON COLUMN ha.status_archive.recoverable_from IS 'the end of the oldest good backup after the last gap';
+COMMENT ON COLUMN ha.status_archive.recoverable_to IS
+    'the latest time that can be a recovery target: just before the last archived commit';
+COMMENT ON COLUMN ha.status_archive.backup_overdue IS
+    'true if there is no backup, the last one has failed, or a scheduled one is a period or a day late';
+COMMENT ON COLUMN ha.status_archive.verification_overdue IS
+    'true if no backup was verified, the last verification has failed, or a scheduled one is a period or a day late';
+
+REVOKE ALL ON FUNCTION ha.backup_configure(text, text, text, interval, text), ha.backup_disable(), ha.backup_start(),
+    ha.backup_verify(bigint), ha.backup_wait(bigint, interval), ha.backups_read(), ha.archive_read() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.backup_wait(bigint, interval), ha.backups_read(), ha.archive_read() TO pg_monitor;
+GRANT SELECT ON ha.backups, ha.status_archive TO pg_monitor;
+
 -- Reference comments ------------------------------------------------------------------------------------------
 
 -- These replace the comments of 0.1.0. `cargo xtask docs` generates docs/reference/sql.md from them.

@@ -1,5 +1,6 @@
 //! The settings (GUCs) of the extension, one file for each subject. Other code calls the readers, never the statics.
 
+mod backup;
 mod conflict;
 mod group;
 mod node;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use pgrx::guc::GucSetting;
 
+pub(crate) use backup::*;
 pub(crate) use conflict::*;
 pub(crate) use group::*;
 pub(crate) use node::*;
@@ -23,6 +25,7 @@ pub(crate) use subscription::*;
 
 /// Defines all settings. Called while the server preloads the library.
 pub(crate) fn register() {
+    backup::define();
     conflict::define();
     group::define();
     node::define();

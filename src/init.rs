@@ -31,6 +31,7 @@ extern "C-unwind" fn _PG_init() {
     redact_log::register();
     if restart::is_starting_postmaster() && server::is_ordinary() {
         restart::register();
+        crate::backup::program::publish_environment();
         error::or_raise(
             settings::reject_shared_state_directory()
                 .and_then(|()| rejoin::run_pending())

@@ -2,6 +2,7 @@
 #![deny(unsafe_code)]
 
 mod api;
+mod backup;
 mod group;
 mod guc;
 #[allow(unsafe_code)]

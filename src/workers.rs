@@ -99,6 +99,13 @@ pub extern "C-unwind" fn pg_ha_retrier_main(argument: pg_sys::Datum) {
     retry_worker::run(database, argument.value() as i64);
 }
 
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_backup_main(_argument: pg_sys::Datum) {
+    initialize();
+    crate::backup::worker::run();
+}
+
 fn initialize() {
     clock::never_wait();
     // SAFETY: at the start of a worker, with signals still blocked; `die` and the reload handler only set flags and

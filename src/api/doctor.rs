@@ -2,6 +2,7 @@
 //! check, not raised as an error.
 
 mod archive;
+mod backup;
 pub(crate) mod connection;
 mod divergence;
 pub(crate) mod group;
@@ -65,6 +66,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.push(server::can_prepare());
     }
     checks.extend(archive::all()?);
+    checks.extend(backup::all());
     checks.push(runtime::library());
     checks.extend(router::checks());
     let local = match local_node() {

@@ -8,6 +8,7 @@
 )]
 
 mod cluster;
+mod backup;
 mod group;
 mod join;
 mod router;

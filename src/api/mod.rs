@@ -3,6 +3,7 @@
 
 mod arguments;
 mod cluster;
+mod backup;
 pub(crate) mod conflict;
 mod doctor;
 mod entry;

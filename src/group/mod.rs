@@ -1,5 +1,6 @@
 //! Failover within a group: the controller, the commit fence, restart and rejoin.
 
+pub(crate) mod backup_launcher;
 pub(crate) mod controller;
 pub(crate) mod entries;
 pub(crate) mod fence;

@@ -400,6 +400,11 @@ pub(crate) fn adopt_new_copy() -> SqlResult<()> {
         let own = wal::system_identifier().map(|number| number.to_string());
         member.several && member.witness.is_none() && own.is_some_and(|own| member.belongs_to(&own))
     };
+    // A backup of a standby has standby.signal, with which PostgreSQL would follow the group past the target.
+    let would_follow = member.as_ref().map_or(guc::node_name().is_some(), of_several);
+    if recovers && is_standby && would_follow {
+        reject_recovery_target()?;
+    }
     let what = match member {
         Some(member) if is_standby => {
             if of_several(&member) && has_stale_data()? {
@@ -472,12 +477,13 @@ fn reject_recovery_target() -> SqlResult<()> {
         "pg_ha: cannot perform point-in-time recovery on a member of a group",
     )
     .detail(format!(
-        "File \"recovery.signal\" exists, {} is set, and the state directory belongs to a group with other members.",
+        "File \"recovery.signal\" exists, {} is set, and this server is configured as a member of a group.",
         targets.join(", ")
     ))
     .hint(format!(
         "To return this server to its group and replay all WAL, remove the setting. To recover it as a separate \
-         server, unset ha.node_name and remove the state directory \"{}\".",
+         server, unset ha.node_name and remove standby.signal and the state directory \"{}\", or use \
+         \"pg_ha restore\".",
         state_dir::directory().display()
     )))
 }

@@ -104,6 +104,14 @@ pub(crate) fn start_unpark_worker() -> Option<DynamicBackgroundWorker> {
     start("pg_ha returner", "pg_ha_returner_main", 0, 0)
 }
 
+/// Starts the backup worker, also on a standby. Does nothing without a free slot.
+pub(crate) fn start_backup_worker() {
+    let _no_free_slot = prepared("pg_ha backup", "pg_ha_backup_main", pg_sys::Datum::from(0))
+        .set_start_time(BgWorkerStartTime::ConsistentState)
+        .set_notify_pid(0)
+        .load_dynamic();
+}
+
 /// Starts a worker that retries one quarantined transaction, or all with 0, and exits.
 pub(crate) fn start_retry_worker(transaction_id: i64) -> Option<WorkerGuard> {
     // The database of this session: what shared memory knows of the node may be older than what it has committed.

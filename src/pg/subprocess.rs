@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus};
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use pg_ha_model::conninfo::{self, Conninfo};
 
@@ -65,13 +66,28 @@ fn pass_secrets(parameters: &mut Conninfo, command: &mut Command) -> io::Result<
 /// The program that this process waits for; 0: none.
 static RUNNING: AtomicI32 = AtomicI32::new(0);
 
+/// The milliseconds that it has between SIGTERM and SIGKILL.
+static GRACE: AtomicU64 = AtomicU64::new(0);
+
+/// Sets a variable for all processes of the server and the commands that they run. Only in a postmaster that starts.
+pub(crate) fn set_environment(name: &str, value: &std::path::Path) {
+    // SAFETY: a postmaster that loads its libraries has a single thread.
+    unsafe { std::env::set_var(name, value) };
+}
+
 /// A running child. It is killed and reaped when this value is dropped or this process exits. If the postmaster is a
 /// container's first process, it would take a killed orphan for a crashed backend and end all sessions.
 pub(crate) struct ChildGuard(Child);
 
 impl ChildGuard {
     pub(crate) fn new(child: Child) -> ChildGuard {
+        ChildGuard::with_grace(child, Duration::ZERO)
+    }
+
+    /// For a child that must end its own children first. It gets SIGTERM, and is killed after `grace`.
+    pub(crate) fn with_grace(child: Child, grace: Duration) -> ChildGuard {
         static REGISTERED: AtomicBool = AtomicBool::new(false);
+        GRACE.store(grace.as_millis() as u64, Ordering::Release);
         RUNNING.store(child.id().cast_signed(), Ordering::Release);
         if !REGISTERED.swap(true, Ordering::AcqRel) {
             super::bgworker::at_exit(|_| end_running(), 0);
@@ -97,8 +113,18 @@ impl Drop for ChildGuard {
 fn end_running() {
     let child = RUNNING.swap(0, Ordering::AcqRel);
     if child > 0 {
+        let deadline = Instant::now() + Duration::from_millis(GRACE.load(Ordering::Acquire));
         // SAFETY: a child of this process that has not been waited for, so its PID cannot have been reused.
         unsafe {
+            if Instant::now() < deadline {
+                libc::kill(child, libc::SIGTERM);
+            }
+            while Instant::now() < deadline {
+                if libc::waitpid(child, std::ptr::null_mut(), libc::WNOHANG) != 0 {
+                    return;
+                }
+                std::thread::sleep(Duration::from_millis(2));
+            }
             libc::kill(child, libc::SIGKILL);
             libc::waitpid(child, std::ptr::null_mut(), 0);
         }

@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, setup, status};
+use crate::{backup, restore, setup, status};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -40,6 +40,8 @@ pub(crate) enum Command {
     Witness(setup::MemberOptions),
     /// Add a new writable group to the cluster
     Join(setup::MemberOptions),
+    /// Restore a backup to a point in time, and start it as a server of its own
+    Restore(restore::Options),
     /// Start a server on this machine
     Start {
         #[command(flatten)]

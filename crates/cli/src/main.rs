@@ -15,6 +15,7 @@ mod host;
 mod interrupt;
 mod password;
 mod programs;
+mod restore;
 mod server;
 mod session;
 mod settings;
@@ -62,6 +63,7 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Standby(options) => setup::standby::run(options)?,
         Command::Witness(options) => setup::join::witness(options)?,
         Command::Join(options) => setup::join::join(options)?,
+        Command::Restore(options) => restore::run(options)?,
         Command::Start { server, foreground } => match open(server)? {
             server if *foreground => return Err(server.exec()),
             server if server.is_running() => say!("The server is running already."),

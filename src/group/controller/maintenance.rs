@@ -43,6 +43,8 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A standby counts as stuck after this long without a stream; and the least time between its restarts.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_INTERVAL: Duration = Duration::from_secs(60);
+/// Between two checks that the backup worker runs.
+const BACKUP_WORKER_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two updates of the status view.
 const VIEW_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -53,6 +55,7 @@ pub(super) struct Maintenance {
     advancing: Option<Instant>,
     checkpoint: Option<Instant>,
     view: Option<Instant>,
+    backup_worker: Option<Instant>,
     /// Since when this standby has been streaming.
     streaming: Option<Instant>,
     /// Since when this standby should stream and does not, and where its WAL ended then.
@@ -141,6 +144,9 @@ impl Controller {
         self.publish_holdback();
         self.sync_slots();
         self.maintain_physical_slots();
+        if due(&mut self.maintenance.backup_worker, BACKUP_WORKER_INTERVAL) {
+            crate::group::backup_launcher::launch_if_missing();
+        }
         if due(&mut self.maintenance.view, VIEW_INTERVAL) {
             self.publish_status();
         }

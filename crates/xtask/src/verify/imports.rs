@@ -8,7 +8,7 @@ const CATALOG: &str = "logical::catalog";
 const CLOCK: &str = "logical::clock";
 const SEQUENCE: &str = "logical::sequence";
 const APPLY: &str = "logical::apply";
-const FEATURES: &[&str] = &["group", "logical", "router"];
+const FEATURES: &[&str] = &["backup", "group", "logical", "router"];
 /// The executor and the conflict metadata use each other, and nothing else of the applier.
 const EXECUTOR: &[&str] = &[
     "logical::apply::exec",
@@ -47,6 +47,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::tablesync", &[BASE, &[CATALOG, CLOCK, APPLY]]),
     ("logical::join", &[BASE, &[CATALOG, "logical::capture", SEQUENCE]]),
     ("logical::supervisor", &[BASE, &[CATALOG, CLOCK]]),
+    ("backup", &[BASE, &["group"]]),
     ("api", &[BASE, FEATURES]),
     ("hooks", &[BASE, FEATURES, &["api"]]),
     ("workers", &[BASE, FEATURES, &["api"]]),

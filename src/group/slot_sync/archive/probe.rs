@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::slots::archive::{Presence, TimelineHistory, WalFile, command};
 
+use crate::group::backup_launcher;
 use crate::pg::wal::files::archiver;
 use crate::pg::{server, thread};
 
@@ -43,7 +44,8 @@ pub(crate) fn start(
     let path = setting("archive_command")
         .filter(|_| setting("archive_library").is_none())
         .and_then(|text| command::destination(&text).map(str::to_owned));
-    let restore = setting("restore_command");
+    let own = setting("archive_command").and_then(|text| backup_launcher::restore_command(&text));
+    let restore = own.or_else(|| setting("restore_command"));
     let probe = Probe {
         data: server::data_directory(),
         history: history.clone(),

@@ -1,0 +1,76 @@
+//! `pg_ha restore`: finds the installation that fits the backup, and becomes its `pg_ha_backup restore`.
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result};
+use crate::programs::Programs;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// New data directory; it must be empty or not exist
+    #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
+    data_directory: PathBuf,
+    /// The location that was given to ha.backup_configure() or --backup-to
+    #[arg(long, value_name = "LOCATION")]
+    from: String,
+    /// Stop after the last commit up to this time, for example "2026-03-01 14:05:00+01" [default: the archive's end]
+    #[arg(long, group = "recovery_target", value_name = "TIME")]
+    target_time: Option<String>,
+    /// Stop after the record at this WAL position
+    #[arg(long, group = "recovery_target", value_name = "LSN")]
+    target_lsn: Option<String>,
+    /// Stop at this restore point of pg_create_restore_point()
+    #[arg(long, group = "recovery_target", value_name = "NAME")]
+    target_name: Option<String>,
+    /// Timeline to follow [default: the newest]
+    #[arg(long, value_name = "NUMBER")]
+    target_timeline: Option<String>,
+    /// Label of the backup to start from [default: the last one before the target]
+    #[arg(long, value_name = "LABEL")]
+    backup: Option<String>,
+    /// Driver of the location [default: recognized from the location]
+    #[arg(long, value_parser = ["directory", "pgbackrest", "command"])]
+    driver: Option<String>,
+    /// Port of the new server [default: that of the backup, or the next free one]
+    #[arg(long)]
+    port: Option<String>,
+    /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
+    #[arg(long, value_name = "DIR")]
+    bindir: Option<PathBuf>,
+}
+
+/// The major version of the backups in a repository of the driver `directory`.
+fn major_version(location: &str) -> Option<u32> {
+    let marker = std::fs::read(Path::new(location).join("pg_ha_backup.json")).ok()?;
+    let marker: serde_json::Value = serde_json::from_slice(&marker).ok()?;
+    u32::try_from(marker.get("major_version")?.as_u64()?).ok()
+}
+
+/// Returns only if the program cannot be started.
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let programs = Programs::find(options.bindir.as_deref(), major_version(&options.from))?;
+    let program = programs.bindir.join("pg_ha_backup");
+    // In the caller's directory, since the paths may be relative.
+    let mut command = std::process::Command::new(&program);
+    command.env_remove("PG_HA_BINDIR").arg("restore");
+    command.arg("--pgdata").arg(&options.data_directory);
+    for (name, value) in [
+        ("from", Some(&options.from)),
+        ("target-time", options.target_time.as_ref()),
+        ("target-lsn", options.target_lsn.as_ref()),
+        ("target-name", options.target_name.as_ref()),
+        ("target-timeline", options.target_timeline.as_ref()),
+        ("backup", options.backup.as_ref()),
+        ("driver", options.driver.as_ref()),
+        ("port", options.port.as_ref()),
+    ] {
+        command.args(value.map(|value| format!("--{name}={value}")));
+    }
+    Err(Error::new(format!(
+        "could not run \"{}\": {}",
+        program.display(),
+        command.exec()
+    ))
+    .hint("The program is installed with the extension."))
+}

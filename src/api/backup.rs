@@ -1,0 +1,294 @@
+//! SQL functions for backups. They change the group's ledger; the backup workers do the rest.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_backup_policy::config::{self, Config, DISCARD_COMMAND, Driver, Repository};
+use pg_ha_backup_policy::job::{Action, Message, Outcome};
+use pg_ha_backup_policy::ledger::{MAX_JOBS, State, Task};
+use pg_ha_backup_policy::schedule::Schedule;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde_json::json;
+
+use super::{arguments, reject_in_recovery, require_local_node};
+use crate::backup::ledger::{self, Ledger};
+use crate::backup::program::{LocalNode, Run};
+use crate::backup::{self, archive};
+use crate::group::parameters;
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::wal::{self, files::archiver};
+use crate::pg::{self, latch, server, spi};
+
+const MAX_LOCATION_BYTES: usize = 512;
+const MAX_SCHEDULE_BYTES: usize = 256;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The arguments of `ha.backup_configure`.
+pub(crate) struct NewConfig {
+    pub(crate) driver: Option<String>,
+    pub(crate) location: Option<String>,
+    pub(crate) schedule: Option<String>,
+    pub(crate) retention: Option<Duration>,
+    pub(crate) verify_schedule: Option<String>,
+}
+
+fn invalid(message: impl Into<String>) -> Report {
+    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message.into())
+}
+
+fn not_ready(message: impl Into<String>) -> Report {
+    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message.into())
+}
+
+fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
+    let Some(text) = text else { return Ok(()) };
+    if text.len() > MAX_SCHEDULE_BYTES {
+        return Err(invalid(format!(
+            "{argument} is longer than {MAX_SCHEDULE_BYTES} bytes"
+        )));
+    }
+    text.parse::<Schedule>().map(drop).map_err(|error| {
+        invalid(format!("invalid {argument} \"{text}\""))
+            .detail(sentence(&error.to_string()))
+            .hint("Use cron syntax in UTC, for example '0 2 * * *' or '@daily'.")
+    })
+}
+
+fn validate_repository(driver: Option<String>, location: Option<String>) -> SqlResult<Repository> {
+    let (name, location) = (
+        arguments::required("driver", driver)?,
+        arguments::required("location", location)?,
+    );
+    let driver = Driver::parse(&name).ok_or_else(|| {
+        invalid(format!("unknown backup driver \"{name}\"")).hint("Use directory, pgbackrest or command.")
+    })?;
+    // The text is not repeated: a URL may contain a secret.
+    let fault = match &location {
+        text if text.len() > MAX_LOCATION_BYTES => format!("It is longer than {MAX_LOCATION_BYTES} bytes."),
+        text if text.contains(char::is_control) => "It contains a control character.".to_owned(),
+        text if driver != Driver::Pgbackrest && !text.starts_with('/') => {
+            "It is not an absolute path.".to_owned()
+        }
+        _ => return Ok(Repository { driver, location }),
+    };
+    Err(invalid("invalid backup location")
+        .detail(fault)
+        .hint(match driver {
+            Driver::Directory => {
+                "Pass a directory that all members share. For S3, use the driver pgbackrest."
+            }
+            Driver::Pgbackrest => "Pass a stanza, the path of a configuration file, or a directory.",
+            Driver::Command => "Pass the path of a program, without arguments.",
+        }))
+}
+
+/// Has the driver check and prepare the repository. Returns whether standbys can take backups.
+fn initialize(repository: &Repository) -> SqlResult<bool> {
+    let mut run = Run::start(repository, &LocalNode::read()?, Action::Initialize)?;
+    loop {
+        match run.poll() {
+            Some(Message::Done(Outcome::Initialized { on_standby })) => return Ok(on_standby),
+            Some(Message::Done(Outcome::Failed { message, hint })) => {
+                let report = not_ready(message).detail("The backup configuration was not changed.");
+                return Err(report
+                    .hint(hint.unwrap_or_else(|| "Correct the location, or its permissions.".to_owned())));
+            }
+            Some(Message::Done(other)) => return Err(not_ready(format!("unexpected result {other:?}"))),
+            _ => latch::wait(POLL_INTERVAL),
+        }
+    }
+}
+
+/// The archiver's command, unless it is the user's.
+fn own_archive_command() -> Option<String> {
+    let setting = |name| server::setting(name).unwrap_or_default();
+    // A session reads its files again only between statements.
+    let command = parameters::get("archive_command").unwrap_or_else(|| setting("archive_command"));
+    let is_own = command.is_empty() || config::is_own_command(&command);
+    (is_own && setting("archive_library").is_empty()).then_some(command)
+}
+
+/// Makes the members archive into the repository, unless the user has an archiver.
+fn start_archiving(repository: &Repository) -> SqlResult<()> {
+    let wanted = repository.archive_command();
+    let Some(current) = own_archive_command() else {
+        if !archive::feeds(repository) {
+            Report::new(
+                Code::ERRCODE_WARNING,
+                "archive_command does not store WAL in the backup location",
+            )
+            .detail("It was left unchanged. Each backup includes its own WAL, and restores only to its end.")
+            .hint(format!(
+                "For point-in-time recovery, make archive_command also run: {wanted}"
+            ))
+            .warn();
+        }
+        return Ok(());
+    };
+    if current == wanted {
+        return Ok(());
+    }
+    parameters::set("archive_command", Some(&wanted))?;
+    // Else the last commits of a quiet server would wait for a full segment.
+    if server::setting("archive_timeout").is_some_and(|timeout| timeout == "0") {
+        parameters::set("archive_timeout", Some("1min"))?;
+    }
+    let start = pg::current_wal() / wal::segment_size() * wal::segment_size();
+    // A backup of a standby begins at the last checkpoint, whose WAL must be in this archive.
+    spi::execute("CHECKPOINT", &[])?;
+    ledger::update_queue(|_, queue| {
+        queue.wal_start = start;
+        Ok(())
+    })
+}
+
+/// Turns backups on for the group, or changes their configuration.
+pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
+    let repository = validate_repository(new.driver, new.location)?;
+    validate_schedule("schedule", new.schedule.as_deref())?;
+    validate_schedule("verify_schedule", new.verify_schedule.as_deref())?;
+    let retention = arguments::required("retention", new.retention)?;
+    if retention.is_zero() {
+        return Err(
+            invalid("retention must be positive").hint("Pass how far back restores must be able to go.")
+        );
+    }
+    reject_in_recovery("configure backups")?;
+    require_local_node()?;
+    if !archiver::is_enabled() {
+        return Err(not_ready("backups require \"archive_mode\" to be on")
+            .detail("Without archived WAL a backup cannot be restored to a point in time.")
+            .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart()."));
+    }
+    let config = Config {
+        on_standby: initialize(&repository)?,
+        repository,
+        schedule: new.schedule,
+        verify_schedule: new.verify_schedule,
+        retention: i64::try_from(retention.as_micros()).unwrap_or(i64::MAX),
+        configured_at: backup::now(),
+    };
+    if Ledger::load()
+        .config
+        .is_none_or(|old| old.repository != config.repository)
+    {
+        ledger::clear()?;
+    }
+    start_archiving(&config.repository)?;
+    ledger::set_config(Some(&config))?;
+    let Repository { driver, location } = &config.repository;
+    let message = format!("backups go to \"{location}\" with driver {}", driver.name());
+    events::record(
+        "backup_configured",
+        Severity::Info,
+        &message,
+        json!({"schedule": config.schedule}),
+    );
+    Ok(())
+}
+
+/// Turns backups off. False if they were not configured.
+pub(crate) fn disable() -> SqlResult<bool> {
+    reject_in_recovery("disable backups")?;
+    if Ledger::load().config.is_none() {
+        return Ok(false);
+    }
+    if own_archive_command().is_some() {
+        parameters::set("archive_command", Some(DISCARD_COMMAND))?;
+    }
+    ledger::clear()?;
+    events::record(
+        "backup_disabled",
+        Severity::Warning,
+        "backups were turned off",
+        json!({}),
+    );
+    Ok(true)
+}
+
+fn require_configured(ledger: &Ledger) -> SqlResult<()> {
+    match ledger.config {
+        Some(_) => Ok(()),
+        None => Err(not_ready("backups are not configured").hint("Call ha.backup_configure() first.")),
+    }
+}
+
+fn queue_is_full() -> Report {
+    Report::new(
+        Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        "too many backup jobs are waiting",
+    )
+    .detail(format!("The limit is {MAX_JOBS}."))
+    .hint("See their progress in ha.backups.")
+}
+
+fn unknown(id: i64) -> Report {
+    Report::new(
+        Code::ERRCODE_UNDEFINED_OBJECT,
+        format!("backup {id} does not exist"),
+    )
+    .hint("See ha.backups.")
+}
+
+/// Queues a backup, and returns its id.
+pub(crate) fn start() -> SqlResult<i64> {
+    ledger::update_queue(|ledger, queue| {
+        require_configured(ledger)?;
+        queue.request_backup().ok_or_else(queue_is_full)
+    })
+}
+
+/// Queues the verification of a backup, by default the newest completed one, and returns that backup's id.
+pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
+    ledger::update_queue(|ledger, queue| {
+        require_configured(ledger)?;
+        let newest = ledger
+            .records
+            .iter()
+            .rfind(|record| record.state == State::Completed);
+        let id = backup_id.or(newest.map(|record| record.id)).ok_or_else(|| {
+            not_ready("there is no completed backup to verify")
+                .hint("Take one: SELECT ha.backup_wait(ha.backup_start())")
+        })?;
+        match ledger.record(id).map(|record| record.state) {
+            Some(State::Completed) => {}
+            None if queue.find(Task::Backup, id).is_some() => {}
+            None => return Err(unknown(id)),
+            Some(_) => {
+                let message = format!("cannot verify backup {id} because it has failed or expired");
+                return Err(not_ready(message).hint("See ha.backups."));
+            }
+        }
+        queue
+            .request_verification(id)
+            .ok_or_else(queue_is_full)
+            .map(|()| id)
+    })
+}
+
+/// Waits until a backup has no job left. False: the timeout has passed. Fails if the backup or its verification has.
+pub(crate) fn wait(backup_id: Option<i64>, timeout: Option<Duration>) -> SqlResult<bool> {
+    let (id, started) = (arguments::required("backup_id", backup_id)?, Instant::now());
+    loop {
+        let ledger = Ledger::load();
+        require_configured(&ledger)?;
+        if ledger.queue.jobs.iter().all(|job| job.backup_id != id) {
+            let record = ledger.record(id).ok_or_else(|| unknown(id))?;
+            let Some(error) = &record.error else {
+                return Ok(true);
+            };
+            let what = if record.state == State::Failed {
+                "failed"
+            } else {
+                "failed verification"
+            };
+            return Err(not_ready(format!("backup {id} {what}"))
+                .detail(sentence(error))
+                .hint("Remove the cause, and take a new backup with ha.backup_start()."));
+        }
+        if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
+            return Ok(false);
+        }
+        latch::wait(POLL_INTERVAL);
+    }
+}

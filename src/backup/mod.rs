@@ -1,0 +1,14 @@
+//! Backups of a group. The policy is [`pg_ha_backup_policy`]; the program `pg_ha_backup` does the work.
+
+pub(crate) mod archive;
+pub(crate) mod ledger;
+pub(crate) mod program;
+pub(crate) mod status;
+pub(crate) mod worker;
+
+use pg_ha_model::PgTimestamp;
+
+/// The current time as the policy counts it.
+pub(crate) fn now() -> i64 {
+    PgTimestamp(crate::pg::now()).unix_micros()
+}

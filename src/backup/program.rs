@@ -1,0 +1,156 @@
+//! A run of the program `pg_ha_backup`, as a child of a session or of the backup worker.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use pg_ha_backup_policy::config::{BINDIR_VARIABLE, Driver, PROGRAM, Repository, STATE_VARIABLE};
+use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use super::archive;
+use crate::node::peer::connection::parse_dsn;
+use crate::node::{catalog, identity, state_dir};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::subprocess::{self, ChildGuard};
+use crate::pg::{server, wal};
+
+/// The time that the program has to end its own children. A shutdown waits for it.
+const GRACE: Duration = Duration::from_secs(1);
+/// Messages are cut to this length, since they become part of group entries.
+const MAX_MESSAGE_BYTES: usize = 700;
+
+/// Publishes the directories that `archive_command` refers to. Called in a postmaster that starts.
+pub(crate) fn publish_environment() {
+    let program = server::own_program();
+    subprocess::set_environment(BINDIR_VARIABLE, program.parent().unwrap_or(&program));
+    subprocess::set_environment(STATE_VARIABLE, &state_dir::directory());
+}
+
+/// The connection string of the local node, and the uid of the node that created its group.
+pub(crate) struct LocalNode {
+    dsn: String,
+    group: String,
+}
+
+impl LocalNode {
+    /// Needs a transaction in the node's database.
+    pub(crate) fn read() -> SqlResult<LocalNode> {
+        let identity = identity::current()?;
+        let origin = catalog::by_id(identity.as_ref().map_or(0, |identity| identity.group_id))?;
+        match catalog::local(identity.as_ref())?.zip(origin) {
+            Some((local, origin)) => Ok(LocalNode {
+                dsn: local.dsn,
+                group: origin.node_uid,
+            }),
+            None => Err(Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this member is not in the catalog of nodes",
+            )),
+        }
+    }
+}
+
+/// The program, while it runs. Dropping this value ends it.
+pub(crate) struct Run {
+    child: ChildGuard,
+    /// Its standard output, in a file without a name.
+    output: File,
+}
+
+fn shorten(text: &mut String) {
+    *text = text.replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
+}
+
+impl Run {
+    pub(crate) fn start(repository: &Repository, node: &LocalNode, action: Action) -> SqlResult<Run> {
+        let path = server::program(PROGRAM);
+        let failed = |error: std::io::Error| {
+            Report::new(
+                Code::ERRCODE_IO_ERROR,
+                format!("could not run \"{}\": {error}", path.display()),
+            )
+            .hint("The program is part of pg_ha, and must be installed on every member.")
+        };
+        let (mut command, mut conninfo) = (Command::new(&path), parse_dsn(&node.dsn)?);
+        // pgBackRest logs in by itself, and must not get the password of another role.
+        let conninfo = match repository.driver {
+            Driver::Pgbackrest => String::new(),
+            _ => {
+                subprocess::prepare_client(&mut conninfo, &mut command).map_err(failed)?;
+                conninfo.to_conninfo()
+            }
+        };
+        let sockets = server::setting("unix_socket_directories").unwrap_or_default();
+        let socket = sockets
+            .split(',')
+            .map(|path| path.trim().trim_matches('"'))
+            .find(|path| !path.is_empty());
+        let request = Request {
+            repository: repository.clone(),
+            member: Member {
+                data_directory: server::data_directory().to_string_lossy().into_owned(),
+                system_identifier: server::system_identifier(),
+                group: node.group.clone(),
+                segment_size: wal::segment_size(),
+                port: server::setting("port")
+                    .and_then(|port| port.parse().ok())
+                    .unwrap_or_default(),
+                socket_directory: socket.map(str::to_owned),
+                conninfo,
+                history: archive::position().history,
+                archives_here: archive::feeds(repository),
+            },
+            action,
+        };
+        let name = state_dir::ensure_directory()?.join(format!("backup-output-{}", server::process_id()));
+        let output = state_dir::private_file()
+            .read(true)
+            .create(true)
+            .truncate(true)
+            .open(&name);
+        let output = output.and_then(|file| fs::remove_file(&name).map(|()| file));
+        let output = output.map_err(state_dir::Error::io("create", &name))?;
+        command
+            .arg("job")
+            .arg(serde_json::to_string(&request).unwrap_or_default());
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().map_err(failed)?);
+        subprocess::kill_on_parent_exit(&mut command);
+        let child = ChildGuard::with_grace(command.spawn().map_err(failed)?, GRACE);
+        Ok(Run { child, output })
+    }
+
+    fn last_message(&self) -> Option<Message> {
+        let length = self.output.metadata().ok()?.len();
+        let mut tail = vec![0; length.min(1 << 20) as usize];
+        let start = length - tail.len() as u64;
+        self.output.read_exact_at(&mut tail, start).ok()?;
+        tail.rsplit(|byte| *byte == b'\n')
+            .find_map(|line| serde_json::from_slice(line).ok())
+    }
+
+    /// The program's last progress, or its outcome once it has exited.
+    pub(crate) fn poll(&mut self) -> Option<Message> {
+        let ended = match self.child.try_wait() {
+            Ok(status) => status.map(|status| status.to_string()),
+            Err(error) => Some(error.to_string()),
+        };
+        let mut message = match (ended, self.last_message()) {
+            (Some(_), Some(done @ Message::Done(_))) => done,
+            (Some(status), _) => Message::Done(Outcome::Failed {
+                message: format!("{PROGRAM} ended without a result ({status})"),
+                hint: Some("See the server log.".to_owned()),
+            }),
+            (None, Some(progress @ Message::Progress(_))) => progress,
+            (None, _) => return None,
+        };
+        if let Message::Progress(text) | Message::Done(Outcome::Failed { message: text, .. }) = &mut message {
+            shorten(text);
+        }
+        Some(message)
+    }
+}

@@ -1,0 +1,273 @@
+//! The backup worker. It runs on every member with data while backups are configured, and runs the jobs that are
+//! assigned to its member. On the primary it is also the [coordinator].
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use pg_ha_backup_policy::config::Config;
+use pg_ha_backup_policy::job::{Action, Message, Outcome};
+use pg_ha_backup_policy::ledger::coordinator::{self, Facts};
+use pg_ha_backup_policy::ledger::{Job, Mark, Record, Task, unusable};
+use pg_ha_model::Lsn;
+use serde_json::json;
+
+use super::archive::{self, Position};
+use super::ledger::{self, Ledger};
+use super::program::{LocalNode, Run};
+use crate::group::backup_launcher::LOCK;
+use crate::guc;
+use crate::node::events::{self, Severity};
+use crate::node::{identity, state_dir};
+use crate::pg::error::{LastLogged, SqlResult};
+use crate::pg::{self, bgworker, encoding, latch, server, spi, wal};
+use crate::shmem::{self, fence};
+
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// Progress is a group entry, whose every change is flushed on all members.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Between two searches of archived segments for their last commit.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// A standby whose replay is further behind, in microseconds, takes no job. That includes a delayed standby.
+const MAX_REPLAY_LAG: i64 = 30_000_000;
+
+/// The job that runs on this member.
+struct Active {
+    job: Job,
+    run: Option<Run>,
+    /// Kept until the group has stored it.
+    outcome: Option<Outcome>,
+    reported: Instant,
+}
+
+struct Worker {
+    name: String,
+    active: Option<Active>,
+    /// The first segment that was not searched for commits, and when the last search was.
+    searched: (u64, Instant),
+}
+
+pub(crate) fn run() {
+    // The controller takes the lock for a moment, to see whether a worker runs.
+    let (Ok(_only_worker), Ok(Some(identity))) =
+        (state_dir::lock(LOCK, Duration::from_secs(1)), identity::on_disk())
+    else {
+        return;
+    };
+    bgworker::connect(identity.database_oid);
+    // Left by a verification that was killed.
+    let _usually_absent = std::fs::remove_dir_all(scratch_directory());
+    let mut worker = Worker {
+        name: identity.node_name,
+        active: None,
+        searched: (0, Instant::now()),
+    };
+    let mut errors = LastLogged::default();
+    loop {
+        bgworker::handle_interrupts(0);
+        let ledger = Ledger::load();
+        let Some(config) = &ledger.config else { return };
+        match worker.step(config, &ledger) {
+            Ok(()) => errors.clear(),
+            Err(report) => {
+                errors.log("pg_ha backup", report);
+                latch::wait(Duration::from_secs(1));
+            }
+        }
+        latch::wait(if ledger.queue.jobs.is_empty() {
+            IDLE_INTERVAL
+        } else {
+            BUSY_INTERVAL
+        });
+    }
+}
+
+/// Where a verification restores. The directory is this member's alone, and is removed afterwards.
+fn scratch_directory() -> PathBuf {
+    match guc::backup_verify_directory() {
+        Some(directory) => {
+            let uid = identity::on_disk()
+                .ok()
+                .flatten()
+                .map(|identity| identity.node_uid);
+            PathBuf::from(encoding::os_string(&directory))
+                .join(format!("pg_ha_verify_{}", uid.unwrap_or_default()))
+        }
+        None => state_dir::directory().join("verify"),
+    }
+}
+
+impl Worker {
+    fn step(&mut self, config: &Config, ledger: &Ledger) -> SqlResult<()> {
+        self.run_job(config, ledger)?;
+        let position = archive::position();
+        let (seen, searched_at) = self.searched;
+        if let Some(next) = position
+            .next
+            .filter(|next| *next != seen && searched_at.elapsed() >= COMMIT_INTERVAL)
+        {
+            self.searched = (next, Instant::now());
+            archive::record_last_commit(&position, seen)?;
+        }
+        let may_commit = shmem::area().is_some_and(|area| fence::closed(&area.fence).is_none());
+        if may_commit && !server::in_recovery() {
+            self.coordinate(config, ledger, position)?;
+        }
+        Ok(())
+    }
+
+    /// Starts, follows or ends the job that is assigned to this member.
+    fn run_job(&mut self, config: &Config, ledger: &Ledger) -> SqlResult<()> {
+        let is_mine = |job: &&Job| {
+            job.outcome.is_none() && job.runner.as_ref().is_some_and(|(name, _)| *name == self.name)
+        };
+        let assigned = ledger.queue.jobs.first().filter(is_mine);
+        self.active
+            .take_if(|active| assigned.is_none_or(|job| !job.continues(&active.job)));
+        let Some(job) = assigned else { return Ok(()) };
+        let active = self.active.get_or_insert_with(|| start(config, ledger, job));
+        let mut progress = job.progress.clone().or_else(|| Some("starting".to_owned()));
+        match active.run.as_mut().and_then(Run::poll) {
+            Some(Message::Done(outcome)) => (active.run, active.outcome) = (None, Some(outcome)),
+            Some(Message::Progress(text)) if active.reported.elapsed() >= PROGRESS_INTERVAL => {
+                (progress, active.reported) = (Some(text), Instant::now());
+            }
+            _ => {}
+        }
+        // The signal that shuts this server down also ends the program. That is no failure of the job.
+        bgworker::handle_interrupts(0);
+        ledger::update_queue(|_, queue| {
+            if let Some(stored) = queue.jobs.first_mut().filter(|stored| stored.continues(job)) {
+                (stored.progress, stored.outcome) = (progress.clone(), active.outcome.clone());
+            }
+            Ok(())
+        })
+    }
+
+    fn coordinate(&self, config: &Config, ledger: &Ledger, position: Position) -> SqlResult<()> {
+        let (healthy, reachable) = standbys();
+        let is_waiting = ledger.queue.jobs.first().is_some_and(|job| job.mark.is_some());
+        let facts = Facts {
+            now: super::now(),
+            primary: self.name.clone(),
+            healthy,
+            reachable,
+            archived: position.next.unwrap_or(0) * wal::segment_size(),
+            archive_error: if is_waiting {
+                bgworker::read(archive::last_error)?
+            } else {
+                None
+            },
+            archives_here: archive::feeds(&config.repository),
+            has_gap: position.gaps > 0,
+            history: position.history,
+        };
+        let mut step = coordinator::step(config, &ledger.queue, &ledger.records, &facts);
+        if let Some(job) = step.queue.jobs.first_mut().filter(|_| step.mark) {
+            job.mark = Some(mark(facts.history.timeline)?);
+        }
+        step.records.iter().try_for_each(ledger::store)?;
+        if ledger.replace_queue(&step.queue)?
+            && let Some((task, record)) = step.ended.zip(step.records.first())
+        {
+            record_event(task, record);
+        }
+        Ok(())
+    }
+}
+
+fn start(config: &Config, ledger: &Ledger, job: &Job) -> Active {
+    let (retention, unusable) = (config.retention, unusable(&ledger.records));
+    let action = match job.task {
+        Task::Backup => Action::Backup {
+            wal_start: ledger.queue.wal_start,
+            retention,
+            unusable,
+        },
+        Task::Expire => Action::Expire { retention, unusable },
+        Task::Verify => {
+            let backup = ledger
+                .record(job.backup_id)
+                .and_then(|record| record.backup.as_ref());
+            Action::Verify {
+                label: backup.map(|backup| backup.label.clone()).unwrap_or_default(),
+                target: job.mark.map(|mark| (mark.timeline, mark.lsn)),
+                scratch: scratch_directory().to_string_lossy().into_owned(),
+            }
+        }
+    };
+    let started =
+        bgworker::read(LocalNode::read).and_then(|node| Run::start(&config.repository, &node, action));
+    Active {
+        job: job.clone(),
+        outcome: started.as_ref().err().map(|report| Outcome::Failed {
+            message: report.message().to_owned(),
+            hint: report.hint_text().map(str::to_owned),
+        }),
+        run: started.ok(),
+        reported: Instant::now(),
+    }
+}
+
+/// The standbys that can take a job, those that no commit waits for first; and those that can go on with one.
+fn standbys() -> (Vec<String>, Vec<String>) {
+    let Some(group) = shmem::area().map(|area| area.group.read(|group| *group)) else {
+        return Default::default();
+    };
+    let members = group.members.iter().take(group.count as usize);
+    let mut standbys: Vec<_> = members
+        .filter(|member| member.role.as_str() == "standby")
+        .collect();
+    standbys.sort_by_key(|member| member.sync_state.as_str() != "async");
+    let (mut healthy, mut reachable) = (Vec::new(), Vec::new());
+    for member in standbys {
+        let (name, state) = (member.node_name.as_str().to_owned(), member.state.as_str());
+        if state == "streaming" && member.replay_lag < MAX_REPLAY_LAG {
+            healthy.push(name.clone());
+        }
+        if matches!(state, "streaming" | "catching up") {
+            reachable.push(name);
+        }
+    }
+    (healthy, reachable)
+}
+
+/// Commits an empty transaction, at which a recovery to any earlier time can stop, and completes its segment.
+fn mark(timeline: u32) -> SqlResult<Mark> {
+    let lsn = pg::current_wal();
+    let text = |sql| bgworker::read(|| spi::write(sql, &[], |row| row.get::<String>(1)));
+    text("SELECT pg_catalog.pg_current_xact_id()::text")?;
+    let end = text("SELECT pg_catalog.pg_switch_wal()::text")?;
+    Ok(Mark {
+        timeline,
+        lsn,
+        end: end
+            .first()
+            .and_then(|end| end.parse::<Lsn>().ok())
+            .map_or(lsn, |end| end.0),
+        at: super::now(),
+    })
+}
+
+fn record_event(task: Task, record: &Record) {
+    let id = record.id;
+    let (kind, message) = match (task, &record.error) {
+        (Task::Expire, _) => return,
+        (Task::Backup, None) => (
+            "backup_completed",
+            format!("backup {id} was taken on \"{}\"", record.node),
+        ),
+        (Task::Backup, Some(error)) => ("backup_failed", format!("backup {id} failed: {error}")),
+        (Task::Verify, None) => ("backup_verified", format!("backup {id} was restored and checked")),
+        (Task::Verify, Some(error)) => (
+            "backup_verification_failed",
+            format!("backup {id} failed verification: {error}"),
+        ),
+    };
+    let severity = if record.error.is_some() {
+        Severity::Error
+    } else {
+        Severity::Info
+    };
+    events::record(kind, severity, &message, json!({"backup_id": id}));
+}

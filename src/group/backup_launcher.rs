@@ -1,0 +1,32 @@
+//! The controller's part in backups: it starts the backup worker, which therefore takes a worker slot only in groups
+//! that have configured backups.
+
+use std::time::Duration;
+
+use pg_ha_backup_policy::config::{self, Config};
+
+use super::{entries, membership};
+use crate::node::state_dir;
+use crate::pg::{bgworker, server, wal};
+
+/// The lock file that the running worker holds.
+pub(crate) const LOCK: &str = "backup.lock";
+
+/// Starts the worker if it should run and does not. Without a free slot, the next call tries again.
+pub(super) fn launch_if_missing() {
+    let has_data = || matches!(membership::load(), Ok(Some(member)) if member.witness.is_none());
+    if entries::get(config::ENTRY).is_some()
+        && (!server::in_recovery() || wal::is_consistent())
+        && !server::is_stopping()
+        && has_data()
+        && state_dir::lock(LOCK, Duration::ZERO).is_ok()
+    {
+        bgworker::start_backup_worker();
+    }
+}
+
+/// The command that reads the archive, if `archive_command` is the one of the group's backups.
+pub(super) fn restore_command(archive_command: &str) -> Option<String> {
+    let Config { repository, .. } = serde_json::from_str(&entries::get(config::ENTRY)?).ok()?;
+    (repository.archive_command() == archive_command).then(|| repository.restore_command())
+}
