@@ -7,8 +7,8 @@
     reason = "pg_extern reads the columns from the signature itself"
 )]
 
-mod cluster;
 mod backup;
+mod cluster;
 mod group;
 mod join;
 mod router;

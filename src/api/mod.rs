@@ -2,8 +2,8 @@
 //! points in [`entry`] raise them.
 
 mod arguments;
-mod cluster;
 mod backup;
+mod cluster;
 pub(crate) mod conflict;
 mod doctor;
 mod entry;
