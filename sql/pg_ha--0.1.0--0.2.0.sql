@@ -893,8 +893,9 @@ COMMENT ON FUNCTION ha.node_drop(name, boolean) IS
     'if_exists is set';
 COMMENT ON FUNCTION ha.node_set(name, text, text) IS
     'sets an option of a node: dsn, region, priority (0 to 1000; the highest is preferred and 0 is never promoted), '
-    'nofailover (on: never promoted automatically) or nosync (on: commits never wait for it). A new dsn also applies '
-    'to the local subscription to that node''s group, which reconnects. The option noloadbalance is not supported yet';
+    'nofailover (on: never promoted automatically), nosync (on: commits never wait for it), noloadbalance (on: gets '
+    'no reads from routers, and fails the HTTP check /replica) or weight (0 to 1000, default 100: its share of the '
+    'routers'' reads). A new dsn also applies to the local subscription to that node''s group, which reconnects';
 COMMENT ON FUNCTION ha.node_info() IS
     'returns the id, name, group, system identifier, database and versions of the local node. Raises an error if the '
     'database is not a node';

@@ -7,12 +7,15 @@ pub(crate) mod witness;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
+use pg_ha_model::NodeId;
+use pg_ha_model::group::Entries;
 use pgrx::datum::TimestampWithTimeZone;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::node::recover_identity;
 use super::{arguments, reject_in_recovery, require_local_node, status};
+use crate::group::entries;
 use crate::guc;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
@@ -170,6 +173,9 @@ pub(crate) fn remove_member(node: &Node) -> SqlResult<()> {
 
 /// Sends a changed option to the group, for `ha.node_set`. Does nothing for a node of another group.
 pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
+    if option == "weight" {
+        return set_weight(node);
+    }
     if !is_member(node) {
         // A group of one needs its DSN once members rejoin after a forced promotion. It may not be bootstrapped yet.
         if option == "dsn"
@@ -192,6 +198,18 @@ pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
             .to_string(),
     };
     set(node.node_id, option, value)
+}
+
+/// The weight is an entry, because release 0.1.0 could not read it in a member's record.
+fn set_weight(node: &Node) -> SqlResult<()> {
+    let is_ours = node.kind != "former" && require_local_node()?.group_name == node.group_name;
+    match NodeId::new(node.node_id.unsigned_abs()).ok().filter(|_| is_ours) {
+        Some(id) => entries::set(
+            &Entries::member_key(id, "weight"),
+            Some(&node.options["weight"].to_string()),
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Whether `node` is a member whose DSN has to be changed without a commit: on a standby, and on a primary that lacks its

@@ -480,6 +480,12 @@ pub(crate) fn node_set(
         }
         "region" => node.region = arguments::region(value)?,
         "priority" => node.priority = priority_of(value)?,
+        "weight" => {
+            let weight = weight_of(value)?;
+            if let Some(options) = node.options.as_object_mut() {
+                options.insert(option.clone(), weight.into());
+            }
+        }
         "nofailover" | "noloadbalance" | "nosync" => {
             let on = arguments::boolean(&option, value)?;
             if let Some(options) = node.options.as_object_mut() {
@@ -492,7 +498,7 @@ pub(crate) fn node_set(
                 format!("unrecognized node option \"{option}\""),
             )
             .detail(format!("Node \"{name}\" was not changed."))
-            .hint("Valid options are dsn, region, priority, nofailover and nosync."));
+            .hint("Valid options are dsn, region, priority, nofailover, nosync, noloadbalance and weight."));
         }
     }
     catalog::lock()?;
@@ -537,6 +543,24 @@ fn priority_of(value: Option<String>) -> SqlResult<i32> {
     let text = arguments::required("value", value)?;
     let number = text.trim().parse().unwrap_or(-1);
     Ok(arguments::priority(number)? as i32)
+}
+
+fn weight_of(value: Option<String>) -> SqlResult<u32> {
+    let text = arguments::required("value", value)?;
+    text.trim()
+        .parse()
+        .ok()
+        .filter(|weight| *weight <= 1000)
+        .ok_or_else(|| {
+            Report::new(
+                Code::ERRCODE_INVALID_PARAMETER_VALUE,
+                "weight must be between 0 and 1000",
+            )
+            .detail(format!("The value given is \"{text}\"."))
+            .hint(
+                "A standby's share of the router's reads is proportional to its weight. The default is 100.",
+            )
+        })
 }
 
 fn require_dsn_reaches(dsn: &str, node: &Node) -> SqlResult<()> {

@@ -136,6 +136,11 @@ pub(crate) fn is_awaited(taken: Taken) -> bool {
         })
 }
 
+/// The process id of the session that sent the message.
+pub(crate) fn sender(taken: Taken) -> Option<i32> {
+    Some(super::area()?.mailboxes.get(taken.0)?.pid.load(Relaxed))
+}
+
 /// Answers a message. For the controller. An answer that is too long becomes an empty one, which no caller accepts.
 pub(crate) fn respond(taken: Taken, respond: &[u8]) {
     let Some(mailbox) = super::area().and_then(|area| area.mailboxes.get(taken.0)) else {

@@ -69,6 +69,8 @@ pub struct Member {
     pub http_port: Option<u16>,
     /// It is about to stop: no new transaction may begin on it. The number identifies the request.
     pub drain: Option<u64>,
+    /// The process ids of its backends that wait in `ha.switchover()`. A drain does not wait for them.
+    pub drain_ignores: Vec<i32>,
 }
 
 /// The group as a whole.

@@ -87,6 +87,11 @@ SELECT node_name, role, state, is_local, epoch, sync_state, lease_remaining FROM
 SELECT node_name, eligible FROM ha.explain_failover() ORDER BY 1;
 SELECT ha.node_set('s1', 'nosync', 'perhaps');
 SELECT ha.node_set('s1', 'nosync', 'on');
+SELECT ha.node_set('s1', 'weight', '1001');
+SELECT ha.node_set('s1', 'weight', '25'), ha.node_set('s1', 'noloadbalance', 'on');
+SELECT name, weight, noloadbalance
+  FROM jsonb_to_recordset(ha.router_topology() -> 'members') AS m (name text, weight integer, noloadbalance boolean)
+ ORDER BY 1;
 SELECT kind, options FROM ha.nodes WHERE node_name = 's1';
 SELECT ha.node_drop('n7');
 SELECT ha.node_drop('s1');

@@ -126,6 +126,15 @@ impl Requests {
         None
     }
 
+    /// The process ids of the sessions that wait for a change of primary.
+    pub(super) fn awaiting_new_primary(&self) -> Vec<i32> {
+        let pending = self.pending.iter();
+        pending
+            .filter(|request| matches!(request.goal, Goal::NewEpoch { .. }))
+            .filter_map(|request| mailbox::sender(request.taken))
+            .collect()
+    }
+
     /// Queues a request until the group reaches `goal`.
     pub(super) fn wait_for(&mut self, taken: Taken, command: Option<Command>, goal: Goal) {
         self.pending.push(PendingRequest {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
 use pg_ha_model::Conninfo;
-use pg_ha_model::group::{GroupState, Member, MemberKind};
+use pg_ha_model::group::{Entries, GroupState, Member, MemberKind};
 use pg_ha_router_api::message::SOCKET_FILE;
 use pg_ha_router_api::status::GroupStatus;
 use pg_ha_router_api::topology::{self, Role, Topology};
@@ -138,6 +138,7 @@ impl Controller {
             http_port,
             writable: self.status.role == ServerRole::Primary && fence::closed(&area.fence).is_none(),
             drain: self.routers.drain.as_ref().map(|drain| drain.number),
+            drain_ignores: self.requests.awaiting_new_primary(),
             drained: area.router.drained(),
         });
         if self.observer.router != report {
@@ -204,7 +205,11 @@ impl Controller {
             };
             let report = status.and_then(|status| status.router.as_ref());
             let mut conninfo = Conninfo::parse(&self.repairs.dsn_of(member)).unwrap_or_default();
-            let described = describe(member, view, &conninfo, report);
+            let mut described = describe(member, view, &conninfo, report);
+            let weight = state.entries.get(&Entries::member_key(member.id.node, "weight"));
+            described.weight = weight
+                .and_then(|weight| weight.parse().ok())
+                .unwrap_or(DEFAULT_WEIGHT);
             // Release 0.1.0 does not report its fence.
             let writable = report.is_none_or(|report| report.writable);
             if state.confirmed() == Some(member.id.node) && described.state == "running" && writable {
@@ -271,7 +276,6 @@ fn describe(
         lsn: view.lsn,
         replay_lsn: view.replay_lsn,
         lag_ms: u64::try_from(view.replay_lag).ok().map(|lag| lag / 1000),
-        weight: DEFAULT_WEIGHT,
         noloadbalance: member.noloadbalance,
         nofailover: member.nofailover,
         nosync: member.nosync,
@@ -279,6 +283,9 @@ fn describe(
         router_port: report.and_then(|report| report.port),
         http_port: report.and_then(|report| report.http_port),
         drain: report.and_then(|report| report.drain),
+        drain_ignores: report
+            .map(|report| report.drain_ignores.clone())
+            .unwrap_or_default(),
         ..topology::Member::default()
     }
 }

@@ -69,6 +69,8 @@ pub(crate) struct RouterReport {
     pub(crate) writable: bool,
     /// Its request to begin no more transactions on it.
     pub(crate) drain: Option<u64>,
+    /// Its backends that wait for the switchover themselves, and so cannot be waited for.
+    pub(crate) drain_ignores: Vec<i32>,
     /// The recent requests that its router has fulfilled.
     pub(crate) drained: Vec<u64>,
 }
