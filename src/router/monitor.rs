@@ -37,9 +37,10 @@ const VIEWS: &[Section] = &[
         "SELECT usename, application_name, host(client_addr) AS client_addr, state, sync_state, sync_priority \
            FROM pg_stat_replication",
     ),
+    // pg_stat_database would count the members' heartbeats, and late.
     (
         "server",
-        "SELECT (SELECT sum(xact_commit + xact_rollback) FROM pg_stat_database WHERE datid <> 0) AS transactions, \
+        "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::numeric AS transactions, \
                 EXISTS (SELECT FROM pg_settings WHERE pending_restart) AS pending_restart",
     ),
     (

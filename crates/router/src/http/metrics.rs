@@ -189,7 +189,7 @@ fn add_server(out: &mut Exposition, snapshot: &Snapshot) {
         out.add("pg_ha_monitor_up", "1 if the metrics that need queries are current.", &[], reports);
     }
     for row in snapshot.rows("server") {
-        let columns = [("transactions_total", "transactions", "Transactions ended on this server.")];
+        let columns = [("write_transactions_total", "transactions", "Transaction ids used in the group.")];
         out.add_columns("pg_ha_server", &columns, &[], row);
     }
     if snapshot.sections.contains_key("doctor") {

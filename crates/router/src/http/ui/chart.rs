@@ -37,7 +37,7 @@ pub(super) fn all(samples: &[Sample]) -> Html {
         )
     };
     let throughput = [
-        rate("transactions", |rates| rates.transactions),
+        rate("write transactions", |rates| rates.transactions),
         rate("rows applied", |rates| rates.rows_applied),
     ];
     let conflicts = [rate("resolved", |rates| rates.conflicts)];
