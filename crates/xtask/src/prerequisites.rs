@@ -17,6 +17,12 @@ const BUILD: &[&str] = &["clang", "libclang-dev", "pkg-config", "libssl-dev", "l
 /// The cluster scenarios cut networks, and make certificates and locales.
 const SCENARIOS: &[&str] = &["iproute2", "iptables", "nftables", "openssl", "locales"];
 
+/// The clients of the HTTP server, for the scenarios of the full tier.
+pub(crate) const HTTP_TOOLS: &[&str] = &["curl", "prometheus", "haproxy", "chromium"];
+
+/// Packages that would start a service of the same name. The tests run their programs themselves.
+const SERVICES: &[&str] = &["prometheus", "haproxy", "pgbouncer", "pgpool2"];
+
 /// To run servers of another Debian release with that release's own C library.
 pub(crate) const OTHER_RELEASE: &[&str] = &["patchelf"];
 
@@ -98,16 +104,25 @@ pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
                sudo apt-get update && sudo apt-get install -y {packages}\n"
         );
     }
+    let services: Vec<&str> = missing
+        .iter()
+        .copied()
+        .filter(|name| SERVICES.contains(name))
+        .collect();
+    let as_root = |program: &str| {
+        let mut command = Command::new(if sudo { "sudo" } else { "env" });
+        if sudo {
+            command.args(["-n", "env"]);
+        }
+        if !services.is_empty() {
+            // With these, systemctl and invoke-rc.d start nothing.
+            command.args(["SYSTEMD_OFFLINE=1", "RUNLEVEL=1"]);
+        }
+        command.args(["DEBIAN_FRONTEND=noninteractive", program]);
+        command
+    };
     let apt = |words: &[&str]| {
-        let mut command = if sudo {
-            let mut command = Command::new("sudo");
-            command.args(["-n", "env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]);
-            command
-        } else {
-            let mut command = Command::new("apt-get");
-            command.env("DEBIAN_FRONTEND", "noninteractive");
-            command
-        };
+        let mut command = as_root("apt-get");
         command
             .args(["-q", "-y", "-o", "DPkg::Lock::Timeout=600"])
             .args(words);
@@ -134,6 +149,10 @@ pub(crate) fn install(wanted: &[impl AsRef<str>]) -> Result<()> {
             "apt-get could not install {packages}{advice}\n{}",
             process::tail(&log, 15)
         );
+    }
+    for service in &services {
+        // Nor at the next boot. A container may have no service manager.
+        process::succeeds(as_root("systemctl").args(["disable", service]));
     }
     step.done("");
     Ok(())

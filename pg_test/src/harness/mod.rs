@@ -3,8 +3,10 @@
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod group;
+pub(crate) mod http;
 pub(crate) mod install;
 pub(crate) mod node;
+pub(crate) mod ports;
 pub(crate) mod region;
 pub(crate) mod sql;
 pub(crate) mod template;

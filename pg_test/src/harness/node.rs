@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::TcpListener;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +14,8 @@ use testkit::server::{NODE_SETTINGS, OPTIONAL_NODE_SETTINGS, Paths, Server, conf
 use crate::faults;
 use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::install::{Install, run};
+use crate::harness::ports::PortBlock;
+pub(crate) use crate::harness::ports::free_port;
 use crate::harness::process;
 use crate::harness::sql::{Row, Session, SessionCacheGuard};
 use crate::harness::template;
@@ -55,6 +56,7 @@ pub(crate) struct Node {
     /// Number in the cluster, from 1; also the node id that pg_ha gives it.
     pub(crate) number: usize,
     server: Server,
+    _ports: PortBlock,
     pub(crate) directory: PathBuf,
     pub(crate) namespace: Option<String>,
     pub(crate) install: Arc<Install>,
@@ -102,13 +104,15 @@ impl Node {
             socket_directory: directory.to_owned(),
         };
         let user = install.user_in(spec.namespace.as_deref());
-        let mut server = Server::new(&format!("n{number}"), free_port()?, paths, user);
+        let ports = PortBlock::reserve()?;
+        let mut server = Server::new(&format!("n{number}"), ports.port, paths, user);
         server.address = spec.address;
         server.scenario = scenario.to_owned();
         server.environment = spec.environment;
         let node = Self {
             number,
             server,
+            _ports: ports,
             directory: directory.to_owned(),
             namespace: spec.namespace,
             install: Arc::clone(install),
@@ -204,6 +208,21 @@ impl Node {
 
     pub(crate) fn data(&self) -> PathBuf {
         self.paths.data.clone()
+    }
+
+    /// The default of `ha.router_port`.
+    pub(crate) fn router_port(&self) -> u16 {
+        self.port + 1000
+    }
+
+    /// The default of `ha.router_read_port`.
+    pub(crate) fn router_read_port(&self) -> u16 {
+        self.port + 1001
+    }
+
+    /// The default of `ha.http_port`.
+    pub(crate) fn http_port(&self) -> u16 {
+        self.port + 1002
     }
 
     fn socket_file_length(&self) -> usize {
@@ -397,17 +416,3 @@ impl Drop for Node {
 
 const TRUST_ALL: &str = "local all all trust\nhost all all 0.0.0.0/0 trust\n\
     local replication all trust\nhost replication all 0.0.0.0/0 trust\n";
-
-/// A port below the range that outgoing connections use: a stopped server must find its port free again.
-pub(crate) fn free_port() -> Result<u16> {
-    static TAKEN: Mutex<Vec<u16>> = Mutex::new(Vec::new());
-    let mut taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-    for _ in 0..1000 {
-        let port = fastrand::u16(15_000..32_000);
-        if !taken.contains(&port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            taken.push(port);
-            return Ok(port);
-        }
-    }
-    bail!("no free port between 15000 and 32000 after 1000 tries")
-}

@@ -11,6 +11,9 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::{Install, PG_CTLCLUSTER, private_copy};
 use crate::runner::report;
 
+/// Not on every user's PATH.
+pub(crate) const HAPROXY: &str = "/usr/sbin/haproxy";
+
 /// A prerequisite of a scenario. If it is missing, the scenario is skipped with the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
@@ -21,6 +24,8 @@ pub(crate) enum Need {
     /// Disks that can hang: loop devices and fsfreeze.
     LoopDevice,
     Openssl,
+    /// Clients of the HTTP server.
+    HttpTools,
     /// pg_repack, installed for this server.
     Repack,
     /// The sources of locales.
@@ -41,6 +46,12 @@ impl Need {
             Need::Compiler => answers("cc", "--version"),
             Need::LoopDevice => install.is_root() && faults::can_hang(),
             Need::Openssl => answers("openssl", "version"),
+            Need::HttpTools => {
+                ["curl", "promtool", "chromium"]
+                    .iter()
+                    .all(|tool| answers(tool, "--version"))
+                    && Path::new(HAPROXY).exists()
+            }
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
@@ -52,6 +63,9 @@ impl Need {
             Need::Compiler => "needs cc to build a wrong clock",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
+            Need::HttpTools => {
+                "needs curl, promtool, Chromium and HAProxy (Debian packages: curl, prometheus, chromium, haproxy)"
+            }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",

@@ -7,6 +7,7 @@ mod environment;
 mod failover;
 mod forwarding;
 pub(crate) mod membership;
+mod http;
 mod quarantine;
 mod replication;
 mod resilience;
@@ -23,6 +24,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     failover::FAMILIES,
     forwarding::FAMILIES,
     membership::FAMILIES,
+    http::FAMILIES,
     quarantine::FAMILIES,
     replication::FAMILIES,
     resilience::FAMILIES,

@@ -25,6 +25,11 @@ pub(super) enum Selection<'a> {
 impl Run {
     pub(super) fn scenarios(&mut self, major: Major, selection: Selection<'_>) -> Result<PartOutcome> {
         prerequisites::ensure_for_scenarios()?;
+        if selection == Selection::All
+            || matches!(selection, Selection::Named(name) if name.starts_with("http"))
+        {
+            prerequisites::install(prerequisites::HTTP_TOOLS)?;
+        }
         let prefix = self.installed(major)?;
         let mut command = pg_ha_test("run");
         match selection {

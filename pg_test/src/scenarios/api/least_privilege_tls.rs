@@ -119,7 +119,7 @@ fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     compare::identical(cluster, &["t"])
 }
 
-fn make_certificate(stage: &Stage) -> Result<(String, String)> {
+pub(crate) fn make_certificate(stage: &Stage) -> Result<(String, String)> {
     let directory = stage.install.base.join(stage.name);
     fs::create_dir_all(&directory)?;
     let (certificate, key) = (directory.join("server.crt"), directory.join("server.key"));

@@ -1,0 +1,8 @@
+//! HTTP: health checks, metrics and the status page, and the life cycle of the program that serves them.
+
+mod endpoints;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[endpoints::SCENARIOS];
