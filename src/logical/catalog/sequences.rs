@@ -191,12 +191,10 @@ pub(crate) fn set(announced: &SequenceValue) -> Result<(), SetError> {
     let value = sequence::value_to_set(current.params, current.last, announced.ascending, announced.value)
         .map_err(|source| SetError::Direction { name, source })?;
     if let Some(value) = value {
+        // An interleaved sequence is set a little further. Unless that value is recorded, it would be announced back.
         execute(
-            "SELECT pg_catalog.setval($1::oid::regclass, $2)",
-            &[relation.into(), value.into()],
-        )?;
-        execute(
-            "INSERT INTO ha.sequence_states AS s (relation, received_value) VALUES ($1::oid::regclass, $2) \
+            "INSERT INTO ha.sequence_states AS s (relation, received_value) \
+             VALUES ($1::oid::regclass, pg_catalog.setval($1::oid::regclass, $2)) \
              ON CONFLICT (relation) DO UPDATE SET received_value = excluded.received_value",
             &[relation.into(), value.into()],
         )?;
