@@ -3,6 +3,7 @@
 use super::node::{self, NewNode};
 use crate::logical::catalog::schema_mode;
 use crate::logical::ddl::sets;
+use crate::logical::sequence;
 use crate::pg::error::SqlResult;
 
 /// Makes this database the first node of a cluster in schema mode `automatic`.
@@ -19,6 +20,7 @@ pub(crate) fn cluster_create(
         region,
         info: None,
     })?;
+    sequence::interleave_all()?;
     sets::add_all_tables()?;
     schema_mode::set(true)?;
     Ok(node_id)

@@ -4,7 +4,7 @@ use pg_ha_model::{NodeId, slot_name};
 use pg_ha_replication::interleave::CROWDED_PERCENT;
 
 use super::server::Check;
-use crate::logical::catalog::subscriptions;
+use crate::logical::catalog::{schema_mode, subscriptions};
 use crate::logical::{schema_diff, sequence};
 use crate::node::catalog::{self, Node};
 use crate::node::peer::groups;
@@ -20,7 +20,7 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
         return Ok(Vec::new());
     }
     let mut checks = vec![room()?, misplaced()?];
-    let (is_automatic, writers) = (sequence::is_automatic()?, other_writers()?);
+    let (is_automatic, writers) = (schema_mode::is_automatic(), other_writers()?);
     if is_automatic || !writers.is_empty() {
         checks.extend([local_keys()?, tables_in_no_set()?]);
     }

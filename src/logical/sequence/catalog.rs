@@ -98,6 +98,12 @@ pub(super) fn by_oid(oid: Oid) -> Result<Option<Sequence>, Error> {
     Ok(select("c.oid = $1", &[oid.into()])?.pop())
 }
 
+/// Much cheaper than [`by_oid`], for the `setval` of all other sequences.
+pub(super) fn is_interleaved(oid: Oid) -> Result<bool, Error> {
+    let query = "SELECT 1 FROM ha.sequence_kinds WHERE relation = $1 AND kind = 'interleaved'";
+    Ok(is_installed() && read_one(query, &[oid.into()], |_| Ok(()))?.is_some())
+}
+
 pub(super) fn by_name(name: &Name) -> Result<Option<Sequence>, Error> {
     let arguments = [name.schema.as_str().into(), name.name.as_str().into()];
     Ok(select(

@@ -12,6 +12,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use super::catalog::{self, Column, Name, Sequence};
 use super::exchange::{self, Change, Request, Response, State};
 use crate::guc;
+use crate::logical::catalog::schema_mode;
 use crate::node::peer::connection::Peer;
 use crate::node::peer::groups::{self, OtherGroup};
 use crate::pg::error::{Report, SqlResult};
@@ -36,22 +37,6 @@ pub(crate) fn set_kind(oid: Oid, kind: Kind) -> SqlResult<()> {
         Some(found) => convert(Some(found.name), kind),
         None => Ok(()),
     }
-}
-
-/// Fails as [`interleave_all`] would for a local sequence. Changes nothing.
-pub(crate) fn check_all() -> SqlResult<()> {
-    as_extension_owner(|| {
-        let stride = catalog::own_slot()?.map_or_else(guc::sequence_stride, |slot| slot.stride);
-        for found in catalog::all()?
-            .iter()
-            .filter(|found| is_due(found) && found.series.is_none())
-        {
-            let series = Series::of(found.increment, found.start, stride);
-            let position = found.past_rows(found.position()?, None)?;
-            require_room(found, &found.columns()?, position, series, stride)?;
-        }
-        Ok(())
-    })
 }
 
 fn is_due(found: &Sequence) -> bool {
@@ -102,7 +87,7 @@ fn convert(only: Option<Name>, kind: Kind) -> SqlResult<()> {
     let lists = groups.ask(&Request::List { lock: true })?;
     let listed = || lists.iter().flat_map(|list| &list.sequences);
     if let Some(name) = &only
-        && super::is_automatic()?
+        && schema_mode::is_automatic()
         && listed().filter(|found| found.name == *name).count() < lists.len()
     {
         return Err(Report::new(

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{self, Name, Sequence, is_installed};
 use super::convert;
+use crate::logical::catalog::schema_mode;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::sequence::{self, NewSequence};
 use crate::pg::spi::Error;
@@ -63,7 +64,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 }
 
 fn created(oid: Oid) -> SqlResult<()> {
-    if !super::is_automatic()? {
+    if !schema_mode::is_automatic() {
         return Ok(());
     }
     let (Some(slot), Some(new)) = (catalog::own_slot()?, catalog::by_oid(oid)?) else {
@@ -123,6 +124,9 @@ pub(crate) fn after_restart() {
 pub(crate) fn setval(oid: Oid, value: i64, is_called: bool) -> SqlResult<i64> {
     let asked = Position { value, is_called };
     let rounded = as_extension_owner(|| -> SqlResult<_> {
+        if !catalog::is_interleaved(oid)? {
+            return Ok(None);
+        }
         // The server reports a value that is out of bounds.
         let found = catalog::by_oid(oid)?.filter(|found| (found.min..=found.max).contains(&value));
         let Some((found, share)) = with_share(found)? else {

@@ -9,16 +9,9 @@ mod keep;
 pub(crate) mod snowflake;
 
 pub(crate) use catalog::is_installed;
-pub(crate) use convert::{Kind, check_all, check_free_slot, interleave_all, join, set_kind, slot_of};
+pub(crate) use convert::{Kind, check_free_slot, interleave_all, join, set_kind, slot_of};
 pub(crate) use exchange::respond;
 pub(crate) use keep::{
     FLOOR_MESSAGE, after_restart, apply_floor, awaits, before_utility, function_called, misplaced,
     on_transaction_event, setval,
 };
-
-use crate::pg::spi::Error;
-
-/// Whether new sequences are interleaved.
-pub(crate) fn is_automatic() -> Result<bool, Error> {
-    Ok(false)
-}
