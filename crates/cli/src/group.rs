@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use crate::connection::{Connection, Parameter};
 use crate::error::{Cause, Error, Result};
 use crate::output::{self, Progress};
-use crate::session::Session;
+use crate::session::{POLL_INTERVAL, Session};
 
 /// How long a new primary may take to appear after the connection to the old one broke.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the group may take to stop waiting for a member's confirmations.
+const SYNC_SET_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn history(session: &Session, json: bool) -> Result<()> {
     let sql = "SELECT epoch, node_name, timeline, start_lsn, started_at::timestamptz(0)::text, reason, generation \
@@ -200,5 +202,23 @@ pub(crate) fn part(session: Session, name: &str, force: bool, yes: bool) -> Resu
 fn drop_member(primary: &Connection, name: &str) -> Result<()> {
     // A member cannot be dropped while commits wait for it.
     primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
-    primary.execute("SELECT ha.node_drop($1)", &[&name])
+    let deadline = Instant::now() + SYNC_SET_TIMEOUT;
+    loop {
+        match primary.execute("SELECT ha.node_drop($1)", &[&name]) {
+            Err(error)
+                if error
+                    .detail
+                    .as_ref()
+                    .is_some_and(|detail| detail.contains("sync set")) =>
+            {
+                if Instant::now() > deadline {
+                    return Err(error.hint(
+                        "Check sync_count and sync_strict in ha.config. The member's option nosync stays on.",
+                    ));
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
 }

@@ -22,6 +22,22 @@ pub(crate) fn install() {
     }
 }
 
+/// Runs a short step that could not be continued. A signal takes effect afterwards.
+pub(crate) fn deferred<T>(work: impl FnOnce() -> T) -> T {
+    // SAFETY: sigset_t is plain data, which sigemptyset initializes.
+    let mask = |how| unsafe {
+        let mut signals: libc::sigset_t = std::mem::zeroed();
+        libc::sigemptyset(&mut signals);
+        libc::sigaddset(&mut signals, libc::SIGINT);
+        libc::sigaddset(&mut signals, libc::SIGTERM);
+        libc::pthread_sigmask(how, &signals, std::ptr::null_mut());
+    };
+    mask(libc::SIG_BLOCK);
+    let result = work();
+    mask(libc::SIG_UNBLOCK);
+    result
+}
+
 /// Turns a terminal's echo on or off. Async-signal-safe.
 pub(crate) fn set_echo(terminal: libc::c_int, on: bool) {
     SILENT_TERMINAL.store(if on { -1 } else { terminal }, SeqCst);

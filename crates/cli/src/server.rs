@@ -10,6 +10,7 @@ use pg_ha_model::Conninfo;
 
 use crate::connection::{self, Connection};
 use crate::error::{Context, Error, Result};
+use crate::output::Progress;
 use crate::programs::{self, Programs};
 use crate::{debian, directory, host, session};
 
@@ -114,6 +115,19 @@ impl Server {
             .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok());
         state.is_some_and(|state| !state.contains(") Z "))
             && programs::run(&mut self.pg_ctl("status")).is_ok()
+    }
+
+    /// Waits for the end of a start or shutdown, which an interrupted command may have left going.
+    pub(crate) fn wait_for_transition(&self) {
+        let mut progress = Progress::new("waiting for the server, which is");
+        loop {
+            let status = self.pid_file_line(7).unwrap_or_else(|| "starting".to_owned());
+            if !["starting", "stopping"].contains(&status.as_str()) || !self.is_running() {
+                return;
+            }
+            progress.update(None, &status);
+            std::thread::sleep(session::POLL_INTERVAL);
+        }
     }
 
     /// Starts the server and waits until it accepts connections.

@@ -12,7 +12,7 @@ use crate::programs::{self, Programs};
 use crate::server::Server;
 use crate::session::{self, Session};
 use crate::settings::{self, Settings};
-use crate::{debian, hba, host, password, status};
+use crate::{debian, hba, host, interrupt, password, status};
 
 /// The ports beside the server's: the setting that moves each, the one that turns it off, and its default distance.
 const SERVICE_PORTS: [(&str, &str, u16); 3] = [
@@ -42,6 +42,7 @@ impl Found {
             Contents::DataDirectory => Some(Server::open(&path, options.bindir.as_deref())?),
             Contents::Nothing | Contents::Committed => None,
         };
+        server.iter().for_each(Server::wait_for_transition);
         let given = options
             .settings
             .iter()
@@ -386,7 +387,7 @@ impl<'a> Local<'a> {
                 std::fs::create_dir_all(&to)
                     .and_then(|()| std::fs::copy(&from, to.join(settings::FILE)))
                     .context(|| format!("could not write to \"{}\"", to.display()))?;
-                cluster.register(path, self.port)?;
+                interrupt::deferred(|| cluster.register(path, self.port))?;
                 settings::include_last_in(&to.join("postgresql.conf"))?;
                 std::fs::remove_file(&from).context(|| format!("could not remove \"{}\"", from.display()))
             },

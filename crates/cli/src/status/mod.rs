@@ -16,6 +16,10 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::session::{Login, Node, Session};
 
+/// The checks that apply to this server. A witness is a member without being a node.
+const CHECKS: &str = "SELECT * FROM ha.doctor() WHERE check_name <> 'local node' \
+                      OR NOT EXISTS (SELECT FROM ha.status WHERE is_local AND role = 'witness')";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Print one JSON object; with --watch, one per line
@@ -180,7 +184,7 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
     let nodes = rows(
         "SELECT to_jsonb(s) || jsonb_build_object('replay_lag', extract(epoch FROM replay_lag), \
                 'lease_remaining', extract(epoch FROM lease_remaining), 'clock_skew', extract(epoch FROM clock_skew), \
-                'last_seen_ago', extract(epoch FROM now() - last_seen)) AS row FROM ha.status s",
+                'last_seen_ago', extract(epoch FROM clock_timestamp() - last_seen)) AS row FROM ha.status s",
     )?;
     let local = nodes
         .iter()
@@ -262,8 +266,12 @@ fn finding(node: &str, check: &str, found: &str, hint: Option<&str>) -> Value {
 fn checks(connection: &Connection, name: &str) -> Vec<Value> {
     // Only a superuser may shorten it.
     let _ = connection.execute("SET ha.connect_timeout = '2s'", &[]);
-    let sql = "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ha.doctor() WHERE NOT ok";
-    let rows = connection.objects(sql, &[&name]);
+    // A pause has a finding of its own.
+    let sql = format!(
+        "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ({CHECKS}) c \
+          WHERE NOT ok AND coalesce(found, '') NOT LIKE '%automatic failover is paused%'"
+    );
+    let rows = connection.objects(&sql, &[&name]);
     rows.unwrap_or_else(|error| {
         vec![finding(
             name,
@@ -276,8 +284,7 @@ fn checks(connection: &Connection, name: &str) -> Vec<Value> {
 
 /// `pg_ha doctor`. Returns whether all checks passed.
 pub(crate) fn doctor(connection: &Connection, all: bool, json: bool) -> Result<bool> {
-    let mut rows =
-        connection.cancelable(|connection| connection.objects("SELECT * FROM ha.doctor()", &[]))?;
+    let mut rows = connection.cancelable(|connection| connection.objects(CHECKS, &[]))?;
     let (total, failed) = (rows.len(), rows.iter().filter(|row| row["ok"] != true).count());
     rows.retain(|row| all || row["ok"] != true);
     if json {
