@@ -1,9 +1,11 @@
 //! The command line. Each command accepts only the options that it uses.
 
+use std::path::PathBuf;
+
 use clap::{Args, Parser, ValueEnum};
 
 use crate::extension::Profile;
-use crate::server::Major;
+use crate::server::{self, Major, Server};
 
 /// Builds, tests and demonstrates pg_ha. `cargo demo`, `cargo verify`, `cargo pure` and `cargo bench-peers` are
 /// aliases of the commands below.
@@ -20,8 +22,12 @@ pub(crate) enum Command {
     BenchPeers(BenchArguments),
     /// Build, install into a private copy of the server, and print its prefix
     Stage(BuildArguments),
+    /// Build the extension and its programs for one of the system's PostgreSQL installations
+    Build(SystemBuildArguments),
     /// Build and install into the system's PostgreSQL
-    Install(BuildArguments),
+    Install(InstallArguments),
+    /// Build Debian packages and an archive, in target/dist
+    Package(PackageArguments),
     /// Run the SQL regression files
     Regress(RegressArguments),
     /// Generate docs/reference/sql.md, and check docs/reference/settings.md
@@ -54,6 +60,72 @@ impl BuildArguments {
             Profile::Debug
         }
     }
+}
+
+/// Which PostgreSQL to build for.
+#[derive(Debug, Args)]
+pub(crate) struct ServerArguments {
+    /// PostgreSQL major version, 15 to 18, in Debian's layout
+    #[arg(long, value_name = "N")]
+    pg: Option<Major>,
+    /// The pg_config of an installation in any layout
+    #[arg(long, value_name = "PATH", conflicts_with = "pg")]
+    pub(crate) pg_config: Option<PathBuf>,
+}
+
+impl ServerArguments {
+    pub(crate) fn find(&self) -> anyhow::Result<Server> {
+        match &self.pg_config {
+            Some(pg_config) => server::of_pg_config(pg_config),
+            None => server::prepare(server::chosen(self.pg)),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SystemBuildArguments {
+    #[command(flatten)]
+    pub(crate) server: ServerArguments,
+    /// Build fully optimised
+    #[arg(long)]
+    release: bool,
+}
+
+impl SystemBuildArguments {
+    pub(crate) fn profile(&self) -> Profile {
+        if self.release {
+            Profile::Release
+        } else {
+            Profile::Debug
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InstallArguments {
+    #[command(flatten)]
+    pub(crate) build: SystemBuildArguments,
+    /// Install what `cargo xtask build` has built, for example as root
+    #[arg(long)]
+    pub(crate) no_build: bool,
+    /// Put this directory in front of every path
+    #[arg(long, value_name = "DIR")]
+    pub(crate) destdir: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PackageArguments {
+    #[command(flatten)]
+    pub(crate) server: ServerArguments,
+    /// Package the unoptimised build
+    #[arg(long)]
+    pub(crate) debug: bool,
+    /// Package what `cargo xtask build` has built
+    #[arg(long)]
+    pub(crate) no_build: bool,
+    /// Debian's revision of the packages
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) revision: u32,
 }
 
 #[derive(Debug, Default, Clone, Args)]

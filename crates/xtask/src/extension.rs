@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
+use crate::arguments::InstallArguments;
 use crate::console::Step;
 use crate::server::{self, Major, Prefix, Server};
 use crate::{layout, process, programs};
@@ -111,7 +112,32 @@ pub(crate) fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
             &format!("build-programs-{directory}"),
         )?;
     }
-    Ok(layout::target(Some(directory)).join("libpg_ha.so"))
+    fs::write(built_for(profile), server.major.to_string())?;
+    Ok(library(profile))
+}
+
+fn library(profile: Profile) -> PathBuf {
+    layout::target(Some(profile.directory())).join("libpg_ha.so")
+}
+
+/// The file that says which major version the library was last built for.
+fn built_for(profile: Profile) -> PathBuf {
+    library(profile).with_extension("major")
+}
+
+/// Like [`build`], or with `built` the result of the last one.
+pub(crate) fn build_unless(built: bool, server: &Server, profile: Profile) -> Result<PathBuf> {
+    if !built {
+        return build(server, profile);
+    }
+    if !fs::read_to_string(built_for(profile)).is_ok_and(|major| major == server.major.to_string()) {
+        bail!(
+            "there is no {} build for PostgreSQL {}; run make or cargo xtask build first",
+            profile.directory(),
+            server.major
+        );
+    }
+    Ok(library(profile))
 }
 
 fn compile(command: Command, what: &str, log_name: &str) -> Result<()> {
@@ -156,7 +182,7 @@ pub(crate) fn stage(server: &Server, profile: Profile) -> Result<Prefix> {
 /// Installs a built library into a copy of the server under `root`.
 pub(crate) fn private_copy(server: &Server, library: &Path, root: &Path) -> Result<Prefix> {
     let prefix = server::copy_to(server, root)?;
-    install(&prefix.program("pg_config"), library)?;
+    install(&prefix.program("pg_config"), library, Path::new("/"))?;
     // Whatever the layout of the build, the library is found where Debian has it.
     let usual = root.join(format!("lib/postgresql/{}/lib/pg_ha.so", server.major));
     if !usual.exists() {
@@ -165,77 +191,81 @@ pub(crate) fn private_copy(server: &Server, library: &Path, root: &Path) -> Resu
     Ok(prefix)
 }
 
-pub(crate) fn install_into_system(server: &Server, profile: Profile) -> Result<()> {
-    if server::on_host(server.major).is_none() {
-        bail!("the system has no PostgreSQL {} to install into", server.major);
+pub(crate) fn install_into_system(arguments: &InstallArguments) -> Result<()> {
+    let server = arguments.build.server.find()?;
+    if arguments.build.server.pg_config.is_none() && server::on_host(server.major).is_none() {
+        bail!(
+            "the system has no PostgreSQL {} in Debian's layout; name an installation with --pg-config",
+            server.major
+        );
     }
-    let library = build(server, profile)?;
-    install(&server.pg_config, &library)?;
-    let settings = required_settings(&server.pg_config.with_file_name("postgres"))?;
+    let library = build_unless(arguments.no_build, &server, arguments.build.profile())?;
+    install(
+        &server.pg_config,
+        &library,
+        arguments.destdir.as_deref().unwrap_or(Path::new("/")),
+    )?;
+    let bindir = process::trimmed_output(Command::new(&server.pg_config).arg("--bindir"))?;
     say!(
-        "Installed. Add to postgresql.conf, keeping any libraries that are already listed:\n\n  {}\n\n\
-         Then restart the server and run in your database: CREATE EXTENSION pg_ha;",
-        settings.join("\n  ")
+        "Installed. As the server's user, set a server up with:\n\n  \
+         {bindir}/pg_ha init -D DIR --name n1 --host HOST --dbname DB\n\n\
+         docs/install.md also lists the settings for doing it by hand."
     );
     Ok(())
 }
 
-/// The lines of postgresql.conf that a node needs on the server with this `postgres` program.
-fn required_settings(postgres: &Path) -> Result<Vec<&'static str>> {
-    let mut settings = vec![
-        "shared_preload_libraries = 'pg_ha'",
-        "wal_level = logical",
-        "track_commit_timestamp = on",
-    ];
-    // Recent minor releases load only the listed output plugins; older ones do not start with this setting.
-    let known = process::trimmed_output(Command::new(postgres).arg("--describe-config"))?;
-    if known
-        .lines()
-        .any(|line| line.starts_with("output_plugin_libraries\t"))
-    {
-        settings.push("output_plugin_libraries = 'pgoutput, test_decoding, pg_ha'");
+/// Which of PostgreSQL's directories a file belongs in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Library,
+    Program,
+    Script,
+}
+
+/// Everything that is installed with a built library: its kind, where it is, and its name once installed.
+pub(crate) fn files(library: &Path) -> Result<Vec<(Kind, PathBuf, String)>> {
+    let repository = layout::repository();
+    let mut files = vec![(Kind::Library, library.to_owned(), "pg_ha.so".to_owned())];
+    for program in programs::list(&repository)? {
+        files.push((
+            Kind::Program,
+            library.with_file_name(&program.binary),
+            program.binary,
+        ));
     }
-    Ok(settings)
+    let sql = repository.join("sql");
+    for entry in fs::read_dir(&sql).with_context(|| format!("cannot read {}", sql.display()))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".sql") {
+            files.push((Kind::Script, sql.join(&name), name));
+        }
+    }
+    // Last, because it offers the new version.
+    files.push((
+        Kind::Script,
+        repository.join("pg_ha.control"),
+        "pg_ha.control".to_owned(),
+    ));
+    Ok(files)
 }
 
 /// Each file is written under a temporary name and renamed, so that a running server keeps the old one.
-fn install(pg_config: &Path, library: &Path) -> Result<()> {
-    let ask = |option: &str| process::trimmed_output(Command::new(pg_config).arg(option)).map(PathBuf::from);
-    let libraries = ask("--pkglibdir")?;
-    let scripts = ask("--sharedir")?.join("extension");
-    let repository = layout::repository();
-    put(library, &libraries.join("pg_ha.so"))?;
-    let binaries = ask("--bindir")?;
-    for program in programs::list(&repository)? {
-        put(
-            &library.with_file_name(&program.binary),
-            &binaries.join(&program.binary),
-        )?;
-    }
-    put(&repository.join("pg_ha.control"), &scripts.join("pg_ha.control"))?;
-    let sql = repository.join("sql");
-    let entries = fs::read_dir(&sql).with_context(|| format!("cannot read {}", sql.display()))?;
-    for entry in entries {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "sql")
-            && let Some(name) = path.file_name()
-        {
-            put(&path, &scripts.join(name))?;
-        }
+fn install(pg_config: &Path, library: &Path, root: &Path) -> Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+    for (kind, from, name) in files(library)? {
+        let (option, below, mode) = match kind {
+            Kind::Library => ("--pkglibdir", "", 0o755),
+            Kind::Program => ("--bindir", "", 0o755),
+            Kind::Script => ("--sharedir", "extension", 0o644),
+        };
+        let directory = process::trimmed_output(Command::new(pg_config).arg(option))?;
+        let directory = root.join(directory.trim_start_matches('/')).join(below);
+        let (temporary, to) = (directory.join(format!(".{name}.new")), directory.join(name));
+        fs::create_dir_all(&directory)
+            .and_then(|()| fs::copy(&from, &temporary))
+            .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
+            .and_then(|()| fs::rename(&temporary, &to))
+            .with_context(|| format!("cannot install {} as {}", from.display(), to.display()))?;
     }
     Ok(())
-}
-
-fn put(from: &Path, to: &Path) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    let name = to
-        .file_name()
-        .context("a file needs a name")?
-        .to_string_lossy()
-        .into_owned();
-    let temporary = to.with_file_name(format!(".{name}.new"));
-    let copied = fs::copy(from, &temporary)
-        .and_then(|_| fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)))
-        .and_then(|()| fs::rename(&temporary, to));
-    copied.with_context(|| format!("cannot install {} as {}", from.display(), to.display()))
 }

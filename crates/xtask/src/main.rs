@@ -22,6 +22,7 @@ mod group;
 mod instance;
 mod interrupt;
 mod layout;
+mod package;
 mod prerequisites;
 mod process;
 mod programs;
@@ -79,10 +80,9 @@ fn run() -> Result<bool> {
             let prefix = extension::stage(&server, build.profile())?;
             say!("{}", prefix.root.display());
         }
-        Command::Install(build) => {
-            let server = server::prepare(server::chosen(build.pg))?;
-            extension::install_into_system(&server, build.profile())?;
-        }
+        Command::Build(arguments) => drop(extension::build(&arguments.server.find()?, arguments.profile())?),
+        Command::Install(arguments) => extension::install_into_system(&arguments)?,
+        Command::Package(arguments) => package::run(&arguments)?,
         Command::Prerequisites { pg } => prerequisites::ensure(server::chosen(pg))?,
     }
     Ok(true)

@@ -13,6 +13,7 @@ use std::str::FromStr;
 use anyhow::{Context, Result, bail};
 
 use crate::{layout, prerequisites, process};
+pub(crate) use release::mirror;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Major(u16);
@@ -90,6 +91,30 @@ pub(crate) fn newest_on_host() -> Option<Major> {
 /// The host's packages in Debian's layout, with headers to build against.
 pub(crate) fn on_host(major: Major) -> Option<Server> {
     debian_layout(Path::new("/"), major, "host packages").ok()
+}
+
+/// The installation that a `pg_config`, given by path or by name, belongs to. It can be built against, but not copied.
+pub(crate) fn of_pg_config(pg_config: &Path) -> Result<Server> {
+    let ask = |option: &str| process::trimmed_output(Command::new(pg_config).arg(option));
+    let version = ask("--version")?;
+    let number = version
+        .split(|c: char| !c.is_ascii_digit())
+        .find(|digits| !digits.is_empty());
+    let major = number.and_then(|number| number.parse().ok());
+    let major = major.with_context(|| format!("pg_ha supports PostgreSQL 15 to 18, not {version}"))?;
+    let headers = PathBuf::from(ask("--includedir-server")?).join("postgres.h");
+    if !headers.exists() {
+        bail!(
+            "{} is missing; install the server's development package",
+            headers.display()
+        );
+    }
+    // pgrx needs a path that does not depend on the directory.
+    let path = match pg_config.components().count() {
+        1 => PathBuf::from(ask("--bindir")?).join("pg_config"),
+        _ => std::path::absolute(pg_config)?,
+    };
+    Server::new(major, &path.display().to_string(), path.clone(), Vec::new())
 }
 
 fn debian_layout(root: &Path, major: Major, origin: &str) -> Result<Server> {

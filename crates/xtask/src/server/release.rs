@@ -148,7 +148,7 @@ fn fetch(major: Major, codename: &str, partial: &Path, log: &Path, step: &mut St
 }
 
 /// The Debian mirror that the host itself uses, so that its proxies and local mirrors are respected.
-fn mirror() -> Result<String> {
+pub(crate) fn mirror() -> Result<String> {
     if let Ok(chosen) = std::env::var("PG_HA_DEBIAN_MIRROR") {
         return Ok(chosen);
     }

@@ -1,6 +1,7 @@
 //! `cargo verify`: everything that checks the project, part by part, each timed, with a table at the end.
 
 mod counting;
+mod debian;
 mod dependencies;
 mod house_rules;
 mod imports;

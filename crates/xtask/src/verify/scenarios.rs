@@ -56,9 +56,12 @@ impl Run {
         {
             command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
         }
-        if upgrades_release(selection)? {
+        if full_only_need(selection, "release")? {
             let server = self.server(major).map_err(anyhow::Error::msg)?;
             command.env("PG_HA_RELEASE", release::files(&server)?);
+        }
+        if prerequisites::offered_by_host(major) && full_only_need(selection, "packages")? {
+            command.env("PG_HA_DEBIAN", self.debian(major)?);
         }
         let outcome = self.logged(&format!("scenarios-pg{major}"), command, Counting::Scenarios)?;
         Ok(match outcome {
@@ -110,15 +113,11 @@ fn mixes_versions(selection: Selection<'_>) -> Result<bool> {
     })
 }
 
-/// Whether a selected scenario needs the previous release, which is not built otherwise.
-fn upgrades_release(selection: Selection<'_>) -> Result<bool> {
+/// Whether a selected scenario has a need that only the full tier has, and that is not built otherwise.
+fn full_only_need(selection: Selection<'_>, need: &str) -> Result<bool> {
     Ok(match selection {
         Selection::All => true,
-        Selection::Named(name) => needs(
-            &process::trimmed_output(&mut pg_ha_test("list"))?,
-            name,
-            "release",
-        ),
+        Selection::Named(name) => needs(&process::trimmed_output(&mut pg_ha_test("list"))?, name, need),
         _ => false,
     })
 }

@@ -1,0 +1,199 @@
+//! `cargo xtask package`: Debian packages and an archive for other systems, with the debug symbols apart.
+
+mod deb;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::arguments::PackageArguments;
+use crate::console::Step;
+use crate::extension::{self, Kind, Profile};
+use crate::server::{self, Server};
+use crate::{layout, prerequisites, process};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const TOOLS: &[&str] = &["dpkg-dev", "binutils"];
+
+pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
+    let server = arguments.server.find()?;
+    let profile = if arguments.debug {
+        Profile::Debug
+    } else {
+        Profile::Release
+    };
+    let library = extension::build_unless(arguments.no_build, &server, profile)?;
+    let directory = layout::target(Some("dist"));
+    for file in write(&server, &library, profile, arguments.revision, &directory)? {
+        say!("{}", file.display());
+    }
+    Ok(())
+}
+
+/// Packages a built library and the programs beside it. Returns the files that it wrote to `directory`.
+pub(crate) fn write(
+    server: &Server,
+    library: &Path,
+    profile: Profile,
+    revision: u32,
+    directory: &Path,
+) -> Result<Vec<PathBuf>> {
+    prerequisites::install(TOOLS)?;
+    let step = Step::begin("packaging");
+    let work = layout::target(Some("package"));
+    if work.exists() {
+        fs::remove_dir_all(&work)?;
+    }
+    fs::create_dir_all(directory.join("debug"))?;
+    let name = format!(
+        "pg_ha-{VERSION}-pg{}-linux-{}",
+        server.major,
+        std::env::consts::ARCH
+    );
+    let tree = Tree {
+        root: work.join(&name),
+        symbols: work.join(format!("{name}-debug")),
+    };
+    tree.fill(server.major, library)?;
+    let mut written = Vec::new();
+    for (from, to) in [
+        (&tree.root, directory.to_owned()),
+        (&tree.symbols, directory.join("debug")),
+    ] {
+        let name = from.file_name().context("a directory needs a name")?;
+        let archive = to.join(format!("{}.tar.gz", name.display()));
+        normalize_modes(from)?;
+        let gzip = if profile == Profile::Debug {
+            "gzip -1"
+        } else {
+            "gzip -9"
+        };
+        let mut tar = Command::new("tar");
+        tar.args([
+            "--owner=0",
+            "--group=0",
+            "--sort=name",
+            "--use-compress-program",
+            gzip,
+            "-cf",
+        ]);
+        process::trimmed_output(tar.arg(&archive).arg("-C").arg(&work).arg(name))?;
+        written.push(archive);
+    }
+    if process::succeeds(Command::new("dpkg-deb").arg("--version")) {
+        let release = deb::Release {
+            major: server.major,
+            version: format!("{VERSION}-{revision}"),
+            profile,
+        };
+        written.extend(deb::write(&release, &tree, &work, directory)?);
+    }
+    step.done("");
+    Ok(written)
+}
+
+/// The contents of the archive, from which the Debian packages take their files too.
+struct Tree {
+    /// bin, lib and share.
+    root: PathBuf,
+    /// One file for each program and library, named after it.
+    symbols: PathBuf,
+}
+
+impl Tree {
+    fn fill(&self, major: server::Major, library: &Path) -> Result<()> {
+        fs::create_dir_all(&self.symbols)?;
+        for (kind, from, name) in extension::files(library)? {
+            let to = self.root.join(match kind {
+                Kind::Library => "lib",
+                Kind::Program => "bin",
+                Kind::Script => "share/extension",
+            });
+            copy(&from, &to.join(&name))?;
+            if kind != Kind::Script {
+                strip(&to.join(&name), &self.symbols_of(&name))?;
+            }
+        }
+        let generate = |words: &[&str]| {
+            let mut command = Command::new(self.root.join("bin/pg_ha"));
+            command.arg("generate").args(words).current_dir(&self.root);
+            testkit::command::run(&mut command)
+        };
+        fs::create_dir_all(self.root.join("share/man/man1"))?;
+        generate(&["man", "share/man/man1"])?;
+        for (shell, file) in [
+            ("bash", "bash-completion/completions/pg_ha"),
+            ("zsh", "zsh/vendor-completions/_pg_ha"),
+            ("fish", "fish/vendor_completions.d/pg_ha.fish"),
+        ] {
+            put(&self.root.join("share").join(file), &generate(&[shell])?)?;
+        }
+        let repository = layout::repository();
+        for file in ["packaging/install.sh", "packaging/pg_ha@.service", "README.md"] {
+            copy(
+                &repository.join(file),
+                &self.root.join(file.trim_start_matches("packaging/")),
+            )?;
+        }
+        put(
+            &self.root.join("LICENSE"),
+            &fs::read_to_string(repository.join("LICENSE"))?,
+        )?;
+        put(&self.root.join("PG_MAJOR"), &format!("{major}\n"))
+    }
+
+    fn symbols_of(&self, name: &str) -> PathBuf {
+        self.symbols.join(format!("{name}.debug"))
+    }
+}
+
+/// Moves a binary's debug information into a file of its own.
+fn strip(binary: &Path, symbols: &Path) -> Result<()> {
+    let objcopy = |options: &[&str], files: &[&Path]| {
+        process::trimmed_output(Command::new("objcopy").args(options).args(files))
+    };
+    objcopy(
+        &["--only-keep-debug", "--compress-debug-sections"],
+        &[binary, symbols],
+    )?;
+    let link = format!("--add-gnu-debuglink={}", symbols.display());
+    let sections = ["--remove-section=.comment", "--remove-section=.note"];
+    objcopy(&["--strip-unneeded", sections[0], sections[1], &link], &[binary]).map(drop)
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir_all(to.parent().context("a file needs a directory")?)?;
+    fs::copy(from, to)
+        .map(drop)
+        .with_context(|| format!("cannot copy {}", from.display()))
+}
+
+fn put(file: &Path, text: &str) -> Result<()> {
+    fs::create_dir_all(file.parent().context("a file needs a directory")?)?;
+    fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// 755 for directories and programs and 644 for the rest, whatever the umask.
+fn normalize_modes(root: &Path) -> Result<()> {
+    process::trimmed_output(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(root)).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn meta_json_describes_this_version() {
+        let text = fs::read_to_string(layout::repository().join("META.json")).unwrap();
+        let meta: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let provided = &meta["provides"]["pg_ha"];
+        assert_eq!([&meta["version"], &provided["version"]], [VERSION; 2]);
+        assert!(
+            layout::repository()
+                .join(provided["file"].as_str().unwrap())
+                .is_file()
+        );
+    }
+}

@@ -1,0 +1,81 @@
+//! What the scenarios that install packages need: the packages, checked by lintian, and a clean Debian system.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::parts::Run;
+use crate::console::Step;
+use crate::server::{self, Major};
+use crate::{extension, layout, package, prerequisites, process};
+
+impl Run {
+    /// A directory with `root`, the system; `packages`; and `newer`, the same packages with a higher revision.
+    pub(super) fn debian(&mut self, major: Major) -> Result<PathBuf> {
+        prerequisites::install(&["debootstrap", "lintian", "systemd"])?;
+        let server = self.server(major).map_err(anyhow::Error::msg)?;
+        let profile = self.arguments.build.profile();
+        // Another version's build may have replaced the library since.
+        let library = extension::build(&server, profile)?;
+        let directory = self.directory()?.join("debian");
+        let mut files = package::write(&server, &library, profile, 1, &directory.join("packages"))?;
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "deb"));
+        let mut lintian = Command::new("lintian");
+        process::trimmed_output(lintian.args(["--allow-root", "--fail-on", "error"]).args(files))?;
+        package::write(&server, &library, profile, 2, &directory.join("newer"))?;
+        std::os::unix::fs::symlink(system(major)?, directory.join("root"))?;
+        Ok(directory)
+    }
+}
+
+/// A minimal system of the host's Debian release with PostgreSQL. It is made once and kept in the cache.
+fn system(major: Major) -> Result<PathBuf> {
+    ensure!(nix::unistd::geteuid().is_root(), "only root can run debootstrap");
+    let release = fs::read_to_string("/etc/os-release")?;
+    let codename = release
+        .lines()
+        .find_map(|line| line.strip_prefix("VERSION_CODENAME="));
+    let codename = codename.context("/etc/os-release names no release")?;
+    let root = layout::cache()?.join(format!("debian-{codename}-pg{major}"));
+    if root.exists() {
+        return Ok(root);
+    }
+    let partial = root.with_extension("partial");
+    let log = extension::log("debootstrap")?;
+    let mut step = Step::begin(&format!("installing Debian {codename} with PostgreSQL {major}"));
+    let mut command = Command::new("unshare");
+    // Its mounts and processes end with it, so that the directory can always be removed.
+    command.args([
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "bash",
+        "-ec",
+        include_str!("debian.sh"),
+        "-",
+    ]);
+    command
+        .args([codename, &major.to_string(), &server::mirror()?])
+        .arg(&partial);
+    remove(&partial)?;
+    let mut progress = |line: Option<&str>| step.progress(line.unwrap_or_default());
+    if !process::logged(command, &log, Duration::from_secs(1800), &mut progress)? {
+        bail!("could not install Debian\n{}", process::tail(&log, 20));
+    }
+    fs::rename(&partial, &root)?;
+    step.done("");
+    Ok(root)
+}
+
+fn remove(directory: &Path) -> Result<()> {
+    process::trimmed_output(
+        Command::new("rm")
+            .args(["-rf", "--one-file-system"])
+            .arg(directory),
+    )
+    .map(drop)
+}

@@ -1,0 +1,15 @@
+# Installs a minimal Debian with PostgreSQL. Arguments: release, PostgreSQL major version, mirror, directory.
+# apt's cache keeps the server's package, so that a test can install it again without a network.
+release=$1 major=$2 mirror=$3 root=$4
+umask 022
+debootstrap --variant=minbase "$release" "$root" "$mirror"
+mount -t proc proc "$root/proc"
+cp /etc/hosts "$root/etc/hosts"
+apt-config dump | grep -i '^Acquire::https\?::Proxy' > "$root/etc/apt/apt.conf.d/90proxy" || true
+echo force-unsafe-io > "$root/etc/dpkg/dpkg.cfg.d/unsafe-io"
+printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
+chmod +x "$root/usr/sbin/policy-rc.d"
+export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive
+chroot "$root" apt-get update
+chroot "$root" apt-get install -y --no-install-recommends "postgresql-$major"
+rm "$root/usr/sbin/policy-rc.d" "$root/etc/apt/apt.conf.d/90proxy"
