@@ -6,6 +6,7 @@ mod backup;
 pub(crate) mod connection;
 mod divergence;
 pub(crate) mod group;
+mod join;
 mod member;
 mod rejoin;
 mod replication;
@@ -125,6 +126,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.extend(subscriptions.iter().map(slot_check));
     }
     if !pg_server::in_recovery() {
+        checks.extend(join::checks()?);
         checks.extend(replication::checks()?);
         checks.extend(schema::checks(scope >= Scope::Connections)?);
     }

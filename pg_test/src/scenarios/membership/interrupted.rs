@@ -128,6 +128,8 @@ fn canceled(stage: &Stage) -> Result<()> {
             "SELECT node_name, state FROM ha.status_join",
             "n3 | joining",
         )?;
+        let finding = "SELECT found FROM ha.doctor() WHERE check_name LIKE '%n3%membership' AND NOT ok";
+        expect(one, &cluster, finding, "joining")?;
         refused(one, database, "SELECT ha.node_part('n2')", &["55006"], &["n3"])?;
         expect(new, &cluster, "SELECT ha.node_join_cancel()", "t")?;
         is_empty(&cluster, new)?;

@@ -132,6 +132,7 @@ pub(super) fn books_agree(
 /// Waits until a node has so many other nodes, subscriptions and slots, and knows of no join.
 pub(super) fn has_peers(cluster: &Cluster, node: &Node, count: usize) -> Result<()> {
     let query = "SELECT (SELECT count(*) - 1 FROM ha.nodes), (SELECT count(*) FROM ha.subscriptions),
-                        (SELECT count(*) FROM pg_replication_slots), (SELECT count(*) FROM ha.joins)";
+                        (SELECT count(*) FROM pg_replication_slots),
+                        (SELECT count(*) FROM ha.joins) + (SELECT count(suspended_by) FROM ha.schema_state)";
     await_value(node, cluster, query, &format!("{count} | {count} | {count} | 0"))
 }
