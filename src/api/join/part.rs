@@ -327,6 +327,20 @@ fn even_out_rows(target: &Group, survivors: &mut [Member]) -> SqlResult<()> {
         groups
             .iter()
             .try_for_each(|group| wait_for_copies(survivor, group, || Ok(())))?;
+        let uid = target.node_uid.clone();
+        let tables: Vec<String> = survivor.ask(&Request::HastyCopies { uid })?;
+        if !tables.is_empty() {
+            Report::new(
+                Code::ERRCODE_WARNING,
+                format!("node \"{}\" may lack recent changes", survivor.name()),
+            )
+            .detail(format!(
+                "It copied these tables from a node that was lagging: {}.",
+                some_of(&tables)
+            ))
+            .hint("Copy them again there with ha.sub_resync_table(), when lag_bytes in ha.status is low.")
+            .warn();
+        }
     }
     Ok(())
 }

@@ -144,6 +144,16 @@ pub(super) fn resync(uid: &str, source: &str, lsn: u64, tables: &[String]) -> Sq
     Ok(())
 }
 
+pub(super) fn hasty_copies(uid: &str) -> SqlResult<Vec<String>> {
+    Ok(spi::read(
+        "SELECT DISTINCT jsonb_array_elements_text(e.details -> 'tables') \
+           FROM ha.events e JOIN ha.parted_nodes p ON e.at >= p.parted_at \
+          WHERE p.node_uid = $1::uuid AND e.kind = 'table_resync' AND e.severity = 'warning' ORDER BY 1",
+        &[uid.into()],
+        |row| row.get(1),
+    )?)
+}
+
 pub(super) fn forget(uid: &str) -> SqlResult<()> {
     catalog::lock()?;
     let Some(node) = retired(uid)? else {

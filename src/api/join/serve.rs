@@ -62,6 +62,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
             lsn,
             tables,
         } => json(retire::resync(&uid, &source, lsn, &tables)),
+        Request::HastyCopies { uid } => json(retire::hasty_copies(&uid)),
         Request::Forget { uid } => json(retire::forget(&uid)),
         Request::Purge { uid } => json(change(
             "DELETE FROM ha.parted_nodes WHERE node_uid = $1::uuid",
@@ -198,6 +199,8 @@ fn subscribe(local: &Node, group: &str, sets: &[String]) -> SqlResult<()> {
     describe(local)?.require_turn(group)?;
     if subscription_to(group)?.is_none() {
         join::subscribe(&Member::connect(&catalog::all()?, group)?, sets, false, true)?;
+        // That may have waited for running transactions, and the join may have been canceled meanwhile.
+        describe(local)?.require_turn(group)?;
     }
     Ok(())
 }

@@ -39,7 +39,7 @@ fn under_load(stage: &Stage) -> Result<()> {
     join(&cluster, 3, 2)?;
     let (new, database) = (cluster.node(4)?, &cluster.database);
     template::use_ready_database(new, database)?;
-    let (rounds, mut longest) = (stage.repetitions(1, 50), Duration::ZERO);
+    let (rounds, mut longest) = (stage.repetitions(2, 50), Duration::ZERO);
     for round in 0..rounds {
         let writers = [1, 2, 3].map(|number| writer(stage, &cluster, number, None));
         let writers = writers.into_iter().collect::<Result<Vec<Writer>>>()?;
