@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "join_canceled",
         "a canceled join leaves slots, subscriptions, tables or roles behind, or blocks the next join",
         canceled,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "join_joiner_killed",
         "the new node is killed at each step, and the join does not resume or takes writes too early",
