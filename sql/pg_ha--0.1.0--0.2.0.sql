@@ -716,6 +716,42 @@ REVOKE ALL ON FUNCTION ha.parameter_set(text, text), ha.parameters_read(), ha.is
 GRANT EXECUTE ON FUNCTION ha.parameters_read(), ha.is_restart_pending(text) TO pg_monitor;
 GRANT SELECT ON ha.parameters TO pg_monitor;
 
+CREATE FUNCTION ha.restart(node_name name DEFAULT NULL) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'restart_wrapper';
+COMMENT ON FUNCTION ha.restart(name) IS
+    'begins to restart the named member, or (NULL) all members one at a time in the order that the changed parameters '
+    'need, without a failover. Returns at once with a description; ha.status_restart shows the progress';
+
+CREATE FUNCTION ha.reinit(node_name name) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'reinit_wrapper';
+COMMENT ON FUNCTION ha.reinit(name) IS
+    'makes a running standby replace its data with a new base backup of the primary. Returns at once with a '
+    'description; ha.status_restart shows the progress';
+
+CREATE FUNCTION ha.restart_cancel() RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'restart_cancel_wrapper';
+COMMENT ON FUNCTION ha.restart_cancel() IS
+    'cancels the steps of ha.restart() that have not begun, or stops waiting for ha.reinit(). Returns false if there '
+    'was nothing to cancel';
+
+CREATE FUNCTION ha.restart_states(OUT "position" integer, OUT node_name name, OUT state text, OUT detail text,
+                                  OUT requested_at timestamptz) RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'restart_states_wrapper';
+COMMENT ON FUNCTION ha.restart_states() IS 'internal: returns the rows of ha.status_restart';
+
+CREATE VIEW ha.status_restart AS SELECT "position", node_name, state, detail, requested_at FROM ha.restart_states();
+COMMENT ON VIEW ha.status_restart IS
+    'one row per step of the latest ha.restart() or ha.reinit(). state is waiting, restarting, done, failed or '
+    'canceled; detail says what a step waits for, or why it failed';
+
+REVOKE ALL ON FUNCTION ha.restart(name), ha.reinit(name), ha.restart_cancel(), ha.restart_states() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.restart_states() TO pg_monitor;
+GRANT SELECT ON ha.status_restart TO pg_monitor;
+
 -- Router and HTTP --------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.router_pools() RETURNS jsonb

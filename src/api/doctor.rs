@@ -181,7 +181,7 @@ fn member(node: &Node) -> Check {
     };
     Check::new(
         format!("member \"{}\"", node.node_name),
-        matches!(state, "streaming" | "running"),
+        matches!(state, "streaming" | "running" | "delayed"),
         found,
         "a streaming standby, the primary, or a witness",
         "Check that member's log and its ha.status. It needs its own ha.node_name, a base backup of this \

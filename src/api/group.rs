@@ -2,6 +2,7 @@
 //! controller and waits for the response.
 
 pub(crate) mod parameters;
+pub(crate) mod restart;
 pub(crate) mod witness;
 
 use std::sync::atomic::Ordering::Acquire;

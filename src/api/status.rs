@@ -119,8 +119,9 @@ fn members() -> Vec<NodeRow> {
 
 /// Maps a state from shared memory to its static name.
 fn state_name(state: &str) -> &'static str {
-    const STATES: [&str; 10] = [
+    const STATES: [&str; 11] = [
         "running",
+        "delayed",
         "streaming",
         "fenced",
         "starting",

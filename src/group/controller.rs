@@ -23,8 +23,10 @@ mod log_throttle;
 mod maintenance;
 mod observe;
 mod parameters;
+mod planned_restart;
 mod raft;
 mod requests;
+mod role_change;
 mod routers;
 mod rpc;
 mod self_check;
@@ -40,7 +42,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::clone_detection::CloneDetector;
 use pg_ha_failover::{Action, Controller as Rules, Input, Probe, ServerRole, ServerStatus};
-use pg_ha_model::group::{GroupState, MemberId, RaftRole};
+use pg_ha_model::group::{Command, GroupState, MemberId, RaftRole};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
@@ -133,6 +135,10 @@ struct Controller {
     repairs: dsn::Repairs,
     parameters: parameters::ParameterTask,
     routers: routers::Routers,
+    restart: planned_restart::RestartTask,
+    role: role_change::RoleWatch,
+    /// This member's last proposal for each entry.
+    proposed_entries: BTreeMap<String, (Command, Instant)>,
 }
 
 /// The worker's main function.
@@ -189,6 +195,9 @@ impl Controller {
             repairs: dsn::Repairs::load(),
             parameters: parameters::ParameterTask::default(),
             routers: routers::Routers::default(),
+            restart: planned_restart::RestartTask::default(),
+            role: role_change::RoleWatch::load(),
+            proposed_entries: BTreeMap::new(),
         }
     }
 

@@ -5,15 +5,17 @@
 //! postmaster's exit callback if recovery has failed.
 #![allow(unsafe_code)]
 
+use std::ffi::CString;
 use std::fmt;
 
+use pg_ha_model::group::RestartPlan;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::{pg_guard, pg_sys};
 
-use super::{membership, restart};
+use super::{entries, membership, restart, run_id};
 use crate::guc;
 use crate::pg::error::Report;
-use crate::pg::{server, wal};
+use crate::pg::{config, server, wal};
 
 const NAMES: [&str; 5] = [
     "max_connections",
@@ -58,6 +60,37 @@ pub(crate) fn raised() -> Option<String> {
 /// Whether this server runs with other values than its configuration has, of parameters that need a restart.
 pub(crate) fn is_restart_pending() -> bool {
     raised().is_some() || crate::pg::parameter::is_restart_pending()
+}
+
+/// The values that this server runs with, and those that its configuration gives it at the next start.
+pub(crate) fn limits() -> ([i32; 5], [i32; 5]) {
+    const DEFAULTS: [i32; 5] = [100, 8, 10, 0, 64];
+    let running = NAMES.map(|name| {
+        server::setting(name)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0)
+    });
+    let files = config::read_files();
+    let mut next = running;
+    for ((name, default), next) in NAMES.into_iter().zip(DEFAULTS).zip(&mut next) {
+        if !CString::new(name).is_ok_and(|name| config::comes_from_command_line(&name)) {
+            *next = files
+                .values
+                .get(name)
+                .map_or(default, |text| text.parse().unwrap_or(*next));
+        }
+    }
+    (running, next)
+}
+
+/// Lets the next postmaster of this process begin with its configured values, if this one stops for a planned restart.
+/// A standby has replayed the primary's lower values by then.
+pub(super) fn forget_raised_if_planned() {
+    let plan = entries::get(RestartPlan::KEY).and_then(|text| RestartPlan::parse(&text));
+    if plan.is_some_and(|plan| plan.current().is_some_and(|step| step.run == run_id::get())) {
+        // SAFETY: a postmaster that exits has a single thread.
+        unsafe { std::env::remove_var(RAISED) };
+    }
 }
 
 /// Whether replay is paused, by `pg_wal_replay_pause()` or because of a shortfall.

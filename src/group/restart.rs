@@ -90,6 +90,7 @@ unsafe extern "C-unwind" fn on_postmaster_exit(_code: i32, _argument: pg_sys::Da
     // SAFETY: plain globals of this process.
     let (this, postmaster) = unsafe { (pg_sys::MyProcPid, pg_sys::PostmasterPid) };
     if this == postmaster && journal::take_restart(this, server::started_at()) {
+        super::recovery_settings::forget_raised_if_planned();
         exec_postmaster();
     }
 }

@@ -20,7 +20,7 @@ pub(super) const MAX_ADDED_BYTES: usize = " options='-c pg_ha.run_id=2147483647'
 static RUN_ID: OnceLock<u32> = OnceLock::new();
 
 /// Between 1 and `i32::MAX`.
-fn get() -> u32 {
+pub(super) fn get() -> u32 {
     *RUN_ID.get_or_init(|| ((random::number() >> 33) as u32).max(1))
 }
 

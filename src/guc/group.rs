@@ -10,6 +10,7 @@ use super::{milliseconds, text};
 static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::new(RestartMethod::exec);
 static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static ROLE_CHANGE_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static STOP_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
 static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
@@ -45,6 +46,14 @@ pub(super) fn define() {
         c"Sets the shell command that restarts this server if ha.restart_method is command.",
         c"The command runs as the server's user. It must stop the server and start it again.",
         &RESTART_COMMAND,
+        GucContext::Sighup,
+        GucFlags::SUPERUSER_ONLY,
+    );
+    GucRegistry::define_string_guc(
+        c"ha.role_change_command",
+        c"Sets the shell command that runs after this server has become primary or standby.",
+        c"The role and the node's name are appended as arguments.",
+        &ROLE_CHANGE_COMMAND,
         GucContext::Sighup,
         GucFlags::SUPERUSER_ONLY,
     );
@@ -101,6 +110,11 @@ pub(crate) fn restart_command() -> Option<String> {
 /// Whether `ha.restart_method` asks for a command that is not there.
 pub(crate) fn lacks_restart_command() -> bool {
     RESTART_METHOD.get() == RestartMethod::command && text(&RESTART_COMMAND).is_none()
+}
+
+/// `ha.role_change_command`, if it is set.
+pub(crate) fn role_change_command() -> Option<String> {
+    text(&ROLE_CHANGE_COMMAND).filter(|command| !command.trim().is_empty())
 }
 
 /// `ha.stop_timeout`; None: there is no limit.

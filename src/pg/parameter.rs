@@ -78,11 +78,15 @@ pub(crate) fn requires_restart(name: &str) -> bool {
     record(name).is_some_and(|known| known.context == GucContext::PGC_POSTMASTER)
 }
 
-/// Whether the last reload found a change that needs a restart. The server also flags a value that the command line
-/// outranks, which a restart would not change.
+/// Whether the last reload found a change that needs a restart.
+///
+/// The server also flags a value that the command line outranks, and keeps the flag of a line that was added and removed
+/// again. A restart would change neither.
 pub(crate) fn is_restart_pending() -> bool {
     guc::any(|known| {
-        known.status & pg_sys::GUC_PENDING_RESTART as i32 != 0 && known.source != GucSource::PGC_S_ARGV
+        let has = |flag: u32| known.status & flag.cast_signed() != 0;
+        let is_configured = has(pg_sys::GUC_IS_IN_FILE) || known.reset_source == GucSource::PGC_S_FILE;
+        has(pg_sys::GUC_PENDING_RESTART) && is_configured && known.source != GucSource::PGC_S_ARGV
     })
 }
 

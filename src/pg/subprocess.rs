@@ -131,6 +131,43 @@ fn end_running() {
     }
 }
 
+/// The process group of the running [`ProcessGroup`]; 0: none.
+static GROUP: AtomicI32 = AtomicI32::new(0);
+
+/// A command and the processes that it starts, which are killed when this process exits. Nothing here blocks. There is one
+/// at a time.
+pub(crate) struct ProcessGroup(Child);
+
+impl ProcessGroup {
+    pub(crate) fn spawn(command: &mut Command) -> io::Result<ProcessGroup> {
+        static REGISTERED: AtomicBool = AtomicBool::new(false);
+        kill_on_parent_exit(command);
+        let child = command.process_group(0).spawn()?;
+        GROUP.store(child.id().cast_signed(), Ordering::Release);
+        if !REGISTERED.swap(true, Ordering::AcqRel) {
+            super::bgworker::at_exit(|_| ProcessGroup::kill(), 0);
+        }
+        Ok(ProcessGroup(child))
+    }
+
+    pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        let ended = self.0.try_wait();
+        if !matches!(ended, Ok(None)) {
+            GROUP.store(0, Ordering::Release);
+        }
+        ended
+    }
+
+    /// Kills the one that is running.
+    pub(crate) fn kill() {
+        let group = GROUP.load(Ordering::Acquire);
+        if group > 0 {
+            // SAFETY: its leader is a child that has not been waited for, so the number cannot have been reused.
+            unsafe { libc::kill(-group, libc::SIGKILL) };
+        }
+    }
+}
+
 /// Makes the kernel kill the child when this process exits for any reason, since nothing would reap it. Signals that
 /// are blocked here are unblocked in the child.
 pub(crate) fn kill_on_parent_exit(command: &mut Command) {

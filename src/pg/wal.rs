@@ -63,6 +63,18 @@ fn recovery_waits_for_wal() -> bool {
     recovery_waits(|event| WAITS.contains(&event))
 }
 
+/// Whether `recovery_min_apply_delay` is set.
+pub(crate) fn has_apply_delay() -> bool {
+    // SAFETY: the value of a setting.
+    unsafe { pg_sys::recovery_min_apply_delay > 0 }
+}
+
+/// Whether the startup process waits until a commit is old enough to be replayed.
+pub(crate) fn recovery_waits_for_delay() -> bool {
+    has_apply_delay()
+        && recovery_waits(|event| event == pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_APPLY_DELAY)
+}
+
 /// Whether the startup process waits for a session: for its lock, its pin of a buffer, its snapshot or its files.
 pub(crate) fn recovery_waits_for_reads() -> bool {
     // The second one's name is not the same in all versions.

@@ -298,7 +298,9 @@ impl FailoverView<'_> {
     }
 
     fn may_be_primary(&self, member: &Member, wanted: Option<NodeId>) -> bool {
-        member.electable() || (member.data_voter() && wanted == Some(member.id.node))
+        let node = member.id.node;
+        self.state.is_electable(member)
+            || (member.data_voter() && wanted == Some(node) && !self.state.is_delayed(node))
     }
 
     /// Under `async`, a standby must not be known to lag by more than the limit, even after fetching from others.
@@ -403,7 +405,7 @@ impl FailoverView<'_> {
             .state
             .members
             .values()
-            .any(|member| member.electable() && data(member.id.node))
+            .any(|member| self.state.is_electable(member) && data(member.id.node))
         {
             return Err("no reachable member is eligible to become primary".to_owned());
         }
@@ -484,6 +486,9 @@ impl FailoverView<'_> {
         }
         if member.nofailover {
             return because("its tag nofailover is set");
+        }
+        if self.state.is_delayed(node) {
+            return because("it is a delayed standby");
         }
         if !self.is_fresh(node) {
             return because("it has not responded within lease_duration");

@@ -12,6 +12,7 @@ use crate::impairment::Impairments;
 use crate::lease::{Grantor, Holder, grants};
 use crate::message::{Message, ServerRole, ServerStatus, Standby, Status, Upstream};
 use crate::rejoin::{choose_method, is_in_history};
+use crate::restart::SeenStep;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
 use crate::switchover::SwitchoverStage;
@@ -72,6 +73,10 @@ pub struct Controller {
     /// A switchover is ready to close the fence, and whether the routers allow that.
     pub(crate) wants_drain: bool,
     pub(crate) routers_drained: bool,
+    /// The current step of a planned restart.
+    pub(crate) restart: Option<SeenStep>,
+    /// When the primary's port last answered that the server is stopping or starting.
+    pub(crate) primary_starting: Millis,
     last_logged: String,
     pub(crate) actions: Vec<Action>,
 }
@@ -120,6 +125,8 @@ impl Controller {
             checkpoint: None,
             wants_drain: false,
             routers_drained: true,
+            restart: None,
+            primary_starting: Millis(0),
             last_logged: String::new(),
             actions: Vec::new(),
         }
@@ -145,6 +152,9 @@ impl Controller {
             Input::Probed { node, probe } => {
                 if self.primary() == Some(node) {
                     self.watch.probed(probe);
+                    if probe == crate::health::Probe::Starting {
+                        self.primary_starting = self.now;
+                    }
                 }
                 if let Some(peer) = self.peers.get_mut(&node) {
                     peer.refused = probe == crate::health::Probe::Refused;
@@ -362,6 +372,7 @@ impl Controller {
         if state.switchover.is_none() {
             self.checkpoint = None;
         }
+        self.watch_restart(&state);
         self.state = Some(state);
     }
 

@@ -83,6 +83,9 @@ impl Controller {
                 }
             }
         }
+        if self.expects_primary(primary) {
+            return;
+        }
         if !self.majority_suspects(state, primary) {
             self.transfer_if_partitioned(state, primary);
             return;

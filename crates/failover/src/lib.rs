@@ -11,6 +11,7 @@
 //! - [`sync_set`]: the standbys that commits wait for.
 //! - [`slots`]: slot sync, and holdback of logical senders.
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
+//! - [`restart`]: planned restarts of the members.
 //! - [`diverged_wal`]: the WAL that a rejoin discards.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
@@ -32,6 +33,7 @@ mod lost_state;
 pub mod message;
 mod primary;
 pub mod rejoin;
+pub mod restart;
 pub mod slots;
 mod stale_data;
 pub mod state_table;

@@ -156,11 +156,9 @@ impl Controller {
 
     /// Which standbys commits should wait for.
     fn wanted(&self, state: &GroupState, in_force: Option<&SyncRule>) -> SyncRule {
-        desired(
-            &self.without_stateless(state),
-            self.me,
-            &self.present(state, in_force),
-        )
+        let mut present = self.present(state, in_force);
+        present.extend(self.expected_standbys(state, &present));
+        desired(&self.without_stateless(state), self.me, &present)
     }
 
     fn flushed(&self, node: NodeId) -> Lsn {

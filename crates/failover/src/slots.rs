@@ -168,7 +168,7 @@ fn async_holdback(state: &GroupState, primary: NodeId, reachable: &BTreeSet<Node
         .filter(|member| member.data_voter())
         .map(|member| member.id.node)
         .collect();
-    let electable = others().any(|member| member.electable());
+    let electable = others().any(|member| state.is_electable(member));
     let witnesses = others().count() - standbys.len();
     // Of a majority without the primary at least so many have data.
     let reporting = state.majority().saturating_sub(witnesses);
@@ -176,7 +176,10 @@ fn async_holdback(state: &GroupState, primary: NodeId, reachable: &BTreeSet<Node
         return None;
     }
     let wanted = standbys.len() + 1 - reporting.max(1);
-    let present = standbys.iter().filter(|node| reachable.contains(node)).count();
+    let present = standbys
+        .iter()
+        .filter(|node| reachable.contains(node) && !state.is_delayed(**node))
+        .count();
     let majority_there = 1 + others()
         .filter(|member| reachable.contains(&member.id.node))
         .count()

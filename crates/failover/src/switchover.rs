@@ -64,12 +64,23 @@ impl FailoverView<'_> {
                 member_names(self.state, &[target])
             ));
         }
+        if let Some(target) = target.filter(|target| self.state.is_delayed(*target)) {
+            return SwitchoverStart::NoTarget(format!(
+                "{} is a delayed standby; reset its recovery_min_apply_delay first",
+                member_names(self.state, &[target])
+            ));
+        }
         let able: Vec<NodeId> = self
             .state
             .members
             .values()
             .filter(|member| member.data_voter() && primary != Some(member.id.node))
-            .filter(|member| target.map_or_else(|| member.electable(), |target| target == member.id.node))
+            .filter(|member| {
+                target.map_or_else(
+                    || self.state.is_electable(member),
+                    |target| target == member.id.node,
+                )
+            })
             .map(|member| member.id.node)
             .collect();
         if able.is_empty() {

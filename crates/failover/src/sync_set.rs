@@ -34,6 +34,8 @@ pub fn desired(state: &GroupState, primary: NodeId, streaming: &BTreeSet<NodeId>
         .values()
         .filter(|member| member.data_voter() && !member.nosync && member.id.node != primary)
         .map(|member| member.id.node)
+        // After a restart or a failover it neither streams nor reports until its delay has passed.
+        .filter(|node| !state.is_delayed(*node))
         .collect();
     let present: Vec<NodeId> = able
         .iter()

@@ -162,3 +162,40 @@ fn parameters_read() -> TableIterator<
 fn is_restart_pending(node_name: Option<Text>) -> Option<bool> {
     group::is_restart_pending(&text(node_name)?)
 }
+
+#[pg_extern(sql = false)]
+fn restart(node_name: Option<Name>) -> Text {
+    Text(or_raise(group::restart::restart(text(node_name))))
+}
+
+#[pg_extern(sql = false)]
+fn reinit(node_name: Option<Name>) -> Text {
+    Text(or_raise(group::restart::reinit(text(node_name))))
+}
+
+#[pg_extern(sql = false)]
+fn restart_cancel() -> bool {
+    or_raise(group::restart::cancel())
+}
+
+#[pg_extern(sql = false)]
+fn restart_states() -> TableIterator<
+    'static,
+    (
+        name!(position, i32),
+        name!(node_name, Option<Name>),
+        name!(state, Text),
+        name!(detail, Option<Text>),
+        name!(requested_at, Option<TimestampWithTimeZone>),
+    ),
+> {
+    TableIterator::new((1..).zip(group::restart::rows()).map(|(position, row)| {
+        (
+            position,
+            row.node_name.map(Name),
+            Text(row.state.to_owned()),
+            row.detail.map(Text),
+            TimestampWithTimeZone::try_from(row.requested_at).ok(),
+        )
+    }))
+}

@@ -1,7 +1,7 @@
 //! Events for the commands that the group has applied.
 
 use pg_ha_consensus::Applied;
-use pg_ha_model::group::Command;
+use pg_ha_model::group::{Command, RestartPlan, StepState};
 
 use crate::node::events::{self, Severity};
 
@@ -79,7 +79,24 @@ pub(super) fn record_event(decided: &Applied) {
             format!("automatic failover is {}", if *paused { "off" } else { "on" }),
         ),
         Command::SetSetting { name, value } => ("setting_changed", format!("{name} is {value}")),
+        Command::SetEntry {
+            key,
+            value: Some(plan),
+            ..
+        } if key == RestartPlan::KEY => {
+            return record_restart_failure(plan);
+        }
         _ => return,
     };
     events::record(kind, Severity::Info, &message, serde_json::json!({}));
+}
+
+fn record_restart_failure(plan: &str) {
+    let steps = RestartPlan::parse(plan)
+        .map(|plan| plan.steps)
+        .unwrap_or_default();
+    if let Some(step) = steps.iter().find(|step| step.state == StepState::Failed) {
+        let message = format!("could not restart node {}: {}", step.node, step.detail);
+        events::record("restart_failed", Severity::Error, &message, serde_json::json!({}));
+    }
 }

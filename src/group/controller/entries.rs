@@ -1,15 +1,22 @@
 //! The controller's part in the group's entries: changing them, mirroring them, and keeping them from members of
 //! release 0.1.0, which cannot read a log that has entries.
 
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::ServerRole;
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{Command, EntryError};
+use pg_ha_model::group::{Command, DELAYED, Entries, EntryError};
 use serde_json::Value;
 
 use super::requests::{self, Goal};
 use super::{Controller, LocalMember};
 use crate::group::entries;
+use crate::pg::wal;
 use crate::shmem::mailbox::Taken;
 use crate::shmem::mailbox::request::RequestError;
+
+/// Between two proposals of the same change of an entry.
+const PROPOSAL_INTERVAL: Duration = Duration::from_millis(400);
 
 impl Controller {
     /// Handles a session's request to change an entry.
@@ -109,6 +116,45 @@ impl Controller {
             && let Err(error) = entries::mirror(&state.entries)
         {
             self.log_once(error.to_string());
+        }
+    }
+
+    /// Proposes a change of an entry. The caller repeats it for as long as the state calls for it.
+    pub(super) fn propose_entry(&mut self, key: &str, value: Option<String>) {
+        let Some(local) = &mut self.local else { return };
+        let command = Command::SetEntry {
+            key: key.to_owned(),
+            expected: local
+                .state()
+                .and_then(|state| state.entries.get(key))
+                .map(str::to_owned),
+            value,
+        };
+        let is_recent =
+            |(last, at): &(Command, Instant)| *last == command && at.elapsed() < PROPOSAL_INTERVAL;
+        if self.proposed_entries.get(key).is_some_and(is_recent) {
+            return;
+        }
+        let proposed = local.core.propose(&command);
+        self.proposed_entries
+            .insert(key.to_owned(), (command, Instant::now()));
+        if let Err(error) = proposed {
+            self.handle_raft_error(&error);
+        }
+    }
+
+    /// Tells the group whether this member is a delayed standby.
+    pub(super) fn maintain_delayed_mark(&mut self) {
+        let Some(local) = &self.local else { return };
+        let delayed = match self.status.role {
+            ServerRole::Standby | ServerRole::Recovering => wal::has_apply_delay(),
+            ServerRole::Primary => false,
+            _ => return,
+        };
+        let me = local.me.node;
+        if local.state().is_some_and(|state| state.is_delayed(me) != delayed) && self.check_versions().is_ok()
+        {
+            self.propose_entry(&Entries::member_key(me, DELAYED), delayed.then(String::new));
         }
     }
 }

@@ -178,9 +178,11 @@ impl Controller {
     /// Stops streaming and restoring from the archive. This survives a restart.
     fn detach(&mut self) -> SqlResult<()> {
         restart::withdraw_promotion();
-        if server::setting("primary_conninfo").is_some_and(|conninfo| conninfo.is_empty()) {
-            // Already detached. The startup process stops the walreceiver only when it needs WAL, and it may be busy
-            // with replay or blocked by a query.
+        if server::setting("primary_conninfo").is_some_and(|conninfo| conninfo.is_empty())
+            || self.observer.is_delaying()
+        {
+            // The startup process stops the walreceiver only when it needs WAL, and it may be busy with replay, blocked
+            // by a query, or delayed.
             wal::terminate_receiver();
         }
         settings::detach()?;
@@ -294,16 +296,23 @@ impl Controller {
         settings::detach()?;
         settings::set_synchronous_standby_names("")?;
         rejoin::make_standby()?;
-        let kept: Vec<i32> = match self.local.as_ref().and_then(LocalMember::state) {
-            // The shutdown checkpoint must reach the standbys.
-            Some(state) if !deposed => followers(state)
-                .iter()
-                .filter(|follower| follower.sender.streams && self.is_responsive(follower.node))
-                .map(|follower| follower.sender.pid)
-                .collect(),
-            _ => Vec::new(),
+        let kept = if deposed {
+            Vec::new()
+        } else {
+            self.responsive_senders()
         };
         self.restart_server(&kept)
+    }
+
+    /// The walsenders through which a shutdown checkpoint reaches the standbys.
+    pub(super) fn responsive_senders(&self) -> Vec<i32> {
+        let state = self.local.as_ref().and_then(LocalMember::state);
+        state
+            .into_iter()
+            .flat_map(followers)
+            .filter(|follower| follower.sender.streams && self.is_responsive(follower.node))
+            .map(|follower| follower.sender.pid)
+            .collect()
     }
 
     /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
@@ -322,37 +331,39 @@ impl Controller {
             .peer_status
             .get(&source)
             .is_some_and(|peer| peer.member_status.checkpoint_timeline == peer.member_status.timeline);
+        // Without a checkpoint on the source's timeline, pg_rewind cannot detect the fork.
+        if journal::is_backing_off() || !ready {
+            return Ok(true);
+        }
+        let name = self.member_address(source).0;
+        log!("pg_ha controller: restarting to rejoin because this server cannot follow \"{name}\"");
+        self.restart_to_rejoin(method == RejoinMethod::Clone, source)?;
+        Ok(false)
+    }
+
+    /// Restarts this server, which rewinds or re-clones itself during startup.
+    pub(super) fn restart_to_rejoin(&mut self, clone: bool, source: NodeId) -> SqlResult<()> {
         let settings = self.settings_to_follow(source)?;
-        let Some(member) = self
-            .local
-            .as_ref()
-            .and_then(LocalMember::state)
-            .and_then(|state| state.members.get(&source))
-        else {
-            return Ok(true);
-        };
-        if journal::is_backing_off() {
-            return Ok(true);
-        }
-        if !ready {
-            // The source has no checkpoint on its timeline yet, and pg_rewind needs one to detect the fork.
-            return Ok(true);
-        }
-        log!(
-            "pg_ha controller: restarting to rejoin because this server cannot follow \"{}\"",
-            member.name
-        );
+        let (source_name, source_dsn) = self.member_address(source);
         journal::save_rejoin(&Rejoin {
             step: RejoinStep::Planned,
-            clone: method == RejoinMethod::Clone,
-            source_name: member.name.clone(),
-            source_dsn: member.dsn.clone(),
+            clone,
+            source_name,
+            source_dsn,
             others: self.others_with_data(source),
             settings,
             attempts: 0,
         })?;
-        self.restart_server(&[])?;
-        Ok(false)
+        self.restart_server(&[])
+    }
+
+    /// A member's name and connection string.
+    fn member_address(&self, node: NodeId) -> (String, String) {
+        let state = self.local.as_ref().and_then(LocalMember::state);
+        let member = state.and_then(|state| state.members.get(&node));
+        member.map_or_else(Default::default, |member| {
+            (member.name.clone(), member.dsn.clone())
+        })
     }
 
     /// Names and connection strings of the data members, except this one and `source`.

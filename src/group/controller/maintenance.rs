@@ -132,6 +132,9 @@ impl Maintenance {
 impl Controller {
     pub(super) fn maintain(&mut self) {
         self.maintain_parameters();
+        self.maintain_restart();
+        self.maintain_role();
+        self.maintain_delayed_mark();
         self.maintain_archive();
         self.maintain_checkpoint();
         self.record_position();
@@ -279,7 +282,8 @@ impl Controller {
                 .get(node)
                 .is_some_and(|peer| !peer.member_status.in_recovery && peer.at.elapsed() < recent)
         };
-        let should = source.filter(is_confirmed).filter(is_reachable).is_some();
+        let should =
+            source.filter(is_confirmed).filter(is_reachable).is_some() && !self.observer.is_delaying();
         // A stream that the primary terminates at once keeps restarting, and does not count.
         let streams = wal::receiver_streams() && {
             let since = *self.maintenance.streaming.get_or_insert_with(Instant::now);

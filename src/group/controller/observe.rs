@@ -11,7 +11,7 @@ use super::application_name;
 use super::self_check::SelfCheck;
 use super::streams::followers;
 use super::sync_standby_names::SyncStandbyNames;
-use super::transport::packet::{MemberStatus, RouterReport};
+use super::transport::packet::{LimitsReport, MemberStatus, RouterReport};
 use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::{recovery_settings, run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files};
@@ -65,6 +65,9 @@ pub(super) struct Observer {
     upstream_text: Option<(String, String)>,
     rejoin_failures: u32,
     pending_restart: bool,
+    pub(super) limits: Option<LimitsReport>,
+    /// When replay was last seen to wait for `recovery_min_apply_delay`.
+    delaying_at: Option<Instant>,
     self_check: SelfCheck,
 }
 
@@ -91,6 +94,8 @@ impl Observer {
             upstream_text: None,
             rejoin_failures: 0,
             pending_restart: false,
+            limits: None,
+            delaying_at: None,
             self_check: SelfCheck::default(),
         }
     }
@@ -109,6 +114,12 @@ impl Observer {
     /// The last checkpoint, as of the last observation.
     pub(super) fn checkpoint(&self) -> Checkpoint {
         self.checkpoint
+    }
+
+    /// Whether replay waits for `recovery_min_apply_delay`. PostgreSQL starts no stream before it has replayed all the WAL
+    /// that it has.
+    pub(super) fn is_delaying(&self) -> bool {
+        self.delaying_at.is_some_and(|at| at.elapsed() < STEADY)
     }
 
     pub(super) fn rejoin_failures(&self) -> u32 {
@@ -144,6 +155,9 @@ impl Observer {
         }
         match role {
             ServerRole::Standby | ServerRole::Recovering => {
+                if wal::recovery_waits_for_delay() {
+                    self.delaying_at = Some(Instant::now());
+                }
                 status.upstream = self.upstream(known);
                 status.replayed = wal::replayed();
                 status.streams = wal::receiver_is_connected();
@@ -303,6 +317,11 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
     let state = match status.role {
         ServerRole::Down => "starting",
         ServerRole::Stopping | ServerRole::Rejoining => "stopping",
+        ServerRole::Recovering | ServerRole::Standby
+            if observer.is_delaying() && !wal::receiver_streams() =>
+        {
+            "delayed"
+        }
         ServerRole::Recovering => "catching up",
         ServerRole::Primary | ServerRole::Absent => "running",
         ServerRole::Standby if wal::receiver_streams() => "streaming",
@@ -329,6 +348,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         router: observer.router.clone(),
         reassembles: true,
         keeps_entries: true,
+        limits: observer.limits,
         pending_restart: Some(observer.pending_restart),
     }
 }

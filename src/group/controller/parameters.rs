@@ -4,7 +4,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::Controller;
+use super::transport::packet::LimitsReport;
 use crate::group::parameters::{self, Changes};
+use crate::group::recovery_settings;
 use crate::group::trial::Trial;
 use crate::node::events::{self, Severity};
 use crate::pg::thread;
@@ -32,9 +34,7 @@ impl ParameterTask {
 
 impl Controller {
     pub(super) fn maintain_parameters(&mut self) {
-        let member = self.local.as_ref().filter(|local| !local.is_witness());
-        let Some(local) = member.filter(|local| local.state().is_some_and(|state| state.entries.in_use()))
-        else {
+        let Some(local) = self.local.as_ref().filter(|local| !local.is_witness()) else {
             return;
         };
         let applied = local.core.consensus().applied();
@@ -52,6 +52,12 @@ impl Controller {
         self.parameters.checked = Some((Instant::now(), applied));
         let changes = parameters::unapplied();
         if changes.is_empty() {
+            let (running, next) = recovery_settings::limits();
+            self.observer.limits = Some(LimitsReport {
+                applied,
+                running,
+                next,
+            });
             if let Err(error) = parameters::record_written(&changes) {
                 self.log_once(error.to_string());
             }

@@ -106,6 +106,7 @@ impl Requests {
                 | Request::RepairDsn { .. }
                 | Request::SetEntry { .. }
                 | Request::GroupStatus
+                | Request::PlanRestart { .. }
                 | Request::Members
                 | Request::Explain(_)
         ) {
@@ -472,6 +473,7 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         | Request::RepairDsn { .. }
         | Request::SetEntry { .. }
         | Request::GroupStatus
+        | Request::PlanRestart { .. }
         | Request::Members
         | Request::Explain(_) => RequestPlan::Done(Err(no_member())),
         Request::Settings => RequestPlan::Done(Ok(json!(
@@ -586,7 +588,7 @@ fn invalid_option(option: &str, value: &str, wanted: &str) -> RequestPlan {
     .hint(format!("Specify {wanted}."))))
 }
 
-fn find(name: &str, state: &GroupState) -> Result<NodeId, RequestError> {
+pub(super) fn find(name: &str, state: &GroupState) -> Result<NodeId, RequestError> {
     state
         .members
         .values()

@@ -210,6 +210,7 @@ impl Controller {
             described.weight = weight
                 .and_then(|weight| weight.parse().ok())
                 .unwrap_or(DEFAULT_WEIGHT);
+            described.noloadbalance |= state.is_delayed(member.id.node);
             // Release 0.1.0 does not report its fence.
             let writable = report.is_none_or(|report| report.writable);
             if state.confirmed() == Some(member.id.node) && described.state == "running" && writable {

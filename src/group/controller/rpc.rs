@@ -163,6 +163,13 @@ impl Controller {
                         Some(Request::SetEntry { key, expected, value }) => {
                             self.set_entry(taken, key, expected, value);
                         }
+                        Some(Request::PlanRestart {
+                            node_name,
+                            reinit,
+                            patient,
+                        }) => {
+                            requests::reply(taken, &self.plan_restart(node_name.as_deref(), reinit, patient));
+                        }
                         Some(request) => self.handle_local_request(taken, request),
                         None => {}
                     }

@@ -109,6 +109,12 @@ pub(crate) enum Request {
         expected: Option<String>,
         value: Option<String>,
     },
+    /// The plan for a restart. `patient`: the session asks again if the members are not ready.
+    PlanRestart {
+        node_name: Option<String>,
+        reinit: bool,
+        patient: bool,
+    },
     Rejoin {
         node_name: Option<String>,
     },

@@ -27,7 +27,7 @@ pub(super) fn nodes(nodes: &[Value]) -> String {
             .is_some_and(|first| known.any(|other| other != first))
     };
     let rows = nodes.iter().map(|node| {
-        let healthy = node["state"] == "running" || node["state"] == "streaming";
+        let healthy = matches!(node["state"].as_str(), Some("running" | "streaming" | "delayed"));
         let mut notes = Vec::new();
         if !healthy && node["is_local"] != true {
             notes.push(match node["last_seen_ago"].as_f64() {

@@ -97,8 +97,8 @@ impl Member {
         self.kind == MemberKind::Data && self.raft_role == RaftRole::Voter
     }
 
-    /// Whether an automatic failover may choose it.
-    pub fn electable(&self) -> bool {
+    /// Whether its options let an automatic failover choose it.
+    fn electable(&self) -> bool {
         self.data_voter() && self.priority > 0 && !self.nofailover
     }
 }
@@ -259,6 +259,11 @@ impl GroupState {
         let plan = self.restart_plan()?;
         let step = plan.current()?;
         (step.state != StepState::Waiting).then_some(step.node)
+    }
+
+    /// Whether an automatic failover may choose a member.
+    pub fn is_electable(&self, member: &Member) -> bool {
+        member.electable() && !self.is_delayed(member.id.node)
     }
 
     /// Whether a member is a standby with `recovery_min_apply_delay`.

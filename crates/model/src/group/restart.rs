@@ -150,6 +150,19 @@ impl RestartPlan {
         next
     }
 
+    /// The plan without the steps that have not begun. A restart that is under way stays, since the group must keep
+    /// waiting for a primary. A base backup has no time limit, so its step can be given up.
+    #[must_use]
+    pub fn canceled(&self) -> RestartPlan {
+        let mut next = self.clone();
+        for step in next.steps.iter_mut().filter(|step| step.state.is_open()) {
+            if step.state != StepState::Restarting || self.reinit {
+                (step.state, step.detail) = (StepState::Canceled, String::new());
+            }
+        }
+        next
+    }
+
     /// The plan in which the current member stops this run of its postmaster.
     #[must_use]
     pub fn restarting(&self, run: u32, data: u64) -> RestartPlan {
@@ -195,6 +208,10 @@ mod tests {
         assert_eq!(
             second.current().map(|step| (step.node.get(), step.run)),
             Some((3, 7))
+        );
+        assert_eq!(
+            second.canceled().to_string(),
+            "-5 3 false\n2 done 0 0 \n3 restarting 7 8 \n1 canceled 0 0 "
         );
         let failed = second.with(StepState::Failed, "no\nway");
         assert_eq!(failed.current(), None);

@@ -1,6 +1,7 @@
 //! Failover: groups of a primary and its physical standbys.
 
 pub(crate) mod copies;
+pub(crate) mod delayed_standby;
 pub(crate) mod edited_settings;
 pub(crate) mod fence;
 pub(crate) mod health;
@@ -12,12 +13,14 @@ pub(crate) mod no_false_failover;
 pub(crate) mod operator_actions;
 pub(crate) mod own_files;
 pub(crate) mod pair;
+pub(crate) mod parameters;
 pub(crate) mod policy;
 pub(crate) mod primary_loss;
 pub(crate) mod region_preference;
 pub(crate) mod regions;
 pub(crate) mod requests;
 pub(crate) mod restart;
+pub(crate) mod rolling_restart;
 pub(crate) mod silent_member;
 pub(crate) mod single_member;
 pub(crate) mod slot_sync;
@@ -41,10 +44,13 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     stale_data::SCENARIOS,
     region_preference::SCENARIOS,
     restart::SCENARIOS,
+    rolling_restart::SCENARIOS,
+    delayed_standby::SCENARIOS,
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
     health::SCENARIOS,
     own_files::SCENARIOS,
+    parameters::SCENARIOS,
     policy::SCENARIOS,
     pair::SCENARIOS,
     silent_member::SCENARIOS,

@@ -104,14 +104,6 @@ fn replays_late(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(3))?;
     let database = cluster.database.as_str();
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let delayed = |delay: &str| -> Result<()> {
-        two.exec(
-            "postgres",
-            &format!("ALTER SYSTEM SET recovery_min_apply_delay = '{delay}'"),
-        )?;
-        two.exec("postgres", "SELECT pg_reload_conf()")
-    };
-    delayed("8s")?;
     one.exec(database, "INSERT INTO acknowledged VALUES (-1)")?;
     wait::until("n3 has the first row", TIMEOUT, || {
         let rows = three.number(database, "SELECT count(*) FROM acknowledged")?;
@@ -122,12 +114,15 @@ fn replays_late(stage: &Stage) -> Result<()> {
     // Only n2 has it besides the primary.
     one.exec(database, "INSERT INTO acknowledged VALUES (-2)")?;
     cluster.on_all(Node::kill_server)?;
+    // Only from its next start, since commits do not wait for a delayed standby.
+    two.append_to_file("postgresql.auto.conf", "recovery_min_apply_delay = '8s'\n")?;
     two.start()?;
     three.start()?;
     let new = group::other_primary(&cluster, one)?;
     let rows = new.number(database, "SELECT count(*) FROM acknowledged")?;
     ensure!(rows == 2, "{} has {rows} of 2 acknowledged rows", new.name);
-    delayed("0")?;
+    two.exec("postgres", "ALTER SYSTEM RESET recovery_min_apply_delay")?;
+    two.exec("postgres", "SELECT pg_reload_conf()")?;
     one.start()?;
     group::wait_complete(&cluster)
 }

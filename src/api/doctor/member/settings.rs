@@ -1,8 +1,10 @@
 //! Checks of `ha.doctor` on a member's configuration: what would stop a failover, or undo the group at the next restart.
 //! They need no database.
 
+use pg_ha_model::group::{DELAYED, Entries};
+
 use crate::api::doctor::server::Check;
-use crate::group::parameters;
+use crate::group::{entries, membership, parameters};
 use crate::pg::config::{self, Files};
 use crate::pg::server;
 
@@ -25,11 +27,11 @@ pub(super) fn checks() -> Vec<Check> {
         ),
         Check::new(
             "recovery_min_apply_delay",
-            delay == "0",
+            delay == "0" || is_known_as_delayed(),
             format!("{delay} ms"),
-            "0",
-            "Reset it and reload the configuration. A delayed member cannot follow a new primary, or report its position \
-             after a restart, until the delay has passed. Run a delayed standby outside the group.",
+            "0, or a standby that the group knows as delayed",
+            "Reset it on a primary, which would become a delayed standby after a failover. A standby can be delayed once \
+             the group has a quorum and no member runs pg_ha 0.1.0.",
         ),
         Check::new(
             "wal_receiver_status_interval",
@@ -66,6 +68,12 @@ pub(super) fn checks() -> Vec<Check> {
         ));
     }
     checks
+}
+
+fn is_known_as_delayed() -> bool {
+    let me = membership::load().ok().flatten().and_then(|member| member.me());
+    server::in_recovery()
+        && me.is_some_and(|me| entries::get(&Entries::member_key(me.node, DELAYED)).is_some())
 }
 
 /// Whether the server would still be this member after a restart. `ALTER SYSTEM RESET ALL` can change that.

@@ -56,6 +56,17 @@ pub(crate) struct MemberStatus {
     /// A changed parameter waits for a restart. Release 0.1.0 does not say.
     #[serde(default)]
     pub(crate) pending_restart: Option<bool>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) limits: Option<LimitsReport>,
+}
+
+/// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LimitsReport {
+    /// The member's configuration files have the group's parameters as of this index of the Raft log.
+    pub(crate) applied: u64,
+    pub(crate) running: [i32; 5],
+    pub(crate) next: [i32; 5],
 }
 
 /// What routers need to know of a member, and what its own router has done.

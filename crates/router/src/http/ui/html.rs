@@ -105,7 +105,7 @@ impl Tone {
 /// The colour of a node's state, a subscription's status, an event's severity or a backup's state.
 pub(super) fn tone(state: &str) -> Tone {
     match state {
-        "running" | "streaming" | "replicating" | "completed" | "passed" => Tone::Good,
+        "running" | "streaming" | "delayed" | "replicating" | "completed" | "passed" => Tone::Good,
         "unreachable" | "fenced" | "isolated" | "down" | "failed" | "error" => Tone::Bad,
         "info" | "unknown" | "disabled" | "expired" => Tone::Neutral,
         _ => Tone::Warning,

@@ -1,0 +1,324 @@
+//! Planned restarts: the order of the members, when each may stop, and how long the group waits for it.
+//!
+//! The plan is in the Raft log. Each member performs its own step; the leader ends a plan that cannot continue.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_ha_model::group::{GroupState, MemberKind, RestartPlan, StepState};
+use pg_ha_model::{Lsn, Millis, NodeId, PgTimestamp};
+
+use crate::candidate::member_names;
+use crate::controller::Controller;
+use crate::health::PrimaryHealth;
+use crate::state_table::Condition;
+use crate::sync_set::desired;
+
+/// How long a member may wait for its turn, and drain. Both include a checkpoint or open transactions.
+const WAIT_TIMEOUT: Millis = Millis(180_000);
+/// How long a member may take to return. A new base backup has no limit.
+const RETURN_TIMEOUT: Millis = Millis(600_000);
+/// How long a restarting primary that answers "shutting down" or "starting up" is not replaced.
+const PRIMARY_GRACE: Millis = Millis(120_000);
+/// How long a restarting primary may give no sign of life, and commits wait for a standby that is expected back.
+const ABSENCE_GRACE: Millis = Millis(10_000);
+/// The time that the requesting session gets to finish before its server stops.
+const RESPONSE_GRACE: Millis = Millis(300);
+/// An obstacle is published when it has lasted this long.
+const PUBLISH_AFTER: Millis = Millis(1_000);
+
+/// A member's values of the five parameters that a standby must have at least as high as its primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Those that it runs with.
+    pub running: [i32; 5],
+    /// Those in its configuration files.
+    pub next: [i32; 5],
+}
+
+fn exceeds(one: &[i32; 5], other: &[i32; 5]) -> bool {
+    one.iter().zip(other).any(|(one, other)| one > other)
+}
+
+/// The standbys that would stop replaying if the primary restarted now.
+pub fn too_low(primary: NodeId, limits: &BTreeMap<NodeId, Limits>) -> Vec<NodeId> {
+    let Some(own) = limits.get(&primary) else {
+        return Vec::new();
+    };
+    let low = limits
+        .iter()
+        .filter(|(node, standby)| **node != primary && exceeds(&own.next, &standby.running));
+    low.map(|(node, _)| *node).collect()
+}
+
+/// The order in which `members` restart. The primary is last, so that it never writes WAL that an older server or lower
+/// limits cannot replay. A standby can take lower limits only after the primary has, so it goes after the primary, or
+/// twice if other limits rise.
+pub fn order(primary: NodeId, members: &[NodeId], limits: &BTreeMap<NodeId, Limits>) -> Vec<NodeId> {
+    let lowers = |node: &NodeId| {
+        let both = limits.get(&primary).zip(limits.get(node));
+        both.is_some_and(|(own, standby)| {
+            let mut values = own.running.iter().zip(own.next).zip(standby.next);
+            values.any(|((now, next), theirs)| *now > next.max(theirs))
+        })
+    };
+    let too_low = too_low(primary, limits);
+    let others = || members.iter().copied().filter(|node| *node != primary);
+    let before = others().filter(|node| !lowers(node) || too_low.contains(node));
+    before.chain([primary]).chain(others().filter(lowers)).collect()
+}
+
+/// What the caller knows about its own server.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestartFacts {
+    /// The run id of the postmaster.
+    pub run: u32,
+    /// A number that changes when the data is replaced.
+    pub data: u64,
+    /// The outcome of [`RestartAction::Prepare`], once it has one.
+    pub prepared: Option<Result<(), String>>,
+    /// Whether [`RestartAction::Drain`] is complete.
+    pub drained: bool,
+    /// [`RestartAction::Stop`] has failed.
+    pub stop_error: Option<String>,
+}
+
+/// What a member does next for the plan.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RestartAction {
+    /// Check that the server would start, and make its shutdown short.
+    Prepare,
+    /// Have the routers hold new transactions.
+    Drain,
+    /// Keep draining, and restart the server.
+    Stop,
+    /// Replace the plan in the log.
+    Update(RestartPlan),
+}
+
+/// The current step as this member has seen it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SeenStep {
+    /// The plan, the number of finished steps, and the state.
+    key: (PgTimestamp, usize, StepState),
+    node: NodeId,
+    reinit: bool,
+    since: Millis,
+    /// The end of the primary's WAL at that time.
+    primary_end: Lsn,
+}
+
+impl Controller {
+    /// Notes when the current step of the plan changes.
+    pub(crate) fn watch_restart(&mut self, state: &GroupState) {
+        self.restart = state.restart_plan().and_then(|plan| {
+            let step = plan.current()?;
+            let done = plan.steps.iter().filter(|step| step.state == StepState::Done);
+            let key = (plan.requested_at, done.count(), step.state);
+            Some(self.restart.filter(|seen| seen.key == key).unwrap_or(SeenStep {
+                key,
+                node: step.node,
+                reinit: plan.reinit,
+                since: self.now,
+                primary_end: self.primary_end.lsn,
+            }))
+        });
+    }
+
+    /// The member that is stopping or starting as planned.
+    fn restarting(&self) -> Option<SeenStep> {
+        self.restart
+            .filter(|seen| seen.key.2 == StepState::Restarting && !seen.reinit)
+    }
+
+    /// Whether the primary is away for a planned restart, and is still expected back.
+    pub(crate) fn expects_primary(&self, primary: NodeId) -> bool {
+        self.restarting().is_some_and(|seen| {
+            let heard = self.peers.get(&primary).map_or(Millis(0), |peer| peer.at);
+            let alive = seen.since.max(heard).max(self.primary_starting);
+            seen.node == primary
+                && self.now.since(seen.since) < PRIMARY_GRACE
+                && self.now.since(alive) < ABSENCE_GRACE
+        })
+    }
+
+    /// The standbys that stay in the sync set although they are not `present`, because a planned restart interrupts their
+    /// streams. Commits wait for them rather than continue on fewer copies.
+    pub(crate) fn expected_standbys(&self, state: &GroupState, present: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let seen = self
+            .restarting()
+            .filter(|seen| self.now.since(seen.since) < ABSENCE_GRACE);
+        let (Some(seen), Some(rule)) = (seen, state.coverage.last()) else {
+            return Vec::new();
+        };
+        let mut expected = rule.standbys.clone();
+        if seen.node != self.me {
+            let is_replaced = rule.satisfied_by(|node| node != seen.node && present.contains(&node));
+            expected.retain(|node| *node == seen.node && !is_replaced);
+        }
+        expected
+    }
+
+    /// Whether a member has sent its status recently, and is not about to stop.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        let running = self
+            .peers
+            .get(&node)
+            .is_some_and(|peer| !peer.refused && peer.status.condition != Condition::Stopping);
+        running && self.view().is_some_and(|view| view.is_fresh(node))
+    }
+
+    /// Checks that the group can do without a member while it restarts, or takes a new base backup.
+    pub fn can_spare(&self, node: NodeId, reinit: bool) -> Result<(), String> {
+        let state = self.state.as_ref().ok_or("this server is not a member")?;
+        let primary = state.confirmed().filter(|_| state.switchover.is_none());
+        let primary = primary.ok_or("the group is changing its primary")?;
+        let mut voters: Vec<NodeId> = state.voters().map(|member| member.id.node).collect();
+        let mut absent: Vec<NodeId> = voters
+            .iter()
+            .copied()
+            .filter(|other| !self.is_up(*other))
+            .collect();
+        if !self.is_up(node) {
+            absent = vec![node];
+        }
+        voters.retain(|other| *other != node && self.is_up(*other));
+        // Two voters have no majority without either, and must be able to restart all the same.
+        let lacks_majority = voters.len() < state.majority() && (reinit || !absent.is_empty());
+        if absent.contains(&node) || absent.contains(&primary) || lacks_majority && !absent.is_empty() {
+            return Err(format!(
+                "there is no response from {}",
+                member_names(state, &absent)
+            ));
+        }
+        if lacks_majority {
+            return Err(
+                "a group of two voters accepts no commits while one of them takes a base backup".to_owned(),
+            );
+        }
+        let all = state
+            .members
+            .keys()
+            .copied()
+            .filter(|other| *other != node)
+            .collect();
+        let mut others = desired(state, primary, &all).standbys;
+        others.retain(|other| *other != node);
+        let streams = |other: &NodeId| {
+            self.is_up(*other) && self.peers.get(other).is_some_and(|peer| peer.status.streams)
+        };
+        let (streaming, idle): (Vec<NodeId>, Vec<NodeId>) = others.into_iter().partition(streams);
+        let is_named = state.coverage.iter().any(|rule| rule.standbys.contains(&node));
+        if is_named && streaming.len() < state.settings.sync_count as usize {
+            if !idle.is_empty() {
+                return Err(format!(
+                    "commits need it as long as {} does not stream",
+                    member_names(state, &idle)
+                ));
+            }
+            if reinit && state.settings.sync_strict {
+                return Err(
+                    "under sync_strict, commits would wait until its base backup is complete".to_owned(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this member can stop now.
+    fn can_stop(&self, state: &GroupState, plan: &RestartPlan, seen: SeenStep) -> Result<(), String> {
+        self.can_spare(self.me, plan.reinit)?;
+        if state.coverage.len() > 1 {
+            return Err("the sync set is changing".to_owned());
+        }
+        // Recovery requires the primary's old limits until it has replayed their change.
+        let follows_primary = plan
+            .steps
+            .iter()
+            .any(|step| Some(step.node) == state.primary() && step.state == StepState::Done);
+        let is_standby = self.condition() == Condition::Attached && !state.is_delayed(self.me);
+        if seen.key.2 == StepState::Waiting
+            && follows_primary
+            && is_standby
+            && self.server.replayed < seen.primary_end
+        {
+            return Err("it has not replayed the primary's restart yet".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Whether this member does its part again after a restart.
+    fn is_back(&self, state: &GroupState) -> bool {
+        let (Some(primary), Some(rule)) = (state.confirmed(), state.coverage.last()) else {
+            return false;
+        };
+        if primary == self.me {
+            let streams = |node: &NodeId| self.server.standbys.iter().any(|standby| standby.node == *node);
+            return self.opened.is_some() && rule.standbys.iter().all(streams);
+        }
+        let is_witness = state
+            .members
+            .get(&self.me)
+            .is_some_and(|member| member.kind == MemberKind::Witness);
+        let is_able = desired(state, primary, &BTreeSet::from([self.me]))
+            .standbys
+            .contains(&self.me);
+        let follows =
+            self.condition() == Condition::Attached && self.server.streams && !self.server.incomplete;
+        // A delayed standby streams only when it has replayed the WAL that it has.
+        let works = is_witness
+            || state.is_delayed(self.me)
+            || follows && (!is_able || rule.standbys.contains(&self.me));
+        works
+            && (self.primary_health() == PrimaryHealth::Writing || state.voters().count() == 1)
+            && self.is_up(primary)
+    }
+
+    /// This member's next action for the plan.
+    pub fn restart_action(&self, facts: &RestartFacts) -> Option<RestartAction> {
+        let (seen, state) = (self.restart?, self.state.as_ref()?);
+        let plan = state.restart_plan()?;
+        let step = plan.current()?;
+        let age = self.now.since(seen.since);
+        let update = |state, detail: &str| Some(RestartAction::Update(plan.with(state, detail)));
+        let problem = match step.state {
+            _ if state.epoch.number != plan.epoch => Some("the primary changed meanwhile".to_owned()),
+            _ if !state.members.contains_key(&step.node) => Some("it is no longer a member".to_owned()),
+            StepState::Restarting => (age > RETURN_TIMEOUT && !plan.reinit)
+                .then(|| "it did not return in time; see its server log".to_owned()),
+            _ if age <= WAIT_TIMEOUT => None,
+            _ if step.detail.is_empty() => Some("it did not begin to restart in time".to_owned()),
+            _ => Some(format!("it could not stop in time: {}", step.detail)),
+        };
+        if let Some(problem) = problem {
+            return update(StepState::Failed, &problem).filter(|_| self.leading);
+        }
+        if step.node != self.me {
+            return None;
+        }
+        if step.state == StepState::Restarting {
+            return match &facts.stop_error {
+                Some(error) => update(StepState::Failed, error),
+                None if step.run == facts.run => Some(RestartAction::Stop),
+                None if plan.reinit && step.data == facts.data => update(
+                    StepState::Failed,
+                    "the base backup failed, and the old data is unchanged; see its ha.events",
+                ),
+                None => update(StepState::Done, "").filter(|_| self.is_back(state)),
+            };
+        }
+        match (self.can_stop(state, &plan, seen), step.state, &facts.prepared) {
+            (Err(why), StepState::Waiting, _) if why == step.detail || age < PUBLISH_AFTER => None,
+            (Err(why), ..) => update(StepState::Waiting, &why),
+            (_, StepState::Waiting, None) => Some(RestartAction::Prepare),
+            (_, StepState::Waiting, Some(Err(error))) => update(StepState::Failed, error),
+            (_, StepState::Waiting, Some(Ok(()))) => update(StepState::Draining, ""),
+            _ if facts.drained && age >= RESPONSE_GRACE => {
+                Some(RestartAction::Update(plan.restarting(facts.run, facts.data)))
+            }
+            _ => Some(RestartAction::Drain),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

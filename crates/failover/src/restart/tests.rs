@@ -1,0 +1,165 @@
+//! Tests of planned restarts, and of the delayed standby.
+
+use pg_ha_model::Timeline;
+use pg_ha_model::group::{Command, DELAYED, Entries, PrimaryState};
+
+use super::*;
+use crate::candidate::FailoverView;
+use crate::candidate::tests::{member, node, with_view};
+use crate::event::Action;
+use crate::switchover::SwitchoverStart;
+
+#[test]
+fn the_order_follows_the_limits_that_change() {
+    let order_for = |next: [i32; 5]| {
+        let running = [100, 8, 10, 0, 64];
+        let limits = [1, 2, 3].map(|n| (node(n), Limits { running, next })).into();
+        // n4 is a witness.
+        let order = order(node(1), &[1, 2, 3, 4].map(node), &limits);
+        order.into_iter().map(NodeId::get).collect::<Vec<_>>()
+    };
+    assert_eq!(order_for([100, 8, 10, 0, 64]), [2, 3, 4, 1]);
+    assert_eq!(order_for([200, 8, 10, 0, 64]), [2, 3, 4, 1]);
+    assert_eq!(order_for([50, 8, 10, 0, 64]), [4, 1, 2, 3]);
+    assert_eq!(order_for([50, 16, 10, 0, 64]), [2, 3, 4, 1, 2, 3]);
+}
+
+/// Member `me` of a healthy group whose primary is n1, at time 5000.
+fn controller(size: u32, me: u32, plan: &RestartPlan) -> Controller {
+    let group: Vec<_> = (1..=size).map(|n| member(n, "", 100)).collect();
+    let confirmed = PrimaryState::Confirmed {
+        node: node(1),
+        timeline: Timeline(1),
+    };
+    with_view(&group, confirmed, &[], |view| {
+        let mut controller = Controller::new(node(me), 1, Millis(5000));
+        let mut state = view.state.clone();
+        state.entries = Entries::of([(RestartPlan::KEY.to_owned(), plan.to_string())]).unwrap();
+        controller.peers = view.peers.clone();
+        let standby = controller.peers[&node(2)].clone();
+        controller.peers.insert(node(1), standby);
+        for peer in controller.peers.values_mut() {
+            peer.status.streams = true;
+        }
+        controller.watch_restart(&state);
+        controller.state = Some(state);
+        controller
+    })
+}
+
+fn plan(order: &[u32]) -> RestartPlan {
+    RestartPlan::new(
+        PgTimestamp(1),
+        2,
+        false,
+        &order.iter().copied().map(node).collect::<Vec<_>>(),
+    )
+}
+
+#[test]
+fn a_member_stops_only_if_the_group_can_spare_it() {
+    let mut three = controller(3, 2, &plan(&[2]));
+    assert_eq!(three.can_spare(node(2), true), Ok(()));
+    three.peers.get_mut(&node(3)).unwrap().status.streams = false;
+    assert!(
+        three
+            .can_spare(node(2), false)
+            .unwrap_err()
+            .contains("\"n3\" does not stream")
+    );
+    three.peers.remove(&node(3));
+    for spared in [1, 2, 3] {
+        assert_eq!(
+            three.can_spare(node(spared), false),
+            Err("there is no response from \"n3\"".to_owned())
+        );
+    }
+    assert_eq!(three.restart_action(&RestartFacts::default()), None);
+    let two = controller(2, 2, &plan(&[2]));
+    assert_eq!(two.can_spare(node(2), false), Ok(()));
+    assert!(two.can_spare(node(2), true).unwrap_err().contains("two voters"));
+}
+
+#[test]
+fn a_member_that_would_not_start_ends_the_plan_without_stopping() {
+    let plan = plan(&[2, 3, 1]);
+    let action = |me, prepared| {
+        controller(3, me, &plan).restart_action(&RestartFacts {
+            prepared,
+            ..RestartFacts::default()
+        })
+    };
+    let update = |state, detail| Some(RestartAction::Update(plan.with(state, detail)));
+    assert_eq!(action(3, None), None, "it is not its turn");
+    assert_eq!(action(2, None), Some(RestartAction::Prepare));
+    assert_eq!(action(2, Some(Ok(()))), update(StepState::Draining, ""));
+    assert_eq!(
+        action(2, Some(Err("no".to_owned()))),
+        update(StepState::Failed, "no")
+    );
+}
+
+#[test]
+fn a_restarting_primary_is_replaced_only_when_it_stays_away() {
+    let deposed_at = |plan: &RestartPlan, answers: bool| {
+        let mut leader = controller(3, 2, plan);
+        leader.leading = true;
+        leader.peers.remove(&node(1));
+        (5..200).find(|second| {
+            leader.now = Millis(second * 1000);
+            for peer in leader.peers.values_mut() {
+                peer.at = leader.now;
+            }
+            if answers {
+                leader.primary_starting = leader.now;
+            }
+            leader.lead();
+            let deposes = |action: &Action| matches!(action, Action::Propose(Command::Depose { .. }));
+            leader.actions.iter().any(deposes)
+        })
+    };
+    assert_eq!(deposed_at(&plan(&[1]), false), Some(5));
+    assert_eq!(deposed_at(&plan(&[3]).restarting(7, 0), false), Some(5));
+    assert_eq!(deposed_at(&plan(&[1]).restarting(7, 0), false), Some(15));
+    assert_eq!(deposed_at(&plan(&[1]).restarting(7, 0), true), Some(125));
+}
+
+#[test]
+fn commits_wait_for_a_restarting_standby_that_has_no_replacement() {
+    let expected = |size, restarts: u32, present: &[u32], now| {
+        let mut primary = controller(size, 1, &plan(&[restarts]).restarting(7, 0));
+        primary.now = Millis(now);
+        let present = present.iter().copied().map(node).collect();
+        primary.expected_standbys(primary.state.as_ref().unwrap(), &present)
+    };
+    assert_eq!(expected(3, 2, &[3], 6000), []);
+    assert_eq!(expected(2, 2, &[], 6000), [node(2)]);
+    assert_eq!(expected(3, 1, &[], 6000), [node(2), node(3)]);
+    assert_eq!(expected(2, 2, &[], 15_000), []);
+}
+
+#[test]
+fn a_delayed_standby_is_neither_promoted_nor_waited_for() {
+    let group = [member(1, "", 100), member(2, "", 200), member(3, "", 100)];
+    let vacant = PrimaryState::Vacant {
+        clean: None,
+        wanted: Some(node(2)),
+    };
+    with_view(&group, vacant, &[], |view| {
+        let mut state = view.state.clone();
+        state.entries = Entries::of([(Entries::member_key(node(2), DELAYED), String::new())]).unwrap();
+        let view = FailoverView {
+            state: &state,
+            ..*view
+        };
+        let Ok(Command::Choose {
+            node: chosen, rule, ..
+        }) = view.choose()
+        else {
+            panic!("nobody was chosen")
+        };
+        assert_eq!((chosen, rule.standbys), (node(3), vec![]));
+        let start = view.start(Some(node(2)), Millis(0), Millis(0));
+        assert!(matches!(start, SwitchoverStart::NoTarget(why) if why.contains("recovery_min_apply_delay")));
+    });
+}

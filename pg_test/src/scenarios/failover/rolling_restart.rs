@@ -1,0 +1,242 @@
+//! Failure story: an operator restarts a group, or re-creates a standby. The primary fails over, commits are acknowledged
+//! without a standby, a member keeps its old settings or library, or one stops and cannot start again.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+
+use super::edited_settings::wait_for_text;
+use super::parameters::set;
+use crate::faults::fault_run::FaultRun;
+use crate::harness::cluster::Cluster;
+use crate::harness::group;
+use crate::harness::node::{Node, Stop};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::refused;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "group_rolling_restart",
+        "ha.restart() causes a failover, commits without a standby, or leaves a member with its old limits",
+        rolling,
+    ),
+    Scenario::new(
+        "group_rolling_mixed",
+        "after ha.restart(), a standby keeps a lowered limit or the old library, or a broken member was stopped",
+        mixed,
+    )
+    .full_only(),
+    Scenario::new(
+        "group_rolling_small",
+        "a single server or a pair cannot be restarted, or the pair commits without its standby meanwhile",
+        small,
+    )
+    .full_only(),
+    Scenario::new(
+        "group_reinit",
+        "ha.reinit() leaves a damaged standby as it is, or replaces the primary's data",
+        reinit,
+    )
+    .full_only(),
+];
+
+/// Makes the call, waits until its plan has ended, and checks the outcome of each step.
+pub(super) fn run_plan(cluster: &Cluster, node: &Node, call: &str, wanted: &str) -> Result<()> {
+    let steps = "SELECT string_agg(node_name || ' ' || state, ', ' ORDER BY position) FROM ha.status_restart";
+    node.exec(&cluster.database, &format!("SELECT {call}"))?;
+    let seen = wait::until("the plan has ended", TIMEOUT * 2, || {
+        Ok(match node.text(&cluster.database, steps) {
+            Ok(seen) if !seen.contains("waiting") && !seen.contains("restarting") => Probe::Ready(seen),
+            seen => Probe::NotYet(format!("{seen:?}")),
+        })
+    })?;
+    let details = node.value(&cluster.database, "SELECT max(detail) FROM ha.status_restart")?;
+    ensure!(seen == wanted, "{call} ended with {seen}: {details:?}");
+    Ok(())
+}
+
+fn everywhere(cluster: &Cluster, query: &str, wanted: &str) -> Result<()> {
+    cluster.on_all(|node| wait_for_text(node, &cluster.database, query, wanted))
+}
+
+const PENDING: &str = "SELECT count(*) FROM ha.status WHERE pending_restart IS NOT FALSE";
+/// The times that the sync set became empty, or that a standby had to restart by itself.
+const MISHAPS: &str =
+    "SELECT count(*) FROM ha.events WHERE kind = 'settings_raised' OR message LIKE 'commits wait for 0 of%'";
+
+fn rolling(stage: &Stage) -> Result<()> {
+    let run = FaultRun::start(stage, group::plan(3))?;
+    let (cluster, database) = (&run.cluster, run.cluster.database.as_str());
+    run.expect_no_failover("a rolling restart", |one| {
+        let mishaps = one.text(database, MISHAPS)?;
+        set(one, database, "max_connections", "70")?;
+        refused(
+            one,
+            database,
+            "SELECT ha.restart('n1')",
+            &["55000"],
+            &["standbys first"],
+        )?;
+        run_plan(cluster, one, "ha.restart()", "n2 done, n3 done, n1 done")?;
+        everywhere(cluster, "SHOW max_connections", "70")?;
+        everywhere(cluster, PENDING, "0")?;
+        wait_for_text(one, database, MISHAPS, &mishaps)?;
+        wait_for_text(
+            cluster.node(2)?,
+            database,
+            "SELECT count(*) FROM ha.events WHERE kind = 'settings_raised'",
+            "0",
+        )
+    })?;
+    run.end()
+}
+
+fn mixed(stage: &Stage) -> Result<()> {
+    let run = FaultRun::start(stage, group::plan(3).private_copies(None))?;
+    let (cluster, database) = (&run.cluster, run.cluster.database.as_str());
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    run.expect_no_failover("rolling restarts", |_| {
+        set(one, database, "max_connections", "50")?;
+        run_plan(cluster, three, "ha.restart()", "n1 done, n2 done, n3 done")?;
+        everywhere(cluster, "SHOW max_connections", "50")?;
+
+        cluster.on_all(install_again)?;
+        set(one, database, "max_connections", "40")?;
+        set(one, database, "max_locks_per_transaction", "70")?;
+        run_plan(
+            cluster,
+            one,
+            "ha.restart()",
+            "n2 done, n3 done, n1 done, n2 done, n3 done",
+        )?;
+        let limits =
+            "SELECT current_setting('max_connections') || current_setting('max_locks_per_transaction')";
+        everywhere(cluster, limits, "4070")?;
+        everywhere(cluster, PENDING, "0")?;
+        cluster.on_all(|node| {
+            ensure!(replaced_files(node)?.is_empty(), "{} runs old files", node.name);
+            Ok(())
+        })?;
+
+        let started = two.text(database, "SELECT pg_postmaster_start_time()")?;
+        two.exec(
+            database,
+            "ALTER SYSTEM SET shared_preload_libraries = pg_ha, absent",
+        )?;
+        run_plan(
+            cluster,
+            one,
+            "ha.restart()",
+            "n2 failed, n3 canceled, n1 canceled",
+        )?;
+        wait_for_text(
+            one,
+            database,
+            "SELECT max(detail) LIKE '%absent%' FROM ha.status_restart",
+            "t",
+        )?;
+        wait_for_text(two, database, "SELECT pg_postmaster_start_time()", &started)?;
+        two.exec(database, "ALTER SYSTEM RESET shared_preload_libraries")?;
+
+        three.stop(Stop::Fast)?;
+        wait_for_text(
+            one,
+            database,
+            "SELECT state FROM ha.status WHERE node_name = 'n3'",
+            "unreachable",
+        )?;
+        refused(
+            one,
+            database,
+            "SELECT ha.restart('n2')",
+            &["55000"],
+            &["no response from \"n3\""],
+        )?;
+        refused(
+            one,
+            database,
+            "SELECT ha.restart('n9')",
+            &["42704"],
+            &["not a member"],
+        )?;
+        wait_for_text(one, database, "SELECT ha.restart_cancel()", "f")?;
+        three.start()
+    })?;
+    run.end()
+}
+
+/// The server program and the library among the postmaster's mappings, with their suffix if they were replaced.
+fn mapped_files(node: &Node) -> Result<Vec<String>> {
+    let maps = fs::read_to_string(format!("/proc/{}/maps", node.pid()?))?;
+    let paths = maps.lines().filter_map(|line| line.get(line.find('/')?..));
+    let mut paths: Vec<String> = paths
+        .filter(|path| path.contains("/pg_ha.so") || path.contains("/bin/postgres"))
+        .map(str::to_owned)
+        .collect();
+    paths.dedup();
+    Ok(paths)
+}
+
+fn replaced_files(node: &Node) -> Result<Vec<String>> {
+    let mut files = mapped_files(node)?;
+    files.retain(|path| path.ends_with("(deleted)"));
+    Ok(files)
+}
+
+/// Replaces both files in the node's private installation, as a package manager does.
+fn install_again(node: &Node) -> Result<()> {
+    for path in mapped_files(node)? {
+        let new = format!("{path}.new");
+        fs::copy(&path, &new)?;
+        fs::rename(&new, &path)?;
+    }
+    ensure!(replaced_files(node)?.len() == 2, "{:?}", mapped_files(node)?);
+    Ok(())
+}
+
+fn small(stage: &Stage) -> Result<()> {
+    let cluster = group::bootstrap(stage, group::plan(2))?;
+    let database = cluster.database.as_str();
+    let one = cluster.node(1)?;
+    set(one, database, "shared_buffers", "24MB")?;
+    wait_for_text(one, database, PENDING, "1")?;
+    run_plan(&cluster, one, "ha.restart()", "n1 done")?;
+    wait_for_text(one, database, "SHOW shared_buffers", "24MB")?;
+    group::join(&cluster, cluster.node(2)?)?;
+    group::wait_complete(&cluster)?;
+    let mishaps = one.text(database, MISHAPS)?;
+    run_plan(&cluster, one, "ha.restart()", "n2 done, n1 done")?;
+    wait_for_text(one, database, MISHAPS, &mishaps)?;
+    refused(
+        one,
+        database,
+        "SELECT ha.reinit('n2')",
+        &["55000"],
+        &["two voters"],
+    )?;
+    one.exec(database, "INSERT INTO acknowledged VALUES (1)")
+}
+
+fn reinit(stage: &Stage) -> Result<()> {
+    let run = FaultRun::start(stage, group::plan(3))?;
+    let (cluster, database) = (&run.cluster, run.cluster.database.as_str());
+    let three = cluster.node(3)?;
+    run.expect_no_failover("ha.reinit()", |one| {
+        refused(
+            one,
+            database,
+            "SELECT ha.reinit('n1')",
+            &["55000"],
+            &["not a standby"],
+        )?;
+        let file = three
+            .data()
+            .join(three.text(database, "SELECT pg_relation_filepath('pg_largeobject')")?);
+        fs::remove_file(&file)?;
+        run_plan(cluster, one, "ha.reinit('n3')", "n3 done")?;
+        ensure!(file.exists(), "the damaged data was kept");
+        wait_for_text(three, database, "SHOW ha.node_name", "n3")
+    })?;
+    run.end()
+}
