@@ -4,15 +4,24 @@ use anyhow::{Result, ensure};
 
 use super::edited_settings::wait_for_text;
 use crate::harness::group;
+use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::support::refused;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+pub(crate) const SCENARIOS: &[Scenario] = &[
+Scenario::new(
     "group_parameters",
     "a parameter of the group is missing on a member that was down or new, or a bad value keeps members from starting",
     parameters,
-)];
+),
+Scenario::new(
+    "group_old_member_entries",
+    "a member that runs 0.1.0 is sent a log that it cannot read, or never gets the parameters after its upgrade",
+    beside_release,
+).needs(&[Need::Release]).full_only(),
+];
 
 pub(super) fn set(node: &Node, database: &str, name: &str, value: &str) -> Result<()> {
     let call = format!("SELECT ha.parameter_set({}, {})", literal(name), literal(value));
@@ -95,4 +104,47 @@ fn parameters(stage: &Stage) -> Result<()> {
         "SELECT pending_restart FROM ha.status WHERE is_local",
         "f",
     )
+}
+
+fn beside_release(stage: &Stage) -> Result<()> {
+    let cluster = group::bootstrap(stage, group::plan(3).private_copies(Some(release_files()?)))?;
+    let database = cluster.database.as_str();
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let files = stage.install.extension_files()?;
+    let upgrade = |node: &Node| {
+        node.install
+            .replace_extension(&files)
+            .and_then(|()| node.restart())
+    };
+    let streaming = "SELECT string_agg(extension_version, ' ') FROM ha.status WHERE sync_state = 'quorum' AND state = 'streaming'";
+    upgrade(one)?;
+    wait_for_text(one, database, "SHOW transaction_read_only", "off")?;
+    one.exec(database, "ALTER EXTENSION pg_ha UPDATE")?;
+    wait_for_text(
+        one,
+        database,
+        "SELECT count(*) FROM ha.is_restart_pending('n1') p WHERE NOT p",
+        "1",
+    )?;
+    group::join(&cluster, two)?;
+    wait_for_text(one, database, streaming, "0.1.0")?;
+    for call in [
+        "SELECT ha.parameter_set('work_mem', '9MB')",
+        "SELECT ha.restart()",
+    ] {
+        refused(one, database, call, &["0A000"], &["\"n2\" runs pg_ha 0.1.0"])?;
+    }
+    upgrade(two)?;
+    wait_for_text(one, database, streaming, env!("CARGO_PKG_VERSION"))?;
+    set(one, database, "work_mem", "9MB")?;
+    wait_for_text(two, database, "SHOW work_mem", "9MB")?;
+
+    group::join(&cluster, three)?;
+    let finding =
+        "SELECT found LIKE '%upgrade that member' FROM ha.doctor() WHERE check_name = 'member \"n3\"'";
+    wait_for_text(one, database, finding, "t")?;
+    set(one, database, "work_mem", "7MB")?;
+    upgrade(three)?;
+    wait_for_text(three, database, "SHOW work_mem", "7MB")?;
+    group::wait_complete(&cluster)
 }
