@@ -11,6 +11,7 @@ use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::pg::error::{self, Report};
 use crate::pg::{bgworker, server};
+use crate::router::{login, session};
 
 /// Called by the server once per process that loads the library (under fork, once in the postmaster).
 #[pg_guard]
@@ -52,6 +53,8 @@ extern "C-unwind" fn _PG_init() {
     fence::register();
     holdback::register();
     reads::register();
+    login::register();
+    session::register();
     shmem::register();
     if server::is_ordinary() {
         bgworker::register_supervisor();

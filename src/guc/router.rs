@@ -13,6 +13,9 @@ static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 static READ_PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 static POOL_SIZE: GucSetting<i32> = GucSetting::<i32>::new(20);
 static MAX_CLIENTS: GucSetting<i32> = GucSetting::<i32>::new(10_000);
+static MAX_BACKENDS: GucSetting<i32> = GucSetting::<i32>::new(0);
+static PROXY_NETWORKS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static PIN: GucSetting<bool> = GucSetting::<bool>::new(false);
 static THREADS: GucSetting<i32> = GucSetting::<i32>::new(1);
 static WAIT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(120_000);
 static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(600_000);
@@ -79,6 +82,14 @@ fn define_router() {
         c"Sets the router's port for clients of the standbys.",
         c"0 means the server's port plus 1001.",
         &READ_PORT,
+    );
+    GucRegistry::define_string_guc(
+        c"ha.router_proxy_networks",
+        c"Sets the networks whose connections to the router begin with a PROXY protocol header.",
+        c"A comma-separated list such as 10.0.0.0/24. Hosts in them can claim any client address.",
+        &PROXY_NETWORKS,
+        GucContext::Sighup,
+        GucFlags::default(),
     );
     GucRegistry::define_int_guc(
         c"ha.router_threads",
@@ -147,6 +158,24 @@ fn define_pools() {
         1,
         1_000_000,
         GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.router_max_backends",
+        c"Sets the maximum number of backends that the router opens on one server.",
+        c"0 means an even share of max_connections for each member's router.",
+        &MAX_BACKENDS,
+        0,
+        262_143,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"ha.router_pin",
+        c"Makes a client of the router keep its backend.",
+        c"For sessions with state that the router cannot see. Set it for a role, a database or a session.",
+        &PIN,
+        GucContext::Userset,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
@@ -232,6 +261,11 @@ pub(crate) fn router_read_your_writes() -> bool {
     READ_YOUR_WRITES.get()
 }
 
+/// `ha.router_pin`.
+pub(crate) fn router_pin() -> bool {
+    PIN.get()
+}
+
 /// The entries of a comma-separated setting, without their quotes.
 pub(crate) fn split_list(list: &str) -> Vec<String> {
     list.split(',')
@@ -257,6 +291,8 @@ pub(crate) fn router_config(server_port: u16) -> Config {
         read_port: port(&READ_PORT, 1001),
         pool_size: number(&POOL_SIZE),
         max_clients: number(&MAX_CLIENTS),
+        max_backends: number(&MAX_BACKENDS),
+        proxy_networks: split_list(&text(&PROXY_NETWORKS).unwrap_or_default()),
         threads: number(&THREADS),
         wait_timeout_ms: number(&WAIT_TIMEOUT).into(),
         idle_timeout_ms: number(&IDLE_TIMEOUT).into(),

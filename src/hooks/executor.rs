@@ -7,6 +7,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::capture::trigger_guard;
 use crate::logical::join::gate;
+use crate::router::session;
 
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
@@ -39,6 +40,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         }
         if trigger_guard::is_bypassed() {
             before(query);
+        }
+        if session::is_active() {
+            session::before_query(&*(*query).plannedstmt);
         }
         next(query, flags);
     }

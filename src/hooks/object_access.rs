@@ -14,6 +14,7 @@ use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::sequence;
 use crate::pg::error::or_raise;
 use crate::pg::server;
+use crate::router::session;
 
 static PREVIOUS: OnceLock<pg_sys::object_access_hook_type> = OnceLock::new();
 
@@ -49,6 +50,7 @@ unsafe extern "C-unwind" fn on_object_access(
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
             rewrite::repack::function_called(object);
             sequence::function_called(object);
+            session::function_called(object);
         }
         _ => {}
     }

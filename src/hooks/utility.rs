@@ -15,6 +15,7 @@ use crate::logical::join::gate;
 use crate::logical::sequence;
 use crate::pg::subxact;
 use crate::pg::utility::{self, AfterStep, Statement};
+use crate::router::session;
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, and ask for a step
 /// afterwards.
@@ -24,6 +25,7 @@ type Feature = fn(&mut Statement) -> Option<AfterStep>;
 const FEATURES: &[Feature] = &[
     fence::before_utility,
     gate::before_utility,
+    session::before_utility,
     utility::track,
     own_triggers::before_utility,
     database::before_utility,

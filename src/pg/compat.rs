@@ -3,6 +3,7 @@
 pub(crate) mod abi;
 pub(crate) mod activity;
 pub(crate) mod guc;
+pub(crate) mod session;
 pub(crate) mod slot;
 
 use pgrx::pg_sys;

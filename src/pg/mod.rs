@@ -4,6 +4,7 @@
 
 pub(crate) mod bgworker;
 pub(crate) mod boottime;
+pub(crate) mod comm;
 pub(crate) mod compat;
 pub(crate) mod config;
 pub(crate) mod datum;

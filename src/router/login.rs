@@ -1,9 +1,251 @@
-//! The verdict on a client of the router.
+//! The verdict on a router's client, by the server's own `pg_hba.conf`, roles and databases.
+//!
+//! A pooled backend has logged in once, for some other client. So each check that the server makes at a login is made
+//! here for every client, with the server's messages and in its order.
+#![allow(unsafe_code)]
 
-use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
+mod catalog;
+mod hba;
 
-pub(crate) fn reload() {}
+use std::ffi::{CStr, CString};
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 
-pub(crate) fn decide(_question: &LoginQuestion) -> LoginVerdict {
-    LoginVerdict {}
+use pg_ha_router_api::login::{
+    CONSOLE_DATABASE, ConsoleAccess, LocalRoute, LoginQuestion, LoginVerdict, Method, Refusal, Secret,
+};
+
+use self::catalog::{Role, RowTooLarge};
+use self::hba::Rule;
+pub(crate) use self::hba::register;
+use crate::pg::{bgworker, server};
+
+const DIRECT_HINT: &str = "Connect to the server's own port.";
+
+fn refusal(code: &str, message: String) -> Refusal {
+    Refusal {
+        code: code.to_owned(),
+        message,
+        hint: String::new(),
+    }
+}
+
+fn with_hint(refusal: Refusal, hint: &str) -> Refusal {
+    Refusal {
+        hint: hint.to_owned(),
+        ..refusal
+    }
+}
+
+impl From<RowTooLarge> for Refusal {
+    fn from(_: RowTooLarge) -> Refusal {
+        let message =
+            "the router cannot check this login, because its role or database has an oversized catalog row";
+        with_hint(refusal("0A000", message.to_owned()), DIRECT_HINT)
+    }
+}
+
+/// Reads the rules again if the configuration was reloaded since the last call.
+pub(crate) fn reload() {
+    static LOADED_AT: AtomicI64 = AtomicI64::new(0);
+    // At the start the agent has the postmaster's rules. The files may have been edited since those were loaded.
+    if ![0, server::reloaded_at()].contains(&LOADED_AT.swap(server::reloaded_at(), Relaxed)) {
+        hba::reload();
+    }
+}
+
+/// Decides how a client must authenticate, and whether it may go on afterwards. Called outside a transaction.
+pub(crate) fn decide(question: &LoginQuestion) -> LoginVerdict {
+    // SAFETY: in the transaction that is started for it.
+    bgworker::in_transaction(|| unsafe { examine(question) })
+        .unwrap_or_else(|error| {
+            Err(refusal(
+                "XX000",
+                format!("could not check the login: {}", error.describe()),
+            ))
+        })
+        .unwrap_or_else(|refusal| verdict(Method::Reject(refusal)))
+}
+
+fn verdict(method: Method) -> LoginVerdict {
+    LoginVerdict {
+        method,
+        secret: Secret::default(),
+        mock_seed: Secret(catalog::mock_seed()),
+        refusal: None,
+        role_limit: None,
+        database_limit: None,
+        local_route: LocalRoute::Tls,
+        console: None,
+    }
+}
+
+/// # Safety
+/// In a transaction.
+unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
+    // The names come from zero-terminated strings.
+    let [user, database] =
+        [&question.user, &question.database].map(|name| CString::new(&name[..]).unwrap_or_default());
+    let user_text = user.to_string_lossy();
+    // SAFETY: the caller's promise. The role comes first, because the rules would read an oversized row too.
+    let (role, rule) = unsafe {
+        (
+            catalog::role(&user)?,
+            hba::find(Some(question.address), &user, &database, question.tls),
+        )
+    };
+    let rule = rule.ok_or_else(|| {
+        refusal(
+            "F0000",
+            "the router could not read the rules of pg_hba.conf".to_owned(),
+        )
+    })?;
+    let mut verdict = verdict(method(&rule, question)?);
+    if rule.checks_name {
+        let name = question
+            .certificate
+            .as_ref()
+            .and_then(|certificate| match rule.uses_distinguished_name {
+                true => CString::new(&certificate.distinguished_name[..]).ok(),
+                false => CString::new(&certificate.common_name[..]).ok(),
+            });
+        // SAFETY: the caller's promise.
+        if !name.is_some_and(|name| !name.is_empty() && unsafe { rule.maps(&name, &user) }) {
+            verdict.refusal = Some(match verdict.method {
+                Method::Trust => refusal(
+                    "28000",
+                    format!("certificate authentication failed for user \"{user_text}\""),
+                ),
+                _ => refusal(
+                    "28P01",
+                    format!("password authentication failed for user \"{user_text}\""),
+                ),
+            });
+        }
+    }
+    let Some(role) = role else {
+        verdict
+            .refusal
+            .get_or_insert(refusal("28000", format!("role \"{user_text}\" does not exist")));
+        return Ok(verdict);
+    };
+    verdict.secret = Secret(role.password.clone());
+    // SAFETY: the caller's promise.
+    unsafe {
+        verdict.local_route = local_route(question, &user, &database, &verdict);
+        if verdict.refusal.is_none() {
+            verdict.refusal = authorize(&role, &user_text, &database, &mut verdict).err();
+        }
+    }
+    Ok(verdict)
+}
+
+fn method(rule: &Rule, question: &LoginQuestion) -> Result<Method, Refusal> {
+    if rule.needs_certificate && question.certificate.is_none() {
+        return Err(refusal(
+            "28000",
+            "connection requires a valid client certificate".to_owned(),
+        ));
+    }
+    let client = || {
+        let [user, database] = [&question.user, &question.database].map(|name| String::from_utf8_lossy(name));
+        let encryption = if question.tls {
+            "SSL encryption"
+        } else {
+            "no encryption"
+        };
+        format!(
+            "host \"{}\", user \"{user}\", database \"{database}\", {encryption}",
+            question.address
+        )
+    };
+    match rule.method() {
+        _ if rule.is_implicit => Err(refusal("28000", format!("no pg_hba.conf entry for {}", client()))),
+        "reject" => Err(refusal(
+            "28000",
+            format!("pg_hba.conf rejects connection for {}", client()),
+        )),
+        "trust" | "cert" => Ok(Method::Trust),
+        "password" => Ok(Method::Password),
+        "md5" => Ok(Method::Md5),
+        "scram-sha-256" => Ok(Method::Scram),
+        other => {
+            let message = format!("the router does not support authentication method \"{other}\"");
+            Err(with_hint(refusal("28000", message), DIRECT_HINT))
+        }
+    }
+}
+
+/// The checks that follow authentication. Fills in the limits.
+///
+/// # Safety
+/// In a transaction.
+unsafe fn authorize(
+    role: &Role,
+    user: &str,
+    database: &CStr,
+    verdict: &mut LoginVerdict,
+) -> Result<(), Refusal> {
+    if !role.can_log_in {
+        return Err(refusal(
+            "28000",
+            format!("role \"{user}\" is not permitted to log in"),
+        ));
+    }
+    let name = database.to_string_lossy();
+    let denied = || refusal("42501", format!("permission denied for database \"{name}\""));
+    // SAFETY: the caller's promise.
+    match unsafe { catalog::database(database, role) }? {
+        None if database.to_bytes() != CONSOLE_DATABASE => {
+            return Err(refusal("3D000", format!("database \"{name}\" does not exist")));
+        }
+        None if role.is_superuser => verdict.console = Some(ConsoleAccess::Admin),
+        None if role.is_monitor => verdict.console = Some(ConsoleAccess::Monitor),
+        None => {
+            return Err(with_hint(
+                denied(),
+                "The console is for superusers and members of pg_monitor.",
+            ));
+        }
+        Some(database) if !database.accepts_connections => {
+            return Err(refusal(
+                "55000",
+                format!("database \"{name}\" is not currently accepting connections"),
+            ));
+        }
+        Some(database) if !database.admits_role => return Err(denied()),
+        Some(_) if role.is_superuser => {}
+        Some(database) => (verdict.role_limit, verdict.database_limit) = (role.limit, database.limit),
+    }
+    Ok(())
+}
+
+/// The cheapest connection by which the rules admit the router with what the client is about to prove.
+///
+/// # Safety
+/// In a transaction.
+unsafe fn local_route(
+    question: &LoginQuestion,
+    user: &CStr,
+    database: &CStr,
+    verdict: &LoginVerdict,
+) -> LocalRoute {
+    let admits = |address| {
+        // SAFETY: the caller's promise.
+        unsafe { hba::find(address, user, database, false) }.is_some_and(|rule| match rule.method() {
+            "trust" => true,
+            "peer" => !rule.has_map() && catalog::is_own_account(user),
+            "password" => verdict.method == Method::Password,
+            "md5" => verdict.method != Method::Trust,
+            "scram-sha-256" => verdict.method != Method::Trust && verdict.secret.0.starts_with("SCRAM"),
+            _ => false,
+        })
+    };
+    if admits(None) {
+        LocalRoute::Socket
+    } else if admits(Some(question.own_address)) {
+        LocalRoute::Plain
+    } else {
+        LocalRoute::Tls
+    }
 }

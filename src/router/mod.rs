@@ -3,5 +3,6 @@
 pub(crate) mod agent;
 mod config;
 pub(crate) mod link;
-mod login;
+pub(crate) mod login;
 pub(crate) mod monitor;
+pub(crate) mod session;

@@ -70,6 +70,10 @@ pub struct Config {
     pub pool_size: u32,
     /// `ha.router_max_clients`.
     pub max_clients: u32,
+    /// `ha.router_max_backends`: backends on one server; 0: an even share of its connections.
+    pub max_backends: u32,
+    /// `ha.router_proxy_networks`.
+    pub proxy_networks: Vec<String>,
     /// `ha.router_threads`.
     pub threads: u32,
     /// `ha.router_wait_timeout`: how long a client waits for a backend; 0: no limit.

@@ -1,6 +1,7 @@
 //! The messages between the extension and the program `pg_ha_router`: settings, topology, logins and statistics.
 #![forbid(unsafe_code)]
 
+pub mod backend;
 pub mod config;
 pub mod login;
 pub mod message;

@@ -18,28 +18,15 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::cork;
+use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::error::Report;
 use crate::pg::{latch, now, server};
 use crate::shmem;
 use crate::shmem::holdback::{self, Released};
 
-/// PQcommMethods of libpq.h.
-#[derive(Clone, Copy)]
-#[repr(C)]
-struct CommMethods {
-    comm_reset: unsafe extern "C-unwind" fn(),
-    flush: unsafe extern "C-unwind" fn() -> c_int,
-    flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
-    is_send_pending: unsafe extern "C-unwind" fn() -> bool,
-    put_message: unsafe extern "C-unwind" fn(c_char, *const c_char, usize) -> c_int,
-    put_message_noblock: unsafe extern "C-unwind" fn(c_char, *const c_char, usize),
-}
-
 type AuthenticationHook = Option<unsafe extern "C-unwind" fn(*mut pg_sys::Port, c_int)>;
 
 unsafe extern "C" {
-    #[link_name = "PqCommMethods"]
-    static mut METHODS: *const CommMethods;
     #[link_name = "ClientAuthentication_hook"]
     static mut AUTHENTICATION_HOOK: AuthenticationHook;
 }

@@ -1,43 +1,63 @@
-//! The proxy for PostgreSQL clients. It rejects every client: routing is not available yet.
+//! The proxy for PostgreSQL clients: the I/O around `pg_ha_routing`.
+//!
+//! Each event loop serves its clients and the backends that they hold. Free backends and the limits are shared. Whatever
+//! is rare and may block runs on a short-lived thread: opening a backend, sending a cancel request, cleaning up after a
+//! client, and console commands.
 
-use std::io::{self, Write};
+mod backend;
+mod cancel;
+mod certificate;
+mod client;
+mod connection;
+mod console;
+mod event_loop;
+mod login;
+mod shared;
+mod statistics;
+
+use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
-use pg_ha_router_api::login::LoginQuestion;
 use pg_ha_router_api::statistics::{ClientRow, Statistics};
 
+use self::event_loop::EventLoop;
+use self::shared::Shared;
 use crate::host::{Host, PortKind};
 
-pub(crate) struct Proxy(Arc<Host>);
+pub(crate) struct Proxy(Arc<Shared>);
 
 impl Proxy {
     pub(crate) fn start(host: Arc<Host>) -> io::Result<Proxy> {
-        Ok(Proxy(host))
-    }
-
-    pub(crate) fn accept(&self, mut client: TcpStream, _address: SocketAddr, _port: PortKind) {
-        let reject = move |_| {
-            let fields = b"SFATAL\0C0A000\0Mrouting is not supported yet\0\0";
-            let length = (fields.len() as u32 + 4).to_be_bytes();
-            let _gone = client.write_all(&[b"E", &length[..], fields].concat());
-        };
-        self.0.ask(LoginQuestion {}, Box::new(reject));
-    }
-
-    pub(crate) fn changed(&self) {
-        for member in &self.0.topology().members {
-            if let Some(request) = member.drain {
-                self.0.drained(member.id, request);
-            }
+        let polls = (0..host.config().threads.max(1))
+            .map(|_| mio::Poll::new())
+            .collect::<io::Result<Vec<_>>>()?;
+        let shared = Arc::new(Shared::new(host, &polls)?);
+        shared.refresh();
+        for (index, poll) in polls.into_iter().enumerate() {
+            let event_loop = EventLoop::new(Arc::clone(&shared), index);
+            std::thread::Builder::new()
+                .name(format!("proxy {index}"))
+                .spawn(move || event_loop.run(poll))?;
         }
+        Ok(Proxy(shared))
+    }
+
+    /// Takes a new client, whose socket does not block.
+    pub(crate) fn accept(&self, client: TcpStream, address: SocketAddr, port: PortKind) {
+        login::accept(&self.0, client, address, port);
+    }
+
+    /// The settings or the topology have changed.
+    pub(crate) fn changed(&self) {
+        self.0.refresh();
     }
 
     pub(crate) fn statistics(&self) -> Statistics {
-        Statistics::default()
+        statistics::statistics(&self.0)
     }
 
     pub(crate) fn clients(&self) -> Vec<ClientRow> {
-        Vec::new()
+        statistics::snapshot(&self.0).clients
     }
 }

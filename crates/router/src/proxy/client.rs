@@ -1,0 +1,436 @@
+//! A client that has logged in: the relay between it and the backend that it holds.
+//!
+//! A query costs one read and one write in each direction, through the event loop's buffers. A side is not read while
+//! the other has bytes waiting, which bounds the memory for any message and any slow reader.
+
+mod lease;
+mod routing;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pg_ha_router_api::backend::SessionState;
+use pg_ha_router_api::config::PoolMode;
+use pg_ha_routing::console::ServerSummary;
+use pg_ha_routing::session::{Need, Session};
+use pg_ha_routing::startup::Startup;
+use pg_ha_routing::wire::{self, SqlError};
+
+use self::lease::{Lease, Stage};
+use self::routing::Wait;
+use super::connection::{Connection, READ_SIZE, Received};
+use super::event_loop::{Cause, EventLoop, Slot};
+use super::login::Peer;
+use super::shared::{Letter, PoolData, lossy};
+use super::statistics::Census;
+
+/// The reads that a client gets in one turn, so that a large transfer does not stall the others.
+const TURN: usize = 16;
+const TERMINATE: &[u8] = b"X\0\0\0\x04";
+
+/// Why a client's connection ends.
+enum End {
+    Gone,
+    Fatal(Box<SqlError>),
+}
+
+impl From<SqlError> for End {
+    fn from(error: SqlError) -> End {
+        End::Fatal(Box::new(error))
+    }
+}
+
+/// The end of a login, which waits for the values of the session's settings.
+struct Welcome {
+    /// The messages before and after those values.
+    head: Vec<u8>,
+    tail: Vec<u8>,
+}
+
+pub(super) struct Client {
+    pub(super) peer: Peer,
+    connection: Connection,
+    pool: Arc<PoolData>,
+    session: Session,
+    lease: Option<Lease>,
+    wait: Option<Wait>,
+    welcome: Option<Box<Welcome>>,
+    /// It keeps its backend between transactions.
+    is_session_mode: bool,
+    /// A standby could not run its present request.
+    needs_primary: bool,
+    /// The server that it used last.
+    node: u32,
+    cancel_pid: u32,
+}
+
+impl Client {
+    /// Serves a client that has joined its pool. `head` is the rest of its authentication, not yet sent.
+    pub(super) fn start(
+        connection: Connection,
+        peer: Peer,
+        startup: Startup,
+        pool: Arc<PoolData>,
+        key: &[u8],
+        head: Vec<u8>,
+        context: &mut EventLoop,
+    ) -> Slot {
+        let state = SessionState {
+            startup: startup.settings,
+            session: Vec::new(),
+        }
+        .encode();
+        let cancel_pid = context
+            .shared
+            .cancel_keys
+            .add(context.topology.local, key, peer.address);
+        let mut tail = Vec::new();
+        wire::put(&mut tail, b'K', &[&cancel_pid.to_be_bytes(), key]);
+        wire::put_ready(&mut tail, b'I');
+        let client = Box::new(Client {
+            peer,
+            connection,
+            session: Session::new(peer.address.id, pool.id, state.into()),
+            pool,
+            lease: None,
+            wait: None,
+            welcome: Some(Box::new(Welcome { head, tail })),
+            is_session_mode: context.config.mode == PoolMode::Session,
+            needs_primary: false,
+            node: context.topology.primary.unwrap_or(context.topology.local),
+            cancel_pid,
+        });
+        client.serve(Cause::Again, context)
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.wait.is_some()
+    }
+
+    pub(super) fn has_backend(&self) -> bool {
+        self.lease.is_some()
+    }
+
+    pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
+        let mut buffer = std::mem::take(&mut context.buffer);
+        let result = self
+            .react(cause, &mut buffer, context)
+            .and_then(|()| self.relay(&mut buffer, context));
+        context.buffer = buffer;
+        let slot = match result {
+            Ok(()) => Slot::Client(self),
+            Err(end) => {
+                self.close(end, context);
+                Slot::Empty
+            }
+        };
+        // The next client gets these buffers, and must never get what an error has left in them.
+        context.to_client.clear();
+        context.to_server.clear();
+        slot
+    }
+
+    fn react(&mut self, cause: Cause, buffer: &mut [u8], context: &mut EventLoop) -> Result<(), End> {
+        match cause {
+            Cause::Socket(fd, has_hung_up) => match &mut self.lease {
+                Some(lease) if fd != self.peer.address.fd => lease.backend.connection.wake(has_hung_up),
+                _ => self.connection.wake(has_hung_up),
+            },
+            Cause::Letter(Letter::Backend(lane, backend)) => self.on_grant(lane, backend, context),
+            Cause::Letter(Letter::Failed(lane, error)) => self.on_failure(lane, error, context)?,
+            Cause::Letter(Letter::Cancel(requester)) => self.on_cancel(requester, context),
+            Cause::Letter(Letter::Cancelled(pid, is_delivered)) => self.on_cancelled(pid, is_delivered),
+            Cause::Tick(is_rerouted) => {
+                if self
+                    .lease
+                    .as_ref()
+                    .is_some_and(|lease| lease.is_deposed(&context.topology))
+                {
+                    // Its last answer may be there already.
+                    self.relay_replies(buffer, context)?;
+                    self.lose_backend(context)?;
+                }
+                self.check_wait(is_rerouted, context)?;
+            }
+            Cause::Letter(Letter::Verdict(_) | Letter::Output(_)) | Cause::Again => {}
+        }
+        Ok(())
+    }
+
+    fn relay(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<(), End> {
+        for turn in 1..=TURN {
+            if self.connection.is_stalled() && !self.connection.flush() {
+                return Err(End::Gone);
+            }
+            if let Some(lease) = &mut self.lease
+                && lease.backend.connection.is_stalled()
+                && !lease.backend.connection.flush()
+            {
+                self.on_write_failure(buffer, context)?;
+            }
+            let has_moved = self.relay_replies(buffer, context)? | self.settle(context)?;
+            let has_moved = has_moved | self.relay_requests(buffer, context)?;
+            if self.session.is_terminated {
+                return Err(End::Gone);
+            }
+            if !has_moved {
+                break;
+            }
+            if turn == TURN {
+                context.again.push(self.peer.address.fd);
+            }
+        }
+        if let Some(lease) = &mut self.lease {
+            lease
+                .backend
+                .connection
+                .update_interest(context.registry())
+                .map_err(|_| End::Gone)?;
+        }
+        self.connection
+            .update_interest(context.registry())
+            .map_err(|_| End::Gone)
+    }
+
+    fn send_to_client(&mut self, context: &mut EventLoop) -> Result<(), End> {
+        let result = self.connection.send(&context.to_client);
+        context.to_client.clear();
+        result.map_err(|_| End::Gone)
+    }
+
+    /// Moves one read from the backend to the client. Returns whether anything has happened.
+    fn relay_replies(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<bool, End> {
+        let Some(lease) = self.lease.as_mut().filter(|_| !self.connection.is_stalled()) else {
+            return Ok(false);
+        };
+        let backend = &mut *lease.backend;
+        let received = match backend.connection.read(buffer) {
+            Received::Nothing => return Ok(false),
+            Received::Closed => return self.lose_backend(context).map(|()| true),
+            Received::Bytes(length) => &buffer[..length],
+        };
+        let is_direct = backend.connection.input.is_empty();
+        if !is_direct {
+            backend.connection.input.extend_from_slice(received);
+        }
+        let input = if is_direct {
+            received
+        } else {
+            &backend.connection.input
+        };
+        match self
+            .session
+            .replies(&mut backend.link, input, &mut context.to_client)
+        {
+            Ok(used) if is_direct => backend.connection.input.extend_from_slice(&received[used..]),
+            Ok(used) => backend.connection.consume(used),
+            Err(error) => backend.link.fatal = Some(error),
+        }
+        let is_lost = backend.link.fatal.is_some();
+        // Before the client hears of its commit, so that its next read on any connection waits for it.
+        match std::mem::take(&mut backend.link.position) {
+            0 => {}
+            position if lease.is_on_primary() => _ = self.pool.last_commit.fetch_max(position, Relaxed),
+            position => lease.backend.replayed = position,
+        }
+        self.account(context);
+        self.send_to_client(context)?;
+        if is_lost {
+            self.lose_backend(context)?;
+        }
+        Ok(true)
+    }
+
+    /// A backend that no longer reads may have said why.
+    fn on_write_failure(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<(), End> {
+        if let Some(lease) = &mut self.lease {
+            lease.backend.connection.wake(true);
+        }
+        while self.relay_replies(buffer, context)? {}
+        self.lose_backend(context)
+    }
+
+    /// Whether the client's next message must wait.
+    fn is_blocked(&self) -> bool {
+        let is_held_up = |lease: &Lease| match lease.stage {
+            Stage::Probing(_) | Stage::Trying(_) => true,
+            Stage::Running => lease.backend.connection.is_stalled() || self.welcome.is_some(),
+            Stage::Granted | Stage::Ready | Stage::Parked => self.connection.is_stalled(),
+        };
+        self.wait.is_some_and(|wait| !wait.is_over)
+            || self.session.is_congested()
+            || self
+                .lease
+                .as_ref()
+                .map_or(self.connection.is_stalled(), is_held_up)
+    }
+
+    /// Moves what the client has sent to the backend. Returns whether anything has happened.
+    fn relay_requests(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<bool, End> {
+        if !self.is_blocked() && self.welcome.is_some() {
+            return self.begin_welcome(context).map(|()| true);
+        }
+        if !self.is_blocked() && !self.connection.input.is_empty() {
+            let input = std::mem::take(&mut self.connection.input);
+            let result = self.forward(&input, context);
+            self.connection.input = input;
+            let (used, has_moved) = result?;
+            self.connection.consume(used);
+            if has_moved || used > 0 {
+                return Ok(true);
+            }
+        }
+        // A blocked client is read a little further, to notice when it has gone.
+        let is_blocked = self.is_blocked();
+        if !self.connection.may_read() || (is_blocked && self.connection.input.len() >= READ_SIZE) {
+            return Ok(false);
+        }
+        let mut received = match self.connection.read(buffer) {
+            Received::Nothing => return Ok(false),
+            Received::Closed if is_blocked && self.connection.input.ends_with(TERMINATE) => {
+                // It has not vanished, so its requests still run. The end is read again after them.
+                self.connection.wake(true);
+                return Ok(false);
+            }
+            Received::Closed => return Err(End::Gone),
+            Received::Bytes(length) => &buffer[..length],
+        };
+        if !is_blocked && self.connection.input.is_empty() {
+            received = &received[self.forward(received, context)?.0..];
+        }
+        self.connection.input.extend_from_slice(received);
+        Ok(true)
+    }
+
+    /// Handles the client's messages. Returns how many bytes are consumed, and whether it has moved on in another way.
+    fn forward(&mut self, input: &[u8], context: &mut EventLoop) -> Result<(usize, bool), End> {
+        let mut used = 0;
+        let begins = !self
+            .lease
+            .as_ref()
+            .is_some_and(|lease| matches!(lease.stage, Stage::Running));
+        if begins {
+            let need;
+            (used, need) = self.session.advance(input, &mut context.to_client)?;
+            let is_ready = match need {
+                Need::Input => {
+                    self.stand_down(context);
+                    false
+                }
+                Need::Backend => self.obtain(&input[used..], &mut used, context)?,
+            };
+            self.send_to_client(context)?;
+            if !is_ready {
+                return Ok((used, need == Need::Backend));
+            }
+        }
+        let Some(lease) = &mut self.lease else {
+            return Ok((used, false));
+        };
+        if self.session.is_quiet() || begins {
+            lease.query_began = context.now;
+        }
+        // A read that is tried on a standby stays in the input until it has succeeded.
+        let trial = if let Stage::Trying(trial) = &lease.stage {
+            Some(trial.request.length)
+        } else {
+            None
+        };
+        let request = &input[used..trial.map_or(input.len(), |length| used + length)];
+        let link = &mut lease.backend.link;
+        let sent = self.session.requests(
+            link,
+            &mut context.statements,
+            request,
+            context.now,
+            &mut context.to_server,
+        );
+        let sent = sent.inspect_err(|_| link.is_tainted = true)?;
+        lease.usage.received += sent as u64;
+        let result = lease.backend.connection.send(&context.to_server);
+        context.to_server.clear();
+        match result {
+            Ok(()) => Ok((used + if trial.is_some() { 0 } else { sent }, begins)),
+            // The backend had exited while it was free, and has received nothing.
+            Err(written) if trial.is_some() || (written == 0 && begins && !link.pins.any()) => {
+                self.session.abandon(link);
+                self.release(false, context);
+                Ok((used, true))
+            }
+            Err(_) => {
+                self.on_write_failure(&mut [0; 4096], context)?;
+                Ok((used + sent, true))
+            }
+        }
+    }
+
+    fn close(mut self: Box<Self>, end: End, context: &mut EventLoop) {
+        if let End::Fatal(error) = end {
+            if let Some(welcome) = self.welcome.take() {
+                context.to_client.splice(..0, welcome.head);
+            }
+            if !self.session.is_mid_reply() {
+                error.put_fatal(&mut context.to_client);
+            }
+            _ = self.connection.send(&context.to_client);
+        }
+        context.shared.cancel_keys.remove(self.cancel_pid);
+        self.stop_waiting(context);
+        let (pool, now) = (self.pool.id, context.now);
+        context.with_state(|state| state.pools.leave(pool, now));
+        self.retire(context);
+    }
+
+    /// Adds it to its thread's statistics.
+    pub(super) fn count(&self, census: &mut Census, with_row: bool, context: &EventLoop) {
+        let pins = self
+            .lease
+            .as_ref()
+            .map(|lease| lease.backend.link.pins)
+            .unwrap_or_default();
+        let tally = census.tallies.entry((self.pool.id, self.node)).or_default();
+        tally.clients += 1;
+        tally.pinned += u64::from(pins.any());
+        if let Some(wait) = self.wait {
+            tally.waiting += 1;
+            tally.max_wait = tally
+                .max_wait
+                .max(context.shared.now().saturating_sub(wait.since));
+        }
+        if !with_row {
+            return;
+        }
+        let (database, user) = (lossy(&self.pool.database), lossy(&self.pool.user));
+        let mut row = self.peer.row(&self.connection);
+        let state = SessionState::decode(self.session.state()).unwrap_or_default();
+        let name = state.get("application_name").unwrap_or_default();
+        row.application_name = lossy(&name[..name.len().min(63)]);
+        row.state = match () {
+            () if self.wait.is_some() => "waiting",
+            () if self.welcome.is_some() => "login",
+            () if self.session.is_idle() => "idle",
+            () if self.session.is_quiet() => "idle in transaction",
+            () => "active",
+        }
+        .to_owned();
+        if let Some(lease) = &self.lease {
+            let node_name = context
+                .topology
+                .member(self.node)
+                .map(|member| member.name.clone())
+                .unwrap_or_default();
+            let pid = lease.backend.target.pid;
+            (row.pinned, row.node_name, row.backend_pid) =
+                (pins.describe(), Some(node_name.clone()), Some(pid.cast_signed()));
+            census.servers.push(ServerSummary {
+                database: database.clone(),
+                user: user.clone(),
+                is_active: true,
+                node_name,
+                pid: pid.into(),
+            });
+        }
+        (row.database, row.role_name) = (database, user);
+        census.clients.push(row);
+    }
+}

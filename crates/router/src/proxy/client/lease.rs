@@ -1,0 +1,360 @@
+//! A lease: a client's hold on a backend, and the ways in which it ends.
+
+use std::sync::Arc;
+
+use pg_ha_router_api::topology::Topology;
+use pg_ha_routing::pool::{Access, Hold, LaneKey, Usage};
+use pg_ha_routing::session::{Loss, ReadRequest};
+use pg_ha_routing::wire::SqlError;
+
+use super::{Client, End};
+use crate::host::lock;
+use crate::proxy::backend::Backend;
+use crate::proxy::cancel;
+use crate::proxy::connection::{Connection, READ_SIZE};
+use crate::proxy::event_loop::{EventLoop, Slot};
+use crate::proxy::shared::Letter;
+
+/// The refused reads that a pool remembers.
+const MAX_REFUSED: usize = 4096;
+/// The cancel requests that may be on their way to one backend.
+const MAX_CANCELS: u8 = 4;
+
+/// A read that a standby is trying. Its answer is held back, so that the primary can take over.
+pub(super) struct Trial {
+    pub(super) request: ReadRequest,
+    answer: Vec<u8>,
+    has_failed: bool,
+}
+
+impl Trial {
+    pub(super) fn new(request: ReadRequest) -> Trial {
+        Trial {
+            request,
+            answer: Vec::new(),
+            has_failed: false,
+        }
+    }
+}
+
+pub(super) enum Stage {
+    /// The backend still has another client's session.
+    Granted,
+    /// The standby waits for this position.
+    Probing(u64),
+    /// The client's request may be sent.
+    Ready,
+    Trying(Trial),
+    Running,
+    /// The client keeps the backend between two transactions.
+    Parked,
+}
+
+pub(super) struct Lease {
+    pub(super) backend: Box<Backend>,
+    pub(super) lane: LaneKey,
+    pub(super) stage: Stage,
+    pub(super) hold: Hold,
+    /// Not yet added to the lane's totals.
+    pub(super) usage: Usage,
+    pub(super) transaction_began: u64,
+    pub(super) query_began: u64,
+    /// Cancel requests on their way. The client keeps the backend meanwhile, or they could hit another client.
+    cancels: u8,
+    /// A cancel request that waits for the end of the router's own command.
+    deferred_cancel: Option<Box<Connection>>,
+}
+
+impl Lease {
+    pub(super) fn is_on_primary(&self) -> bool {
+        self.lane.access == Access::Primary
+    }
+
+    /// Whether another server has become the primary.
+    pub(super) fn is_deposed(&self, topology: &Topology) -> bool {
+        self.is_on_primary() && topology.primary.is_some_and(|primary| primary != self.lane.node)
+    }
+
+    fn is_clean(&self) -> bool {
+        self.cancels == 0 && self.backend.connection.input.is_empty() && !self.backend.connection.is_stalled()
+    }
+}
+
+impl Client {
+    /// Takes a backend that the pools count as held.
+    pub(super) fn take_backend(&mut self, lane: LaneKey, mut backend: Box<Backend>, context: &mut EventLoop) {
+        let mut is_usable = true;
+        if let home = backend.thread.replace(context.index)
+            && home != Some(context.index)
+        {
+            home.inspect(|home| backend.connection.deregister(context.shared.registry(*home)));
+            is_usable = backend.connection.register(context.registry()).is_ok();
+        }
+        context.set_slot(backend.connection.fd(), Slot::Backend(self.peer.address.fd));
+        self.node = lane.node;
+        self.lease = Some(Lease {
+            backend,
+            lane,
+            stage: Stage::Granted,
+            hold: Hold::default(),
+            usage: Usage::default(),
+            transaction_began: context.now,
+            query_began: context.now,
+            cancels: 0,
+            deferred_cancel: None,
+        });
+        if !is_usable {
+            self.release(false, context);
+        }
+    }
+
+    /// Gives the backend back, or closes it.
+    pub(super) fn release(&mut self, is_reusable: bool, context: &mut EventLoop) {
+        let Some(mut lease) = self.lease.take() else {
+            return;
+        };
+        context.set_slot(lease.backend.connection.fd(), Slot::Empty);
+        let is_watched = lease
+            .backend
+            .connection
+            .update_interest(context.registry())
+            .is_ok();
+        let is_kept = is_reusable && is_watched && lease.is_clean() && !lease.backend.link.is_tainted;
+        if is_reusable && !is_kept {
+            lease.backend.terminate();
+        }
+        let Lease {
+            backend,
+            lane,
+            hold,
+            usage,
+            ..
+        } = lease;
+        let (backend, now) = (is_kept.then_some(backend), context.now);
+        context.with_state(|state| state.pools.release(lane, hold, backend, usage, now));
+    }
+
+    /// Counts what the last replies have completed, and holds them back during a trial.
+    pub(super) fn account(&mut self, context: &mut EventLoop) {
+        let Some(lease) = &mut self.lease else { return };
+        let progress = self.session.take_progress();
+        if let Stage::Trying(trial) = &mut lease.stage {
+            trial.has_failed |=
+                progress.failed || progress.needs_primary || lease.backend.link.fatal.is_some();
+            if progress.needs_primary {
+                let mut refused = lock(&self.pool.refused);
+                if refused.len() >= MAX_REFUSED {
+                    refused.clear();
+                }
+                refused.insert(trial.request.fingerprint);
+            }
+            if trial.has_failed {
+                return context.to_client.clear();
+            }
+            if !self.session.is_quiet() && trial.answer.len() + context.to_client.len() < READ_SIZE {
+                return trial.answer.append(&mut context.to_client);
+            }
+            context.to_client.splice(..0, trial.answer.drain(..));
+            self.connection.consume(trial.request.length);
+            lease.stage = Stage::Running;
+        }
+        let (usage, now) = (&mut lease.usage, context.now);
+        usage.sent += context.to_client.len() as u64;
+        if progress.queries > 0 {
+            let time = now.saturating_sub(std::mem::replace(&mut lease.query_began, now));
+            (usage.queries, usage.query_time) = (usage.queries + progress.queries, usage.query_time + time);
+            context.timings.query.record(time);
+        }
+        if progress.transactions > 0 {
+            let time = now.saturating_sub(std::mem::replace(&mut lease.transaction_began, now));
+            usage.transactions += progress.transactions;
+            usage.transaction_time += time;
+            context.timings.transaction.record(time);
+        }
+    }
+
+    /// Ends a stage whose replies are all there. Returns whether it has.
+    pub(super) fn settle(&mut self, context: &mut EventLoop) -> Result<bool, End> {
+        let Some(lease) = &mut self.lease else {
+            return Ok(false);
+        };
+        if !self.session.runs_command()
+            && let Some(requester) = lease.deferred_cancel.take()
+        {
+            self.on_cancel(*requester, context);
+            return Ok(true);
+        }
+        if !self.session.is_quiet() || !lease.is_clean() {
+            return Ok(false);
+        }
+        match lease.stage {
+            Stage::Probing(position)
+                if lease.backend.replayed >= position || lease.backend.link.pins.any() =>
+            {
+                lease.stage = Stage::Ready
+            }
+            Stage::Probing(position) => {
+                let lane = lease.lane;
+                self.avoid(lane, position, context);
+                self.release(true, context);
+            }
+            Stage::Trying(_) => {
+                let is_reusable = !lease.backend.link.pins.any();
+                self.needs_primary = true;
+                self.release(is_reusable, context);
+            }
+            Stage::Running if self.session.is_idle() => {
+                self.finish_welcome(context)?;
+                self.end_transaction(context)?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn end_transaction(&mut self, context: &mut EventLoop) -> Result<(), End> {
+        let Some(lease) = &mut self.lease else {
+            return Ok(());
+        };
+        let pins = lease.backend.link.pins;
+        if lease.lane.access == Access::Guarded || !(pins.any() || self.is_session_mode) {
+            self.release(!pins.any(), context);
+            return Ok(());
+        }
+        let (lane, from, usage, now) = (
+            lease.lane,
+            lease.hold,
+            std::mem::take(&mut lease.usage),
+            context.now,
+        );
+        // A client in session mode has its backend anyway, so its state takes nothing from the others.
+        let to = Hold {
+            is_parked: true,
+            is_pinned: !self.is_session_mode,
+        };
+        if !context.with_state(|state| state.pools.change(lane, from, to, usage, now)) {
+            return Err(SqlError::new("53300", "too many clients are pinned to their backends")
+                .detail(format!("This session has state that pins it: {}.", pins.describe().unwrap_or_default()))
+                .hint("Raise \"max_connections\" or \"ha.router_max_backends\", or let such clients connect to the server itself.")
+                .into());
+        }
+        (lease.hold, lease.stage) = (to, Stage::Parked);
+        Ok(())
+    }
+
+    /// The request for which the client wanted a backend has been answered without one.
+    pub(super) fn stand_down(&mut self, context: &mut EventLoop) {
+        self.stop_waiting(context);
+        match self.lease.as_mut().map(|lease| &mut lease.stage) {
+            Some(Stage::Granted) => self.release(true, context),
+            Some(stage @ Stage::Ready) => *stage = Stage::Running,
+            _ => {}
+        }
+    }
+
+    /// The backend has gone, or must not be used any more.
+    pub(super) fn lose_backend(&mut self, context: &mut EventLoop) -> Result<(), End> {
+        let Some(lease) = &mut self.lease else {
+            return Ok(());
+        };
+        let member = context.topology.member(lease.lane.node);
+        let loss = Loss {
+            is_server_leaving: member.is_none_or(|member| member.drain.is_some())
+                || (lease.is_on_primary() && context.topology.primary != Some(lease.lane.node)),
+            was_standby: lease.backend.link.is_standby(),
+        };
+        let (lane, link) = (lease.lane, &mut lease.backend.link);
+        let is_refused = link
+            .fatal
+            .as_ref()
+            .is_some_and(|fatal| !fatal.code.starts_with("57"));
+        let result = match lease.stage {
+            Stage::Granted => Ok(()),
+            // Nothing of the client's has run, or nothing that it has heard of.
+            Stage::Trying(_) | Stage::Probing(_) if !link.pins.any() => {
+                self.session.abandon(link);
+                self.avoid(lane, u64::MAX, context);
+                Ok(())
+            }
+            _ if self.welcome.is_some() && !is_refused => {
+                self.session.abandon(link);
+                Ok(())
+            }
+            _ => self.session.lose(link, loss, &mut context.to_client),
+        };
+        self.release(false, context);
+        result?;
+        self.send_to_client(context)
+    }
+
+    pub(super) fn on_cancel(&mut self, requester: Connection, context: &mut EventLoop) {
+        let is_unsent = match self.lease.as_ref().map(|lease| &lease.stage) {
+            Some(Stage::Granted | Stage::Probing(_) | Stage::Ready) => true,
+            _ => self.wait.is_some(),
+        };
+        if is_unsent && self.welcome.is_none() {
+            self.stop_waiting(context);
+            return self
+                .session
+                .refuse(SqlError::new("57014", "canceling statement due to user request"));
+        }
+        let Some(lease) = self
+            .lease
+            .as_mut()
+            .filter(|lease| lease.cancels < MAX_CANCELS && !self.session.is_quiet())
+        else {
+            return;
+        };
+        if self.session.runs_command() {
+            lease.deferred_cancel = Some(Box::new(requester));
+            return;
+        }
+        lease.cancels += 1;
+        let (target, client) = (Arc::clone(&lease.backend.target), self.peer.address);
+        context.shared.spawn(move |shared| {
+            shared.send(client, Letter::Cancelled(target.pid, cancel::send(&target)));
+            drop(requester);
+        });
+    }
+
+    pub(super) fn on_cancelled(&mut self, pid: u32, is_delivered: bool) {
+        if let Some(lease) = self
+            .lease
+            .as_mut()
+            .filter(|lease| lease.backend.target.pid == pid)
+        {
+            lease.cancels = lease.cancels.saturating_sub(1);
+            lease.backend.link.is_tainted |= !is_delivered;
+        }
+    }
+
+    /// Gives up the backend of a client that has left. Its query is cancelled and its transaction rolled back.
+    pub(super) fn retire(mut self: Box<Self>, context: &mut EventLoop) {
+        let Some(lease) = &mut self.lease else { return };
+        let discards = self.is_session_mode || lease.backend.link.pins.any();
+        if matches!(lease.stage, Stage::Granted) || (self.session.is_idle() && !discards) {
+            return self.release(true, context);
+        }
+        lease.backend.link.is_tainted |= lease.cancels > 0;
+        context.set_slot(lease.backend.connection.fd(), Slot::Empty);
+        let Client {
+            session,
+            lease:
+                Some(Lease {
+                    backend,
+                    lane,
+                    hold,
+                    usage,
+                    ..
+                }),
+            ..
+        } = *self
+        else {
+            return;
+        };
+        context.shared.spawn(move |shared| {
+            let backend = backend.clean(shared, session, discards);
+            shared.with_state(|state| state.pools.release(lane, hold, backend, usage, shared.now()));
+        });
+    }
+}

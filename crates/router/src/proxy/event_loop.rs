@@ -1,0 +1,250 @@
+//! An event loop: one thread, its clients, and the buffers that it lends to whichever of them it serves.
+
+use std::collections::VecDeque;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mio::{Events, Poll};
+use pg_ha_router_api::config::Config;
+use pg_ha_router_api::topology::Topology;
+use pg_ha_routing::pool::{Hold, PoolId, Usage};
+use pg_ha_routing::session::Registry;
+
+use super::client::Client;
+use super::connection::READ_SIZE;
+use super::console::Console;
+use super::login::Login;
+use super::shared::{Address, Letter, MAILBOX, Mail, Shared, State};
+use super::statistics::{Census, Timings};
+
+/// The interval at which timeouts are checked, in microseconds. No query sets a timer.
+const TICK: u64 = 200_000;
+
+/// What a file descriptor belongs to.
+#[derive(Default)]
+pub(super) enum Slot {
+    #[default]
+    Empty,
+    Login(Box<Login>),
+    Client(Box<Client>),
+    Console(Box<Console>),
+    /// A backend that the client with this descriptor holds.
+    Backend(RawFd),
+}
+
+/// Why a connection is served.
+pub(super) enum Cause {
+    /// An event on this descriptor; true if its peer has hung up.
+    Socket(RawFd, bool),
+    Letter(Letter),
+    /// Time has passed; true if the routes have changed.
+    Tick(bool),
+    /// It had more to do than one turn allows.
+    Again,
+}
+
+/// A standby that a pool's reads keep away from for a while, unless it is known to have reached a position.
+pub(super) struct Avoided {
+    pub(super) pool: PoolId,
+    pub(super) node: u32,
+    pub(super) position: u64,
+    pub(super) until: u64,
+}
+
+pub(super) struct EventLoop {
+    pub(super) shared: Arc<Shared>,
+    pub(super) index: usize,
+    pub(super) config: Arc<Config>,
+    pub(super) topology: Arc<Topology>,
+    pub(super) now: u64,
+    pub(super) buffer: Vec<u8>,
+    pub(super) to_client: Vec<u8>,
+    pub(super) to_server: Vec<u8>,
+    pub(super) statements: Registry,
+    pub(super) timings: Timings,
+    pub(super) avoided: Vec<Avoided>,
+    /// Counts the reads that were balanced.
+    pub(super) reads: u64,
+    /// The connections that get another turn.
+    pub(super) again: Vec<RawFd>,
+    mail: VecDeque<Mail>,
+    slots: Vec<Slot>,
+}
+
+impl EventLoop {
+    pub(super) fn new(shared: Arc<Shared>, index: usize) -> EventLoop {
+        EventLoop {
+            config: shared.host.config(),
+            topology: shared.host.topology(),
+            now: shared.now(),
+            shared,
+            index,
+            buffer: vec![0; READ_SIZE],
+            to_client: Vec::new(),
+            to_server: Vec::new(),
+            statements: Registry::default(),
+            timings: Timings::default(),
+            avoided: Vec::new(),
+            reads: 0,
+            again: Vec::new(),
+            mail: VecDeque::new(),
+            slots: Vec::new(),
+        }
+    }
+
+    pub(super) fn run(mut self, mut poll: Poll) {
+        let (mut events, mut next_tick) = (Events::with_capacity(512), 0);
+        loop {
+            let timeout = if self.again.is_empty() {
+                next_tick - self.now.min(next_tick)
+            } else {
+                0
+            };
+            // With a valid descriptor it fails only if a signal interrupts it.
+            _ = poll.poll(&mut events, Some(Duration::from_micros(timeout)));
+            for event in &events {
+                match event.token() {
+                    MAILBOX => self.shared.collect_mail(self.index, &mut self.mail),
+                    token => self.on_socket(token.0 as RawFd, event.is_read_closed() || event.is_error()),
+                }
+                self.read_mail();
+            }
+            for fd in std::mem::take(&mut self.again) {
+                self.serve(fd, Cause::Again);
+            }
+            self.now = self.shared.now();
+            if self.now >= next_tick {
+                next_tick = self.now + TICK;
+                self.tick();
+            }
+            self.read_mail();
+        }
+    }
+
+    pub(super) fn registry(&self) -> &mio::Registry {
+        self.shared.registry(self.index)
+    }
+
+    pub(super) fn with_state<R>(&mut self, change: impl FnOnce(&mut State) -> R) -> R {
+        self.shared
+            .with_state_on(Some((self.index, &mut self.mail)), change)
+    }
+
+    pub(super) fn set_slot(&mut self, fd: RawFd, slot: Slot) {
+        let index = fd as usize;
+        if index >= self.slots.len() {
+            self.slots.resize_with(index + 1, Slot::default);
+        }
+        self.slots[index] = slot;
+    }
+
+    fn on_socket(&mut self, fd: RawFd, has_hung_up: bool) {
+        match self.slots.get(fd as usize) {
+            Some(&Slot::Backend(client)) => self.serve(client, Cause::Socket(fd, has_hung_up)),
+            // A free backend has nothing to say, unless it is exiting.
+            Some(Slot::Empty) | None => drop(self.with_state(|state| {
+                state
+                    .pools
+                    .remove_idle(|backend| backend.connection.fd() == fd && backend.connection.has_news())
+            })),
+            Some(_) => self.serve(fd, Cause::Socket(fd, has_hung_up)),
+        }
+    }
+
+    fn serve(&mut self, fd: RawFd, cause: Cause) {
+        let Some(slot) = self.slots.get_mut(fd as usize) else {
+            return;
+        };
+        self.now = self.shared.now();
+        let next = match std::mem::take(slot) {
+            Slot::Login(login) => login.serve(cause, self),
+            Slot::Client(client) => client.serve(cause, self),
+            Slot::Console(console) => console.serve(cause, self),
+            other => other,
+        };
+        // A descriptor that has been closed may already belong to a backend of another thread, but never of this one.
+        self.slots[fd as usize] = next;
+    }
+
+    fn address_at(&self, fd: RawFd) -> Option<Address> {
+        match self.slots.get(fd as usize)? {
+            Slot::Login(login) => Some(login.peer.address),
+            Slot::Client(client) => Some(client.peer.address),
+            Slot::Console(console) => Some(console.address),
+            Slot::Empty | Slot::Backend(_) => None,
+        }
+    }
+
+    fn read_mail(&mut self) {
+        while let Some(mail) = self.mail.pop_front() {
+            match mail {
+                Mail::Accept(mut login) => {
+                    if login.connection.register(self.registry()).is_ok() {
+                        self.set_slot(login.peer.address.fd, Slot::Login(login));
+                    }
+                }
+                Mail::To(to, letter) if self.address_at(to.fd) == Some(to) => {
+                    self.serve(to.fd, Cause::Letter(letter))
+                }
+                Mail::To(_, Letter::Backend(lane, backend)) => {
+                    let now = self.now;
+                    self.with_state(|state| {
+                        state
+                            .pools
+                            .release(lane, Hold::default(), Some(backend), Usage::default(), now)
+                    });
+                }
+                Mail::To(..) => {}
+                Mail::Changed(is_rerouted) => {
+                    (self.config, self.topology) = (self.shared.host.config(), self.shared.host.topology());
+                    if is_rerouted {
+                        self.serve_all(true);
+                    }
+                }
+                // The asker may have stopped waiting.
+                Mail::Census(with_rows, reply) => _ = reply.send(self.census(with_rows)),
+            }
+        }
+    }
+
+    fn serve_all(&mut self, is_rerouted: bool) {
+        for fd in 0..self.slots.len() {
+            let is_due = match &self.slots[fd] {
+                Slot::Login(_) => true,
+                Slot::Client(client) => client.is_waiting() || (is_rerouted && client.has_backend()),
+                _ => false,
+            };
+            if is_due {
+                self.serve(fd as RawFd, Cause::Tick(is_rerouted));
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = self.now;
+        self.avoided.retain(|avoided| now < avoided.until);
+        if self.index == 0 {
+            self.with_state(|state| state.pools.maintain(now));
+        }
+        self.serve_all(false);
+        for buffer in [&mut self.to_client, &mut self.to_server] {
+            buffer.shrink_to(4 * READ_SIZE);
+        }
+    }
+
+    fn census(&self, with_rows: bool) -> Census {
+        let mut census = Census {
+            timings: self.timings.clone(),
+            ..Census::default()
+        };
+        for slot in &self.slots {
+            match slot {
+                Slot::Client(client) => client.count(&mut census, with_rows, self),
+                Slot::Login(login) if with_rows => census.clients.push(login.row()),
+                _ => {}
+            }
+        }
+        census
+    }
+}

@@ -1,0 +1,464 @@
+//! A client's login: TLS, the startup packet, the agent's verdict, and the password.
+//!
+//! No pool is touched before the verdict for the client's real address has been fulfilled.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime};
+
+use openssl::ssl::Ssl;
+use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
+use pg_ha_router_api::statistics::ClientRow;
+use pg_ha_routing::authentication::{self, Challenge, Credentials};
+use pg_ha_routing::startup::{self, Packet, Startup};
+use pg_ha_routing::wire::{self, HEADER, SqlError};
+use pg_ha_routing::{pool::Pool, proxy_header};
+
+use super::client::Client;
+use super::connection::{Connection, Received};
+use super::console::Console;
+use super::event_loop::{Cause, EventLoop, Slot};
+use super::shared::{self, Address, Letter, Mail, PoolData, Shared, State, lossy};
+use super::{cancel, certificate};
+use crate::host::{PortKind, lock};
+
+/// The connections that may be logging in beyond `ha.router_max_clients`, which leaves room for cancel requests.
+const EXTRA_LOGINS: usize = 256;
+/// A program sends its startup packet at once; only the password can take `authentication_timeout`.
+const STARTUP_TIMEOUT: u64 = 10_000_000;
+const KEEPALIVE: Duration = Duration::from_secs(60);
+/// More than any packet or message of a login.
+const MAX_INPUT: usize = 16 << 10;
+
+/// Who is at the other end of a connection.
+#[derive(Clone, Copy)]
+pub(super) struct Peer {
+    pub(super) address: Address,
+    /// Its real address.
+    pub(super) remote: SocketAddr,
+    pub(super) is_read_only: bool,
+    connected_at: SystemTime,
+}
+
+impl Peer {
+    /// Its row of `ha.status_router_clients`, as far as it is known before the login.
+    pub(super) fn row(&self, connection: &Connection) -> ClientRow {
+        let connected_at = self
+            .connected_at
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        ClientRow {
+            client_addr: self.remote.ip().to_string(),
+            client_port: self.remote.port(),
+            read_only: self.is_read_only,
+            ssl: connection.tls().is_some(),
+            state: "login".to_owned(),
+            connected_at_us: connected_at.as_micros() as u64,
+            ..ClientRow::default()
+        }
+    }
+}
+
+/// Counts a connection while it logs in.
+struct Ticket(Arc<AtomicUsize>);
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+enum Stage {
+    ProxyHeader,
+    Startup,
+    Handshake,
+    Verdict,
+    Password(Box<LoginVerdict>, Box<Challenge>),
+}
+
+/// The result of a step.
+enum Step {
+    Continue,
+    Wait,
+    StartTls(Ssl),
+    Cancel(u32, Vec<u8>),
+    Authenticated(Box<LoginVerdict>, Credentials),
+    Close,
+}
+
+pub(super) struct Login {
+    pub(super) connection: Connection,
+    pub(super) peer: Peer,
+    stage: Stage,
+    startup: Startup,
+    /// Each request for encryption may come once.
+    asked_for_ssl: bool,
+    asked_for_gss: bool,
+    began: u64,
+    _ticket: Ticket,
+}
+
+/// Hands a new connection to an event loop.
+pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream, remote: SocketAddr, port: PortKind) {
+    let Ok(mut connection) = Connection::tcp(client.into(), KEEPALIVE) else {
+        return;
+    };
+    let config = shared.host.config();
+    let ticket = Ticket(Arc::clone(&shared.logging_in));
+    if shared.logging_in.fetch_add(1, Relaxed) >= config.max_clients as usize + EXTRA_LOGINS {
+        let mut out = Vec::new();
+        too_many_clients().put_fatal(&mut out);
+        _ = connection.send(&out);
+        return;
+    }
+    let is_balancer = |network: &String| proxy_header::is_in_network(remote.ip(), network) == Some(true);
+    let address = shared.new_address(connection.fd());
+    let login = Login {
+        connection,
+        peer: Peer {
+            address,
+            remote,
+            is_read_only: port == PortKind::Read,
+            connected_at: SystemTime::now(),
+        },
+        stage: if config.proxy_networks.iter().any(is_balancer) {
+            Stage::ProxyHeader
+        } else {
+            Stage::Startup
+        },
+        startup: Startup::default(),
+        asked_for_ssl: false,
+        asked_for_gss: false,
+        began: shared.now(),
+        _ticket: ticket,
+    };
+    shared.post(address.thread, Mail::Accept(Box::new(login)));
+}
+
+fn too_many_clients() -> SqlError {
+    SqlError::new("53300", "sorry, too many clients already")
+        .hint("The router's limit is \"ha.router_max_clients\".")
+}
+
+impl Login {
+    pub(super) fn row(&self) -> ClientRow {
+        ClientRow {
+            database: lossy(&self.startup.database),
+            role_name: lossy(&self.startup.user),
+            ..self.peer.row(&self.connection)
+        }
+    }
+
+    pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
+        let mut out = Vec::new();
+        let mut step = match cause {
+            Cause::Socket(_, has_hung_up) => {
+                self.connection.wake(has_hung_up);
+                Ok(Step::Continue)
+            }
+            Cause::Letter(Letter::Verdict(verdict)) => self.challenge(verdict, &mut out),
+            _ => self.check_time(context),
+        };
+        loop {
+            step = match step {
+                Ok(Step::Continue) => self.step(context, &mut out),
+                Ok(Step::Wait) => {
+                    let is_alive = self.connection.flush() && self.connection.send(&out).is_ok();
+                    let is_alive = is_alive && self.connection.update_interest(context.registry()).is_ok();
+                    return if is_alive { Slot::Login(self) } else { Slot::Empty };
+                }
+                Ok(Step::StartTls(ssl)) => {
+                    if self.connection.send(&std::mem::take(&mut out)).is_err()
+                        || self.connection.is_stalled()
+                    {
+                        return Slot::Empty;
+                    }
+                    let Ok(connection) = self.connection.with_tls(ssl) else {
+                        return Slot::Empty;
+                    };
+                    (self.connection, self.stage) = (connection, Stage::Handshake);
+                    Ok(Step::Continue)
+                }
+                Ok(Step::Cancel(pid, key)) => {
+                    self.connection.deregister(context.registry());
+                    cancel::receive(&context.shared, pid, key, self.connection);
+                    return Slot::Empty;
+                }
+                Ok(Step::Authenticated(verdict, credentials)) => {
+                    authentication::put_ok(&mut out);
+                    match self.admit(&verdict, credentials, context) {
+                        Ok(admitted) => {
+                            context.shared.logins.fetch_add(1, Relaxed);
+                            let Login {
+                                connection,
+                                peer,
+                                startup,
+                                ..
+                            } = *self;
+                            return match (admitted, verdict.console) {
+                                (Some((pool, key)), _) => {
+                                    Client::start(connection, peer, startup, pool, &key, out, context)
+                                }
+                                (None, Some(access)) => {
+                                    Console::start(connection, peer.address, access, out, context)
+                                }
+                                (None, None) => Slot::Empty,
+                            };
+                        }
+                        Err(error) => Err(error),
+                    }
+                }
+                Ok(Step::Close) => return Slot::Empty,
+                Err(error) => {
+                    context.shared.login_failures.fetch_add(1, Relaxed);
+                    let line = format!("refused client {}: {}", self.peer.remote, error.message);
+                    context.shared.host.log(line.replace(char::is_control, " "));
+                    error.put_fatal(&mut out);
+                    _ = self.connection.send(&out);
+                    return Slot::Empty;
+                }
+            };
+        }
+    }
+
+    fn check_time(&self, context: &EventLoop) -> Result<Step, SqlError> {
+        let (age, limit) = (
+            context.now.saturating_sub(self.began),
+            context.config.authentication_timeout_ms * 1000,
+        );
+        match self.stage {
+            Stage::ProxyHeader | Stage::Startup | Stage::Handshake if age >= limit.min(STARTUP_TIMEOUT) => {
+                Ok(Step::Close)
+            }
+            Stage::Verdict if age >= limit => Err(SqlError::new(
+                "57P03",
+                "the router's server is not accepting connections",
+            )
+            .detail("The router needs its own server to check a login.")),
+            _ if age >= limit => Err(SqlError::new("57014", "canceling authentication due to timeout")),
+            _ => Ok(Step::Wait),
+        }
+    }
+
+    /// Handles what has been received, or else reads more.
+    fn step(&mut self, context: &mut EventLoop, out: &mut Vec<u8>) -> Result<Step, SqlError> {
+        match &mut self.stage {
+            Stage::Handshake => {
+                return Ok(match self.connection.handshake() {
+                    Ok(false) => Step::Wait,
+                    Ok(true) => {
+                        self.stage = Stage::Startup;
+                        Step::Continue
+                    }
+                    Err(error) => {
+                        let remote = self.peer.remote;
+                        context
+                            .shared
+                            .host
+                            .log(format!("could not accept SSL connection from {remote}: {error}"));
+                        Step::Close
+                    }
+                });
+            }
+            Stage::ProxyHeader => {
+                if let Some((remote, length)) = proxy_header::parse(&self.connection.input)? {
+                    let remote = remote.unwrap_or(self.peer.remote);
+                    self.peer.remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+                    self.connection.consume(length);
+                    self.stage = Stage::Startup;
+                    return Ok(Step::Continue);
+                }
+            }
+            Stage::Startup => {
+                if let Some((packet, length)) = startup::parse(&self.connection.input)? {
+                    self.connection.consume(length);
+                    return self.on_packet(packet, context, out);
+                }
+            }
+            Stage::Password(verdict, challenge) => {
+                if let Some((tag, body)) = wire::message(&self.connection.input, authentication::MAX_MESSAGE)?
+                {
+                    if tag == b'X' {
+                        return Ok(Step::Close);
+                    }
+                    let (credentials, length) = (challenge.respond(tag, body, out)?, HEADER + body.len());
+                    self.connection.consume(length);
+                    return Ok(credentials.map_or(Step::Continue, |proved| {
+                        Step::Authenticated(verdict.clone(), proved)
+                    }));
+                }
+            }
+            Stage::Verdict if self.connection.input.len() >= MAX_INPUT => return Ok(Step::Wait),
+            Stage::Verdict => {}
+        }
+        Ok(match self.connection.fill(&mut context.buffer[..MAX_INPUT]) {
+            Received::Bytes(_) => Step::Continue,
+            Received::Nothing => Step::Wait,
+            Received::Closed => Step::Close,
+        })
+    }
+
+    fn on_packet(
+        &mut self,
+        packet: Packet,
+        context: &EventLoop,
+        out: &mut Vec<u8>,
+    ) -> Result<Step, SqlError> {
+        let is_repeated = match packet {
+            Packet::Cancel(pid, key) => return Ok(Step::Cancel(pid, key)),
+            Packet::Startup(startup) => {
+                startup.negotiate(out);
+                self.startup = startup;
+                self.ask(context);
+                return Ok(Step::Continue);
+            }
+            Packet::Ssl => std::mem::replace(&mut self.asked_for_ssl, true),
+            Packet::Gss => {
+                std::mem::replace(&mut self.asked_for_gss, true) || self.connection.tls().is_some()
+            }
+        };
+        if is_repeated {
+            return Err(SqlError::protocol("encryption was already negotiated"));
+        }
+        // Otherwise a third party could put bytes in front of the encrypted stream.
+        if !self.connection.input.is_empty() {
+            return Err(SqlError::protocol("received unencrypted data after SSL request"));
+        }
+        let tls = context.shared.tls_context().filter(|_| packet == Packet::Ssl);
+        let Some(mut ssl) = tls.and_then(|tls| Ssl::new(&tls).ok()) else {
+            out.push(b'N');
+            return Ok(Step::Continue);
+        };
+        out.push(b'S');
+        ssl.set_accept_state();
+        Ok(Step::StartTls(ssl))
+    }
+
+    /// Where the router's own server listens. The router listens on the same addresses.
+    fn own_address(&self, context: &EventLoop) -> IpAddr {
+        let listens = |names: &[&str]| {
+            context
+                .config
+                .listen_addresses
+                .iter()
+                .any(|name| names.contains(&name.as_str()))
+        };
+        if listens(&["*", "0.0.0.0", "localhost", "127.0.0.1"]) {
+            Ipv4Addr::LOCALHOST.into()
+        } else if listens(&["::", "::1"]) {
+            Ipv6Addr::LOCALHOST.into()
+        } else {
+            let local = self
+                .connection
+                .socket()
+                .local_addr()
+                .ok()
+                .and_then(|address| address.as_socket());
+            local.map_or(Ipv4Addr::LOCALHOST.into(), |local| local.ip())
+        }
+    }
+
+    fn ask(&mut self, context: &EventLoop) {
+        let tls = self.connection.tls();
+        let question = LoginQuestion {
+            address: self.peer.remote.ip(),
+            user: self.startup.user.clone(),
+            database: self.startup.database.clone(),
+            tls: tls.is_some(),
+            // The handshake has failed if a certificate could not be verified.
+            certificate: tls
+                .and_then(|tls| tls.peer_certificate())
+                .map(|certificate| certificate::subject(&certificate)),
+            own_address: self.own_address(context),
+        };
+        let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
+        let answer = move |verdict| shared.send(address, Letter::Verdict(Box::new(verdict)));
+        context.shared.host.ask(question, Box::new(answer));
+        self.stage = Stage::Verdict;
+    }
+
+    fn challenge(&mut self, verdict: Box<LoginVerdict>, out: &mut Vec<u8>) -> Result<Step, SqlError> {
+        let binding = self
+            .connection
+            .tls()
+            .and_then(|tls| certificate::binding(tls.certificate()?));
+        Ok(
+            match Challenge::begin(&verdict, &self.startup.user, binding, shared::random()?, out)? {
+                Some(challenge) => {
+                    self.stage = Stage::Password(verdict, Box::new(challenge));
+                    Step::Continue
+                }
+                None => Step::Authenticated(verdict, Credentials::default()),
+            },
+        )
+    }
+
+    /// Adds an authenticated client to its pool, and makes its cancel key. A client of the console has neither.
+    fn admit(
+        &self,
+        verdict: &LoginVerdict,
+        credentials: Credentials,
+        context: &mut EventLoop,
+    ) -> Result<Option<(Arc<PoolData>, Vec<u8>)>, SqlError> {
+        if let Some(refusal) = &verdict.refusal {
+            return Err(refusal.into());
+        }
+        if verdict.console.is_some() {
+            return Ok(None);
+        }
+        let key = shared::random::<32>()?[..self.startup.cancel_key_length()].to_vec();
+        let (max_clients, now) = (context.config.max_clients, context.now);
+        let pool = context.with_state(|state| join(state, &self.startup, verdict, max_clients, now))?;
+        let mut access = lock(&pool.access);
+        if access.secret != verdict.secret {
+            (access.secret, access.credentials) = (verdict.secret.clone(), Credentials::default());
+        }
+        access.credentials.merge(credentials);
+        (access.local_route, access.own_address) = (verdict.local_route, self.own_address(context));
+        drop(access);
+        Ok(Some((pool, key)))
+    }
+}
+
+/// The server counts its backends against connection limits. The router counts its clients as well.
+fn join(
+    state: &mut State,
+    startup: &Startup,
+    verdict: &LoginVerdict,
+    max_clients: u32,
+    now: u64,
+) -> Result<Arc<PoolData>, SqlError> {
+    let Startup { user, database, .. } = startup;
+    let is_full = |limit: Option<u32>, counts: &dyn Fn(&Pool) -> bool| {
+        let pools = state.pools.pools().values().filter(|pool| counts(pool));
+        limit.is_some_and(|limit| pools.map(|pool| pool.clients).sum::<usize>() >= limit as usize)
+    };
+    if is_full(Some(max_clients), &|_| true) {
+        return Err(too_many_clients());
+    }
+    if is_full(verdict.role_limit, &|pool| pool.user == *user) {
+        return Err(SqlError::new(
+            "53300",
+            format!("too many connections for role \"{}\"", lossy(user)),
+        ));
+    }
+    if is_full(verdict.database_limit, &|pool| pool.database == *database) {
+        return Err(SqlError::new(
+            "53300",
+            format!("too many connections for database \"{}\"", lossy(database)),
+        ));
+    }
+    let id = state.pools.join(user, database);
+    let new = || {
+        Arc::new(PoolData {
+            id,
+            user: user.clone(),
+            database: database.clone(),
+            created_at: now,
+            ..PoolData::default()
+        })
+    };
+    Ok(Arc::clone(state.data.entry(id).or_insert_with(new)))
+}

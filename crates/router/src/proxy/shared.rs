@@ -1,0 +1,363 @@
+//! What the proxy's threads share: the pools, and a mailbox for each event loop.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::RawFd;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use mio::{Poll, Registry, Token, Waker};
+use openssl::ssl::SslContext;
+use pg_ha_router_api::config::Config;
+use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
+use pg_ha_router_api::topology::{Role, Topology};
+use pg_ha_routing::authentication::Credentials;
+use pg_ha_routing::balance;
+use pg_ha_routing::pool::{Action, LaneKey, Limits, PoolId, Pools, Routes};
+use pg_ha_routing::session::Preferences;
+use pg_ha_routing::wire::SqlError;
+
+use super::backend::{self, Backend};
+use super::cancel::CancelKeys;
+use super::connection::Connection;
+use super::login::Login;
+use super::statistics::Census;
+use crate::host::{Host, lock};
+
+/// The token of a mailbox. All others are file descriptors.
+pub(super) const MAILBOX: Token = Token(usize::MAX);
+/// Connections that each server keeps for its controllers, replication's workers and direct clients.
+const SPARE_CONNECTIONS: u32 = 10;
+
+/// Where a client is served. The id tells it from a later client with the same descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) thread: usize,
+    pub(super) fd: RawFd,
+    pub(super) id: u64,
+}
+
+/// A message to one client.
+pub(super) enum Letter {
+    Verdict(Box<LoginVerdict>),
+    Backend(LaneKey, Box<Backend>),
+    /// Its lane could not open a backend.
+    Failed(LaneKey, SqlError),
+    /// A cancel request with the right key. Its sender waits until this connection closes.
+    Cancel(Connection),
+    /// A cancel request was sent to the backend with this process id; false if its delivery is not certain.
+    Cancelled(u32, bool),
+    /// The output of a console command.
+    Output(Vec<u8>),
+}
+
+/// A message to an event loop.
+pub(super) enum Mail {
+    Accept(Box<Login>),
+    To(Address, Letter),
+    /// The settings or the topology have changed; true if waiting clients may now go elsewhere.
+    Changed(bool),
+    /// Asks for its statistics; true if also for a row for each client.
+    Census(bool, Sender<Census>),
+}
+
+struct Mailbox {
+    mail: Mutex<VecDeque<Mail>>,
+    waker: Waker,
+    registry: Registry,
+}
+
+/// What a new client is told about its session.
+#[derive(Clone)]
+pub(super) struct Greeting {
+    pub(super) is_read_only: bool,
+    pub(super) state: Arc<str>,
+    /// ParameterStatus messages.
+    pub(super) parameters: Arc<[u8]>,
+    pub(super) preferences: Preferences,
+    pub(super) made_at: u64,
+}
+
+/// How a pool's backends log in. It comes from the pool's clients and is never written anywhere.
+#[derive(Clone)]
+pub(super) struct Access {
+    pub(super) credentials: Credentials,
+    /// The stored password to which the credentials belong.
+    pub(super) secret: Secret,
+    pub(super) local_route: LocalRoute,
+    pub(super) own_address: IpAddr,
+}
+
+impl Default for Access {
+    fn default() -> Access {
+        Access {
+            credentials: Credentials::default(),
+            secret: Secret::default(),
+            local_route: LocalRoute::default(),
+            own_address: Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+}
+
+/// What the clients of one role and database have in common.
+#[derive(Default)]
+pub(super) struct PoolData {
+    pub(super) id: PoolId,
+    pub(super) user: Vec<u8>,
+    pub(super) database: Vec<u8>,
+    pub(super) created_at: u64,
+    pub(super) access: Mutex<Access>,
+    pub(super) greetings: Mutex<VecDeque<Greeting>>,
+    /// The end of the latest commit of any of its clients.
+    pub(super) last_commit: AtomicU64,
+    /// The fingerprints of reads that a standby has refused.
+    pub(super) refused: Mutex<HashSet<u64>>,
+    /// Why the last attempt to open a backend failed; empty after a success.
+    pub(super) problem: Mutex<String>,
+}
+
+/// Everything under the one lock that each transaction takes, briefly, at its start and at its end.
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) pools: Pools<Box<Backend>, Address>,
+    pub(super) data: BTreeMap<PoolId, Arc<PoolData>>,
+    /// The servers that wait for their transactions to end, with their requests.
+    drains: Vec<(u32, u64)>,
+}
+
+/// The TLS context for clients, and the reload at which it was made.
+#[derive(Default)]
+struct Tls {
+    reload: Option<u64>,
+    context: Option<SslContext>,
+}
+
+pub(super) struct Shared {
+    pub(super) host: Arc<Host>,
+    pub(super) cancel_keys: CancelKeys,
+    /// Connections that have not finished their login.
+    pub(super) logging_in: Arc<AtomicUsize>,
+    pub(super) logins: AtomicU64,
+    pub(super) login_failures: AtomicU64,
+    state: Mutex<State>,
+    mailboxes: Vec<Mailbox>,
+    tls: Mutex<Tls>,
+    last_id: AtomicU64,
+    started: Instant,
+}
+
+impl Shared {
+    pub(super) fn new(host: Arc<Host>, polls: &[Poll]) -> io::Result<Shared> {
+        let mailbox = |poll: &Poll| {
+            let (waker, registry) = (
+                Waker::new(poll.registry(), MAILBOX)?,
+                poll.registry().try_clone()?,
+            );
+            Ok(Mailbox {
+                mail: Mutex::default(),
+                waker,
+                registry,
+            })
+        };
+        Ok(Shared {
+            host,
+            cancel_keys: CancelKeys::default(),
+            logging_in: Arc::default(),
+            logins: AtomicU64::new(0),
+            login_failures: AtomicU64::new(0),
+            state: Mutex::default(),
+            mailboxes: polls.iter().map(mailbox).collect::<io::Result<_>>()?,
+            tls: Mutex::default(),
+            last_id: AtomicU64::new(0),
+            started: Instant::now(),
+        })
+    }
+
+    /// Microseconds since the start.
+    pub(super) fn now(&self) -> u64 {
+        self.started.elapsed().as_micros() as u64
+    }
+
+    /// The address of a new client.
+    pub(super) fn new_address(&self, fd: RawFd) -> Address {
+        let id = self.last_id.fetch_add(1, Relaxed) + 1;
+        Address {
+            thread: id as usize % self.mailboxes.len(),
+            fd,
+            id,
+        }
+    }
+
+    pub(super) fn registry(&self, thread: usize) -> &Registry {
+        &self.mailboxes[thread].registry
+    }
+
+    pub(super) fn tls_context(&self) -> Option<SslContext> {
+        lock(&self.tls).context.clone()
+    }
+
+    pub(super) fn post(&self, thread: usize, mail: Mail) {
+        let mailbox = &self.mailboxes[thread];
+        let mut queue = lock(&mailbox.mail);
+        queue.push_back(mail);
+        if queue.len() == 1 {
+            drop(queue);
+            // A write to an eventfd cannot fail.
+            _ = mailbox.waker.wake();
+        }
+    }
+
+    pub(super) fn send(&self, to: Address, letter: Letter) {
+        self.post(to.thread, Mail::To(to, letter));
+    }
+
+    pub(super) fn broadcast(&self, mail: impl Fn() -> Mail) {
+        (0..self.mailboxes.len()).for_each(|thread| self.post(thread, mail()));
+    }
+
+    pub(super) fn collect_mail(&self, thread: usize, into: &mut VecDeque<Mail>) {
+        into.append(&mut lock(&self.mailboxes[thread].mail));
+    }
+
+    /// Runs work that may block. If there is no thread for it, the router ends and its keeper starts another: the work
+    /// holds a slot of a pool or a client's answer, which would be lost.
+    pub(super) fn spawn(self: &Arc<Self>, work: impl FnOnce(&Arc<Shared>) + Send + 'static) {
+        let shared = Arc::clone(self);
+        if let Err(error) = std::thread::Builder::new()
+            .stack_size(512 << 10)
+            .spawn(move || work(&shared))
+        {
+            self.host.log(format!("could not start a thread: {error}"));
+            std::process::abort();
+        }
+    }
+
+    /// Changes the pools and carries out what follows from it.
+    pub(super) fn with_state<R>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> R) -> R {
+        self.with_state_on(None, change)
+    }
+
+    /// The same on an event loop, whose own mail needs no system call.
+    pub(super) fn with_state_on<R>(
+        self: &Arc<Self>,
+        mut own: Option<(usize, &mut VecDeque<Mail>)>,
+        change: impl FnOnce(&mut State) -> R,
+    ) -> R {
+        let mut guard = lock(&self.state);
+        let result = change(&mut guard);
+        let State { pools, data, drains } = &mut *guard;
+        let (mut opening, mut closing) = (Vec::new(), Vec::new());
+        for action in pools.actions.drain(..) {
+            match action {
+                Action::Grant(to, lane, backend) => match &mut own {
+                    Some((thread, mail)) if *thread == to.thread => {
+                        mail.push_back(Mail::To(to, Letter::Backend(lane, backend)))
+                    }
+                    _ => self.send(to, Letter::Backend(lane, backend)),
+                },
+                Action::Open(lane, evicted) => {
+                    opening.extend(data.get(&lane.pool).map(|pool| (lane, Arc::clone(pool), evicted)))
+                }
+                Action::Close(backend) => closing.push(backend),
+                Action::Unused(id) => {
+                    if let Some(pool) = data.get(&id) {
+                        *lock(&pool.access) = Access::default();
+                        lock(&pool.greetings).clear();
+                        lock(&pool.refused).clear();
+                    }
+                }
+                Action::Forget(id) => _ = data.remove(&id),
+            }
+        }
+        drains.retain(|&(node, request)| {
+            let is_drained = pools.is_drained(|lane| lane.node == node);
+            if is_drained {
+                self.host.drained(node, request);
+            }
+            !is_drained
+        });
+        drop(guard);
+        closing.into_iter().for_each(|mut backend| backend.terminate());
+        for (lane, pool, evicted) in opening {
+            self.spawn(move |shared| backend::open(shared, lane, &pool, evicted));
+        }
+        result
+    }
+
+    /// Applies the host's present settings and topology.
+    pub(super) fn refresh(self: &Arc<Self>) {
+        self.refresh_tls(&self.host.config());
+        let is_rerouted = self.with_state(|state| {
+            // Read under the lock, so that the later of two callers applies the later topology.
+            let (config, topology) = (self.host.config(), self.host.topology());
+            state.drains = topology
+                .members
+                .iter()
+                .filter_map(|member| Some((member.id, member.drain?)))
+                .collect();
+            let routes = Routes {
+                primary: topology.primary,
+                standbys: topology
+                    .members
+                    .iter()
+                    .filter(|member| balance::takes_reads(member))
+                    .map(|member| member.id)
+                    .collect(),
+                draining: state.drains.iter().map(|(node, _)| *node).collect(),
+            };
+            state.pools.limits = limits(&config, &topology);
+            let is_rerouted = std::mem::replace(&mut state.pools.routes, routes) != state.pools.routes;
+            if is_rerouted {
+                state.pools.maintain(self.now());
+            }
+            is_rerouted
+        });
+        self.broadcast(|| Mail::Changed(is_rerouted));
+    }
+
+    /// Like the server, it keeps the old certificate if the new one cannot be loaded.
+    fn refresh_tls(&self, config: &Config) {
+        if lock(&self.tls).reload.replace(config.reload) == Some(config.reload) {
+            return;
+        }
+        match config.tls.as_ref().map(crate::tls::server_context).transpose() {
+            Ok(context) => lock(&self.tls).context = context,
+            Err(problem) => self.host.log(problem),
+        }
+    }
+}
+
+fn limits(config: &Config, topology: &Topology) -> Limits {
+    // Every member with data may run a router, and all of them may turn to one server.
+    let routers = topology
+        .members
+        .iter()
+        .filter(|member| member.role != Role::Witness)
+        .count();
+    let available = config.max_connections.saturating_sub(config.reserved_connections);
+    let available = available - SPARE_CONNECTIONS.min(available / 2);
+    Limits {
+        pool_size: config.pool_size as usize,
+        per_server: match config.max_backends {
+            0 => (available as usize / routers.max(1)).max(1),
+            limit => limit as usize,
+        },
+        idle_timeout: config.idle_timeout_ms * 1000,
+    }
+}
+
+/// Bytes from the system's secure generator.
+pub(super) fn random<const N: usize>() -> Result<[u8; N], SqlError> {
+    let mut bytes = [0; N];
+    openssl::rand::rand_bytes(&mut bytes)
+        .map_err(|_| SqlError::new("XX000", "could not generate random bytes"))?;
+    Ok(bytes)
+}
+
+pub(super) fn lossy(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}

@@ -1,0 +1,165 @@
+//! The proxy's statistics: the pools' counts, put together with what each event loop knows about its clients.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use pg_ha_router_api::config::PoolMode;
+use pg_ha_router_api::statistics::{ClientRow, Histogram, PoolRow, Statistics};
+use pg_ha_routing::console::{PoolSummary, ServerSummary, Snapshot};
+use pg_ha_routing::pool::PoolId;
+
+use super::shared::{Mail, Shared, State, lossy};
+
+/// How long an event loop may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Default)]
+pub(super) struct Timings {
+    pub(super) wait: Histogram,
+    pub(super) query: Histogram,
+    pub(super) transaction: Histogram,
+}
+
+/// The clients of one pool that last used one server.
+#[derive(Default)]
+pub(super) struct Tally {
+    pub(super) clients: u64,
+    pub(super) waiting: u64,
+    pub(super) pinned: u64,
+    pub(super) max_wait: u64,
+}
+
+/// The clients of one event loop, or of all.
+#[derive(Default)]
+pub(super) struct Census {
+    pub(super) timings: Timings,
+    pub(super) tallies: BTreeMap<(PoolId, u32), Tally>,
+    pub(super) clients: Vec<ClientRow>,
+    pub(super) servers: Vec<ServerSummary>,
+}
+
+fn census(shared: &Shared, with_rows: bool) -> Census {
+    let (sender, receiver) = mpsc::channel();
+    shared.broadcast(|| Mail::Census(with_rows, sender.clone()));
+    drop(sender);
+    let mut all = Census::default();
+    while let Ok(part) = receiver.recv_timeout(TIMEOUT) {
+        all.timings.wait.merge(&part.timings.wait);
+        all.timings.query.merge(&part.timings.query);
+        all.timings.transaction.merge(&part.timings.transaction);
+        all.clients.extend(part.clients);
+        all.servers.extend(part.servers);
+        for (key, tally) in part.tallies {
+            let sum = all.tallies.entry(key).or_default();
+            (sum.clients, sum.waiting) = (sum.clients + tally.clients, sum.waiting + tally.waiting);
+            (sum.pinned, sum.max_wait) = (sum.pinned + tally.pinned, sum.max_wait.max(tally.max_wait));
+        }
+    }
+    all
+}
+
+/// The pools' figures, added up by the key that `group` makes of a pool and a node.
+fn summarize<K: Ord>(
+    state: &State,
+    census: &Census,
+    now: u64,
+    group: impl Fn(PoolId, u32) -> K,
+) -> BTreeMap<K, PoolSummary> {
+    let mut summaries = BTreeMap::new();
+    let mut add = |id: PoolId, node: u32, change: &dyn Fn(&mut PoolSummary)| {
+        if let Some(pool) = state.data.get(&id) {
+            change(summaries.entry(group(id, node)).or_insert_with(|| PoolSummary {
+                database: lossy(&pool.database),
+                user: lossy(&pool.user),
+                is_paused: state.pools.is_paused(id),
+                age: now.saturating_sub(pool.created_at) / 1_000_000,
+                ..PoolSummary::default()
+            }));
+        }
+    };
+    for (key, lane) in state.pools.lanes() {
+        add(key.pool, key.node, &|sum| {
+            sum.held += lane.held as u64;
+            sum.idle += lane.idle.len() as u64;
+            sum.opening += lane.opening as u64;
+            sum.usage.add(lane.usage);
+        });
+    }
+    for (&(pool, node), tally) in &census.tallies {
+        add(pool, node, &|sum| {
+            (sum.clients, sum.waiting) = (sum.clients + tally.clients, sum.waiting + tally.waiting);
+            sum.max_wait = sum.max_wait.max(tally.max_wait);
+        });
+    }
+    summaries
+}
+
+pub(super) fn statistics(shared: &Arc<Shared>) -> Statistics {
+    let (census, topology) = (census(shared, false), shared.host.topology());
+    let mode = if shared.host.config().mode == PoolMode::Session {
+        "session"
+    } else {
+        "transaction"
+    };
+    let summaries =
+        shared.with_state(|state| summarize(state, &census, shared.now(), |pool, node| (pool, node)));
+    let pools = summaries.into_iter().filter_map(|(key, sum)| {
+        Some(PoolRow {
+            node_name: topology.member(key.1)?.name.clone(),
+            database: sum.database,
+            role_name: sum.user,
+            pool_mode: mode.to_owned(),
+            clients_active: sum.clients - sum.waiting,
+            clients_waiting: sum.waiting,
+            clients_pinned: census.tallies.get(&key).map_or(0, |tally| tally.pinned),
+            backends_active: sum.held,
+            backends_idle: sum.idle,
+            max_wait_us: sum.max_wait,
+            transactions: sum.usage.transactions,
+            queries: sum.usage.queries,
+            bytes_received: sum.usage.received,
+            bytes_sent: sum.usage.sent,
+        })
+    });
+    Statistics {
+        pools: pools.collect(),
+        clients: census.tallies.values().map(|tally| tally.clients).sum(),
+        logins: shared.logins.load(Relaxed),
+        login_failures: shared.login_failures.load(Relaxed),
+        wait_time: census.timings.wait,
+        query_time: census.timings.query,
+        transaction_time: census.timings.transaction,
+    }
+}
+
+/// Every pool, client and backend.
+pub(super) fn snapshot(shared: &Arc<Shared>) -> Snapshot {
+    let (mut census, topology) = (census(shared, true), shared.host.topology());
+    shared.with_state(|state| {
+        let pools = summarize(state, &census, shared.now(), |pool, _| pool)
+            .into_values()
+            .collect();
+        for (key, lane) in state.pools.lanes() {
+            let Some((pool, member)) = state.data.get(&key.pool).zip(topology.member(key.node)) else {
+                continue;
+            };
+            census
+                .servers
+                .extend(lane.idle.iter().map(|(backend, _)| ServerSummary {
+                    database: lossy(&pool.database),
+                    user: lossy(&pool.user),
+                    is_active: false,
+                    node_name: member.name.clone(),
+                    pid: backend.target.pid.into(),
+                }));
+        }
+        Snapshot {
+            pools,
+            clients: census.clients,
+            servers: census.servers,
+        }
+    })
+}

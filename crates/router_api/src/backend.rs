@@ -1,0 +1,284 @@
+//! The exchange between the router and a backend that it has opened.
+//!
+//! The backend reports its session state in a ParameterStatus message just before ReadyForQuery. The router sends
+//! commands as comments of a harmless statement, which works in every database and on standbys.
+
+use std::fmt::Write;
+
+/// The startup parameter that marks a backend as the router's.
+pub const MARKER: &str = "ha.router_backend";
+/// The name of the ParameterStatus message that carries a [`BackendReport`].
+pub const REPORT: &str = "ha.router";
+/// How a command begins. The statement itself clears `currval` and `lastval`.
+pub const COMMAND_PREFIX: &str = "DISCARD SEQUENCES /*pg_ha ";
+/// How the names of the router's prepared statements begin.
+pub const STATEMENT_PREFIX: &str = "pg_ha_router_";
+/// The state of a new backend.
+pub const EMPTY_STATE: &str = ";";
+
+/// A setting's name and value, in the server's encoding.
+pub type Setting = (Vec<u8>, Vec<u8>);
+
+/// The settings of a session.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SessionState {
+    /// Those of the startup packet, to which RESET returns.
+    pub startup: Vec<Setting>,
+    /// Those made by SET.
+    pub session: Vec<Setting>,
+}
+
+impl SessionState {
+    /// The state as a text that is safe in a SQL comment, in any encoding: `name=value,...;name=value,...`.
+    pub fn encode(&self) -> String {
+        let list = |settings: &[Setting]| {
+            let pairs = settings
+                .iter()
+                .map(|(name, value)| format!("{}={}", escape(name), escape(value)));
+            pairs.collect::<Vec<_>>().join(",")
+        };
+        format!("{};{}", list(&self.startup), list(&self.session))
+    }
+
+    /// The reverse of [`SessionState::encode`].
+    pub fn decode(text: &str) -> Option<SessionState> {
+        let list = |text: &str| {
+            text.split_terminator(',')
+                .map(|pair| {
+                    pair.split_once('=')
+                        .and_then(|(name, value)| unescape(name).zip(unescape(value)))
+                })
+                .collect::<Option<Vec<_>>>()
+        };
+        let (startup, session) = text.split_once(';')?;
+        Some(SessionState {
+            startup: list(startup)?,
+            session: list(session)?,
+        })
+    }
+
+    /// The value that a setting has in this state, if the session has set it.
+    pub fn get(&self, name: &str) -> Option<&[u8]> {
+        let mut settings = self.startup.iter().chain(&self.session);
+        settings
+            .rfind(|(known, _)| known.eq_ignore_ascii_case(name.as_bytes()))
+            .map(|(_, value)| &value[..])
+    }
+}
+
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-')
+}
+
+fn escape(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for byte in bytes {
+        match is_plain(*byte) {
+            true => text.push(char::from(*byte)),
+            false => _ = write!(text, "%{byte:02x}"),
+        }
+    }
+    text
+}
+
+fn unescape(text: &str) -> Option<Vec<u8>> {
+    let (mut bytes, mut rest) = (Vec::new(), text.bytes());
+    while let Some(byte) = rest.next() {
+        let mut digit = || char::from(rest.next()?).to_digit(16);
+        bytes.push(match byte {
+            b'%' => Some((digit()? * 16 + digit()?) as u8).filter(|byte| *byte != 0)?,
+            _ => Some(byte).filter(|byte| is_plain(*byte))?,
+        });
+    }
+    Some(bytes)
+}
+
+/// A command to a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Command<'a> {
+    /// Take on this encoded [`SessionState`]. The backend exits if it cannot.
+    Adopt(&'a str),
+    /// Wait briefly until this WAL position is replayed, and report the replay position.
+    Await(u64),
+}
+
+impl<'a> Command<'a> {
+    /// The statement that carries it.
+    pub fn encode(self) -> String {
+        match self {
+            Command::Adopt(state) => format!("{COMMAND_PREFIX}adopt {state}*/"),
+            Command::Await(position) => format!("{COMMAND_PREFIX}await {position}*/"),
+        }
+    }
+
+    /// The command in a statement, if there is one.
+    pub fn decode(statement: &'a [u8]) -> Option<Command<'a>> {
+        let text = statement
+            .strip_prefix(COMMAND_PREFIX.as_bytes())?
+            .strip_suffix(b"*/")?;
+        match str::from_utf8(text).ok()?.split_once(' ')? {
+            ("adopt", state) => Some(Command::Adopt(state)),
+            ("await", position) => position.parse().ok().map(Command::Await),
+            _ => None,
+        }
+    }
+}
+
+/// Session state that cannot move to another backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pin {
+    /// LISTEN.
+    Listen,
+    /// A session-level advisory lock.
+    AdvisoryLock,
+    /// A temporary table or other temporary object.
+    Temporary,
+    /// A cursor WITH HOLD.
+    Cursor,
+    /// A statement made by PREPARE.
+    Prepare,
+    /// LOAD or a random seed.
+    Process,
+    /// Settings that the role could not set by itself, or that are too large.
+    Settings,
+    /// `ha.router_pin`.
+    Requested,
+}
+
+/// The reasons as the status view shows them, in the order of [`Pin`].
+const PIN_NAMES: [&str; 8] = [
+    "LISTEN",
+    "advisory lock",
+    "temporary object",
+    "held cursor",
+    "PREPARE",
+    "LOAD or setseed",
+    "settings",
+    "ha.router_pin",
+];
+
+/// A set of [`Pin`]s.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Pins(u8);
+
+impl Pins {
+    /// Adds or removes one.
+    pub fn set(&mut self, pin: Pin, present: bool) {
+        self.0 = self.0 & !(1 << pin as u8) | u8::from(present) << pin as u8;
+    }
+
+    /// Whether it has this one.
+    pub fn has(self, pin: Pin) -> bool {
+        self.0 & 1 << pin as u8 != 0
+    }
+
+    /// Whether the session is pinned.
+    pub fn any(self) -> bool {
+        self.0 != 0
+    }
+
+    /// The reasons as a list; None if there is none.
+    pub fn describe(self) -> Option<String> {
+        let names = PIN_NAMES
+            .iter()
+            .enumerate()
+            .filter(|(bit, _)| self.0 & 1 << bit != 0);
+        self.any()
+            .then(|| names.map(|(_, name)| *name).collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// A backend's report. It is sent only when something has changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BackendReport<'a> {
+    /// What ties the session to this backend.
+    pub pins: Pins,
+    /// `currval` or `lastval` may have a value.
+    pub used_sequences: bool,
+    /// The session's `ha.router_split_reads`.
+    pub split_reads: bool,
+    /// The session's `ha.router_read_your_writes`.
+    pub read_your_writes: bool,
+    /// The last request had a statement that must run on the primary.
+    pub needs_primary: bool,
+    /// The router's prepared statements may be gone.
+    pub dropped_statements: bool,
+    /// The end of the last commit, or after [`Command::Await`] the replay position; 0 if there is no new one.
+    pub position: u64,
+    /// The encoded [`SessionState`], if it may have changed.
+    pub state: Option<&'a str>,
+}
+
+impl<'a> BackendReport<'a> {
+    /// The value of the ParameterStatus message.
+    pub fn encode(&self) -> String {
+        let flags = [
+            self.used_sequences,
+            self.split_reads,
+            self.read_your_writes,
+            self.needs_primary,
+            self.dropped_statements,
+        ];
+        let flags = flags.iter().rfold(0u8, |bits, flag| bits << 1 | u8::from(*flag));
+        format!(
+            "{:x} {flags:x} {:x} {}",
+            self.pins.0,
+            self.position,
+            self.state.unwrap_or_default()
+        )
+    }
+
+    /// The reverse of [`BackendReport::encode`]. Later versions may add flags, and fields at the end.
+    pub fn decode(value: &'a [u8]) -> Option<BackendReport<'a>> {
+        let mut fields = str::from_utf8(value).ok()?.split(' ');
+        let mut number = || u64::from_str_radix(fields.next()?, 16).ok();
+        let (pins, flags, position) = (number()?, number()?, number()?);
+        Some(BackendReport {
+            pins: Pins(pins.try_into().ok()?),
+            used_sequences: flags & 1 != 0,
+            split_reads: flags & 2 != 0,
+            read_your_writes: flags & 4 != 0,
+            needs_primary: flags & 8 != 0,
+            dropped_statements: flags & 16 != 0,
+            position,
+            state: Some(fields.next()?).filter(|state| !state.is_empty()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_value_stays_inside_the_comment() {
+        let state = SessionState {
+            startup: vec![(b"a.b".to_vec(), (1..=255).collect())],
+            session: vec![(b"c".to_vec(), b"*/; DROP".to_vec()), (b"d".to_vec(), Vec::new())],
+        };
+        let text = state.encode();
+        assert!(text.is_ascii() && !text.contains(['*', '/', ' ', '\'', '\\']));
+        assert_eq!(SessionState::decode(&text), Some(state));
+        assert_eq!(
+            Command::decode(Command::Adopt(&text).encode().as_bytes()),
+            Some(Command::Adopt(&text))
+        );
+        assert_eq!(SessionState::default().encode(), EMPTY_STATE);
+        assert_eq!(SessionState::decode("a=%00;"), None);
+    }
+
+    #[test]
+    fn a_report_keeps_its_form() {
+        let mut report = BackendReport {
+            split_reads: true,
+            position: 255,
+            state: Some(";a=1"),
+            ..Default::default()
+        };
+        report.pins.set(Pin::Temporary, true);
+        report.pins.set(Pin::Listen, true);
+        assert_eq!(report.encode(), "5 2 ff ;a=1");
+        assert_eq!(BackendReport::decode(b"5 2 ff ;a=1"), Some(report));
+        assert_eq!(report.pins.describe().unwrap(), "LISTEN, temporary object");
+    }
+}

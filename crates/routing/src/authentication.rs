@@ -1,0 +1,250 @@
+//! Password authentication: of a client by the router, and of the router by a server.
+
+use md5::{Digest, Md5};
+use pg_ha_router_api::login::{LoginVerdict, Method};
+
+use crate::scram::{self, ClientExchange, ClientKey, ServerExchange, Verifier};
+use crate::wire::{self, SqlError, secrets_match};
+
+/// The longest message of a client that is not authenticated yet.
+pub const MAX_MESSAGE: usize = 2048;
+/// A clear-text password is checked on the router's event loop, which must not stall.
+const MAX_ITERATIONS: u32 = 100_000;
+
+/// Random bytes for one exchange.
+pub type Nonce = [u8; 18];
+
+/// What a client has proved. The router opens backends with it.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    scram: Option<ClientKey>,
+    md5: Option<String>,
+    password: Option<Vec<u8>>,
+}
+
+impl Credentials {
+    /// Adds what another client of the same role and password has proved.
+    pub fn merge(&mut self, other: Credentials) {
+        self.scram = other.scram.or(self.scram.take());
+        self.md5 = other.md5.or(self.md5.take());
+        self.password = other.password.or(self.password.take());
+    }
+}
+
+fn md5(first: &[u8], second: &[u8]) -> String {
+    let digest = Md5::new().chain_update(first).chain_update(second).finalize();
+    digest
+        .iter()
+        .fold("md5".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+fn put_request(out: &mut Vec<u8>, code: u32, data: &[u8]) {
+    wire::put(out, b'R', &[&code.to_be_bytes(), data]);
+}
+
+/// Writes AuthenticationOk.
+pub fn put_ok(out: &mut Vec<u8>) {
+    put_request(out, 0, &[]);
+}
+
+enum Stage {
+    Password,
+    Md5,
+    ScramFirst(Verifier),
+    ScramFinal(ServerExchange),
+}
+
+/// The router's challenge to a client.
+pub struct Challenge {
+    stage: Stage,
+    user: Vec<u8>,
+    secret: String,
+    binding: Option<Vec<u8>>,
+    nonce: Nonce,
+}
+
+impl Challenge {
+    /// Asks for the password, unless the verdict needs none. `binding` is the hash of the router's certificate.
+    pub fn begin(
+        verdict: &LoginVerdict,
+        user: &[u8],
+        binding: Option<Vec<u8>>,
+        nonce: Nonce,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Challenge>, SqlError> {
+        let secret = verdict.secret.0.clone();
+        let stage = match &verdict.method {
+            Method::Reject(refusal) => return Err(refusal.into()),
+            Method::Trust => return Ok(None),
+            Method::Password => {
+                put_request(out, 3, &[]);
+                Stage::Password
+            }
+            Method::Md5 if secret.starts_with("md5") => {
+                put_request(out, 5, &nonce[..4]);
+                Stage::Md5
+            }
+            Method::Md5 | Method::Scram => {
+                let plus = binding
+                    .as_ref()
+                    .map_or_else(String::new, |_| format!("{}\0", scram::MECHANISM_PLUS));
+                put_request(out, 10, format!("{plus}{}\0\0", scram::MECHANISM).as_bytes());
+                let mock = || Verifier::mock(&[verdict.mock_seed.0.as_bytes(), user].concat());
+                Stage::ScramFirst(Verifier::parse(&secret).unwrap_or_else(mock))
+            }
+        };
+        Ok(Some(Challenge {
+            stage,
+            user: user.to_vec(),
+            secret,
+            binding,
+            nonce,
+        }))
+    }
+
+    /// Takes the client's next message. Gives its credentials once it has passed.
+    pub fn respond(
+        &mut self,
+        tag: u8,
+        body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Credentials>, SqlError> {
+        if tag != b'p' {
+            return Err(SqlError::protocol(format!(
+                "expected password response, got message type {tag}"
+            )));
+        }
+        let text = body.strip_suffix(b"\0").unwrap_or_default();
+        let proved = match &self.stage {
+            Stage::Password => self.check_password(text)?,
+            Stage::Md5 => secrets_match(
+                text,
+                md5(&self.secret.as_bytes()[3..], &self.nonce[..4]).as_bytes(),
+            )
+            .then(|| Credentials {
+                md5: Some(self.secret.clone()),
+                ..Credentials::default()
+            }),
+            Stage::ScramFirst(verifier) => {
+                let (mechanism, (_, first)) = wire::string(body)
+                    .and_then(|(mechanism, rest)| Some((mechanism, wire::number(rest)?)))
+                    .filter(|(_, (length, first))| *length as usize == first.len())
+                    .ok_or_else(|| SqlError::protocol("malformed SCRAM message"))?;
+                let binding = self.binding.as_deref();
+                let (exchange, answer) =
+                    ServerExchange::begin(verifier.clone(), mechanism, first, binding, &self.nonce)?;
+                put_request(out, 11, answer.as_bytes());
+                self.stage = Stage::ScramFinal(exchange);
+                return Ok(None);
+            }
+            Stage::ScramFinal(exchange) => exchange.finish(body)?.map(|(key, answer)| {
+                put_request(out, 12, answer.as_bytes());
+                Credentials {
+                    scram: Some(key),
+                    ..Credentials::default()
+                }
+            }),
+        };
+        let user = String::from_utf8_lossy(&self.user);
+        proved.map(Some).ok_or_else(|| {
+            SqlError::new(
+                "28P01",
+                format!("password authentication failed for user \"{user}\""),
+            )
+        })
+    }
+
+    fn check_password(&self, password: &[u8]) -> Result<Option<Credentials>, SqlError> {
+        let mut proved = Credentials {
+            password: Some(password.to_vec()),
+            ..Credentials::default()
+        };
+        match Verifier::parse(&self.secret) {
+            _ if password.is_empty() => {}
+            Some(verifier) if verifier.iterations() > MAX_ITERATIONS => {
+                return Err(SqlError::new(
+                    "0A000",
+                    "cannot check a clear-text password with so many iterations",
+                )
+                .hint("Use the method scram-sha-256 in pg_hba.conf."));
+            }
+            Some(verifier) => proved.scram = verifier.check_password(password),
+            None => {
+                let hash = md5(password, &self.user);
+                proved.md5 = secrets_match(hash.as_bytes(), self.secret.as_bytes()).then_some(hash);
+            }
+        }
+        Ok((proved.scram.is_some() || proved.md5.is_some()).then_some(proved))
+    }
+}
+
+/// The router's answers to a server's authentication requests.
+pub struct Responder {
+    credentials: Credentials,
+    binding: Option<Vec<u8>>,
+    nonce: Nonce,
+    /// An exchange in which the server has not yet proved itself.
+    exchange: Option<ClientExchange>,
+}
+
+impl Responder {
+    /// `binding` is the hash of the server's certificate.
+    pub fn new(credentials: Credentials, binding: Option<Vec<u8>>, nonce: Nonce) -> Responder {
+        Responder {
+            credentials,
+            binding,
+            nonce,
+            exchange: None,
+        }
+    }
+
+    /// Answers the body of an authentication request. True means that the server has accepted the login.
+    pub fn respond(&mut self, body: &[u8], out: &mut Vec<u8>) -> Result<bool, SqlError> {
+        let unexpected = || SqlError::protocol("unexpected authentication request from the server");
+        let missing = || {
+            SqlError::new(
+                "28000",
+                "the server asks the router for credentials that the client did not give",
+            )
+        };
+        let (code, data) = wire::number(body).ok_or_else(unexpected)?;
+        match (code, &mut self.exchange) {
+            (0, None) => return Ok(true),
+            (3, None) => wire::put(
+                out,
+                b'p',
+                &[self.credentials.password.as_ref().ok_or_else(missing)?, b"\0"],
+            ),
+            (5, None) => {
+                let hash = self.credentials.md5.as_ref().ok_or_else(missing)?;
+                wire::put(out, b'p', &[md5(&hash.as_bytes()[3..], data).as_bytes(), b"\0"]);
+            }
+            (10, None) => {
+                let key = self.credentials.scram.clone().ok_or_else(missing)?;
+                let plus = data
+                    .split(|byte| *byte == 0)
+                    .any(|name| name == scram::MECHANISM_PLUS.as_bytes());
+                let (exchange, mechanism, first) =
+                    ClientExchange::begin(key, plus, self.binding.as_deref(), &self.nonce);
+                let length = (first.len() as u32).to_be_bytes();
+                wire::put(
+                    out,
+                    b'p',
+                    &[mechanism.as_bytes(), b"\0", &length, first.as_bytes()],
+                );
+                self.exchange = Some(exchange);
+            }
+            (11, Some(exchange)) => wire::put(out, b'p', &[exchange.answer(data)?.as_bytes()]),
+            (12, Some(exchange)) if exchange.verify(data) => self.exchange = None,
+            (_, Some(_)) => return Err(unexpected()),
+            (_, None) => return Err(missing()),
+        }
+        Ok(false)
+    }
+}
+
+impl From<&pg_ha_router_api::login::Refusal> for SqlError {
+    fn from(refusal: &pg_ha_router_api::login::Refusal) -> SqlError {
+        SqlError::new(&refusal.code, &refusal.message).hint(&refusal.hint)
+    }
+}

@@ -1,0 +1,129 @@
+//! Load balancing: the choice of a standby for a read.
+
+use pg_ha_router_api::topology::{Member, Topology};
+
+/// What a read asks of a standby.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Demand {
+    /// The greatest lag in bytes; 0 means no limit.
+    pub max_lag: u64,
+    /// A standby that is known to have replayed this far is preferred.
+    pub position: u64,
+    /// A primary in the router's region is preferred to a standby elsewhere.
+    pub prefers_near_primary: bool,
+}
+
+/// Whether a member may get reads, whatever its lag.
+pub fn takes_reads(member: &Member) -> bool {
+    member.readable && !member.noloadbalance && member.weight > 0 && member.drain.is_none()
+}
+
+/// The standby for the read with this running number; None means the primary.
+pub fn choose<'a>(
+    topology: &'a Topology,
+    demand: Demand,
+    number: u64,
+    is_usable: impl Fn(&Member) -> bool,
+) -> Option<&'a Member> {
+    let region = topology.local_member().map_or("", |member| &member.region);
+    // The lag is unknown while there is no primary, and reads should go on then.
+    let is_current = |member: &Member| {
+        demand.max_lag == 0
+            || member
+                .lag_bytes
+                .map_or(topology.primary.is_none(), |lag| lag <= demand.max_lag)
+    };
+    let standbys = || {
+        topology
+            .members
+            .iter()
+            .filter(|member| takes_reads(member) && is_current(member) && is_usable(member))
+    };
+    let rank = |member: &Member| (member.region == region, member.replay_lsn >= demand.position);
+    let best = standbys().map(rank).max()?;
+    let primary = topology.primary.and_then(|id| topology.member(id));
+    if !best.0 && demand.prefers_near_primary && primary.is_some_and(|primary| primary.region == region) {
+        return None;
+    }
+    let candidates = || standbys().filter(|member| rank(member) == best);
+    let total: u64 = candidates().map(|member| u64::from(member.weight)).sum();
+    // Multiples of the golden ratio spread evenly over any interval, so short runs follow the weights too.
+    let mut point =
+        ((u128::from(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(total)) >> 64) as u64;
+    candidates().find(|member| match point.checked_sub(member.weight.into()) {
+        Some(rest) => {
+            point = rest;
+            false
+        }
+        None => true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads for members 0 to 3 out of 400. Member 0 is the primary, and member 3 is in another region.
+    fn shares(demand: Demand, change: impl Fn(&mut [Member])) -> [u32; 4] {
+        let member = |id| Member {
+            id,
+            region: if id == 3 { "far" } else { "near" }.to_owned(),
+            readable: id != 0,
+            weight: 100,
+            lag_bytes: Some(10),
+            ..Member::default()
+        };
+        let mut topology = Topology {
+            primary: Some(0),
+            members: (0..4).map(member).collect(),
+            ..Topology::default()
+        };
+        change(&mut topology.members);
+        let mut shares = [0; 4];
+        for number in 0..400 {
+            shares[choose(&topology, demand, number, |_| true).map_or(0, |member| member.id as usize)] += 1;
+        }
+        shares
+    }
+
+    #[test]
+    fn reads_follow_weight_lag_region_and_position() {
+        let demand = Demand {
+            max_lag: 10,
+            ..Demand::default()
+        };
+        let weighted = shares(demand, |members| members[1].weight = 300);
+        assert!(
+            weighted[1].abs_diff(300) <= 2 && weighted[1] + weighted[2] == 400,
+            "{weighted:?}"
+        );
+        assert_eq!(
+            shares(demand, |members| members[1].lag_bytes = Some(11)),
+            [0, 0, 400, 0]
+        );
+        assert_eq!(
+            shares(
+                Demand {
+                    position: 5,
+                    ..demand
+                },
+                |members| members[1].replay_lsn = 5
+            ),
+            [0, 400, 0, 0]
+        );
+        let none_near =
+            |members: &mut [Member]| (members[1].noloadbalance, members[2].drain) = (true, Some(1));
+        assert_eq!(shares(demand, none_near), [0, 0, 0, 400]);
+        assert_eq!(
+            shares(
+                Demand {
+                    prefers_near_primary: true,
+                    ..demand
+                },
+                none_near
+            ),
+            [400, 0, 0, 0]
+        );
+        assert_eq!(shares(Demand { max_lag: 9, ..demand }, |_| {}), [400, 0, 0, 0]);
+    }
+}

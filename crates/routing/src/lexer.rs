@@ -1,0 +1,169 @@
+//! The kind of a SQL text, by its first words. The router parses no SQL: what it cannot tell is [`Kind::Other`].
+
+/// What a text of SQL does to a transaction.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Kind {
+    /// One SELECT, WITH, VALUES or TABLE, which a standby may be able to run.
+    Read,
+    /// One other statement that cannot end a transaction block.
+    Plain,
+    /// BEGIN or START TRANSACTION.
+    Begin,
+    /// COMMIT or END.
+    Commit,
+    /// ROLLBACK or ABORT of the whole transaction.
+    Rollback,
+    /// DEALLOCATE.
+    Deallocate,
+    /// Anything else, and several statements in one text.
+    #[default]
+    Other,
+}
+
+/// Skips white space and comments.
+fn skip_space(mut text: &[u8]) -> &[u8] {
+    let mut depth = 0usize;
+    loop {
+        text = match text {
+            [b'/', b'*', rest @ ..] => {
+                depth += 1;
+                rest
+            }
+            [b'*', b'/', rest @ ..] if depth > 0 => {
+                depth -= 1;
+                rest
+            }
+            [byte, rest @ ..] if depth > 0 || byte.is_ascii_whitespace() => rest,
+            [b'-', b'-', rest @ ..] => {
+                &rest[rest
+                    .iter()
+                    .position(|byte| matches!(byte, b'\n' | b'\r'))
+                    .unwrap_or(rest.len())..]
+            }
+            _ => return text,
+        };
+    }
+}
+
+/// Splits off the next unquoted word, which is empty if something else follows.
+fn word(text: &[u8]) -> (&[u8], &[u8]) {
+    let text = skip_space(text);
+    let is_letter = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 0x80..);
+    text.split_at(text.iter().take_while(is_letter).count())
+}
+
+fn is_any(word: &[u8], keywords: &[&str]) -> bool {
+    keywords
+        .iter()
+        .any(|keyword| word.eq_ignore_ascii_case(keyword.as_bytes()))
+}
+
+/// The text without its final semicolon.
+pub fn trim(text: &[u8]) -> &[u8] {
+    let text = text.trim_ascii();
+    text.strip_suffix(b";").unwrap_or(text).trim_ascii_end()
+}
+
+/// The kind of a simple query. A semicolon within it counts as a separator, even in a literal.
+pub fn kind_of_query(text: &[u8]) -> Kind {
+    match trim(text).contains(&b';') {
+        true => Kind::Other,
+        false => kind_of_statement(text),
+    }
+}
+
+/// The kind of a text that holds one statement.
+pub fn kind_of_statement(text: &[u8]) -> Kind {
+    let (first, rest) = word(text);
+    let is_whole = || {
+        let (second, after) = word(rest);
+        let rest = if is_any(second, &["work", "transaction"]) {
+            after
+        } else {
+            rest
+        };
+        skip_space(trim(rest)).is_empty()
+    };
+    if is_any(first, &["select", "with", "values", "table"]) || (first.is_empty() && rest.starts_with(b"(")) {
+        Kind::Read
+    } else if is_any(
+        first,
+        &[
+            "insert",
+            "update",
+            "delete",
+            "merge",
+            "copy",
+            "fetch",
+            "savepoint",
+            "release",
+            "set",
+        ],
+    ) {
+        Kind::Plain
+    } else if is_any(first, &["begin", "start"]) {
+        Kind::Begin
+    } else if is_any(first, &["commit", "end"]) && is_whole() {
+        Kind::Commit
+    } else if is_any(first, &["rollback", "abort"]) && is_whole() {
+        Kind::Rollback
+    } else if is_any(first, &["deallocate"]) {
+        Kind::Deallocate
+    } else {
+        Kind::Other
+    }
+}
+
+/// The name in a statement of [`Kind::Deallocate`]; None for DEALLOCATE ALL.
+pub fn deallocated_name(text: &[u8]) -> Option<Vec<u8>> {
+    let mut rest = word(trim(text)).1;
+    if let (second, after) = word(rest)
+        && is_any(second, &["prepare"])
+        && !skip_space(after).is_empty()
+    {
+        rest = after;
+    }
+    match word(rest) {
+        (b"", [b'"', name @ .., b'"']) if !name.contains(&b'"') => Some(name.to_vec()),
+        (name, rest) if skip_space(rest).is_empty() && !is_any(name, &["all", ""]) => {
+            Some(name.to_ascii_lowercase())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_words_decide() {
+        for (text, kind) in [
+            ("/* a /* b */ commit */ -- c\n SeLeCt 1 ;\n", Kind::Read),
+            ("(select 1)", Kind::Read),
+            ("select 1; commit", Kind::Other),
+            ("selection", Kind::Other),
+            ("update t set a = 1", Kind::Plain),
+            ("END WORK;", Kind::Commit),
+            ("commit prepared 'x'", Kind::Other),
+            ("rollback", Kind::Rollback),
+            ("rollback transaction to s", Kind::Other),
+            ("/* select", Kind::Other),
+        ] {
+            assert_eq!(kind_of_query(text.as_bytes()), kind, "{text}");
+        }
+    }
+
+    #[test]
+    fn deallocate_names_its_statement() {
+        for (text, name) in [
+            ("DEALLOCATE S_1;", Some("s_1")),
+            ("deallocate prepare \"S_1\"", Some("S_1")),
+            ("deallocate prepare", Some("prepare")),
+            ("deallocate prepare all", None),
+            ("deallocate a b", None),
+        ] {
+            assert_eq!(deallocated_name(text.as_bytes()), name.map(Vec::from), "{text}");
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! The router's protocol and policy, without any I/O: logins, sessions, pools, load balancing and the console.
+//!
+//! Times are microseconds on a monotonic clock, passed in by the caller.
+#![forbid(unsafe_code)]
+
+pub mod authentication;
+pub mod balance;
+pub mod console;
+pub mod lexer;
+pub mod pool;
+pub mod proxy_header;
+pub mod scram;
+pub mod session;
+pub mod startup;
+pub mod wire;

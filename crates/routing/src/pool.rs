@@ -1,0 +1,548 @@
+//! The pools: which client gets which backend, and when backends are opened and closed.
+//!
+//! A pool belongs to one role and database. It has a *lane* for each server and kind of access. A lane has at most
+//! [`Limits::pool_size`] backends that are not pinned, and a server at most [`Limits::per_server`] in all. Where the
+//! second limit holds a lane back, lanes with more backends give some up.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A pool without clients closes its backends after this time. DROP DATABASE waits five seconds for them.
+const UNUSED_FOR: u64 = 2_500_000;
+/// It is forgotten, with its statistics, after this time.
+const FORGET_AFTER: u64 = 600_000_000;
+/// A backend is replaced at this age, which bounds the growth of its caches.
+const LIFETIME: u64 = 3_600_000_000;
+/// The pause after a failed attempt to open a backend.
+const RETRY_AFTER: u64 = 200_000;
+/// Backends that one lane opens at a time.
+const MAX_OPENING: usize = 4;
+
+/// A pool's number. It is never used again.
+pub type PoolId = u64;
+
+/// What a lane's backends are for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// Anything, on the primary.
+    Primary,
+    /// The read port, on a standby.
+    Standby,
+    /// Split reads, on a standby that refuses whatever could write.
+    Guarded,
+}
+
+/// The backends of one pool on one server, for one kind of access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LaneKey {
+    /// The pool.
+    pub pool: PoolId,
+    /// The server's node id.
+    pub node: u32,
+    /// The kind of access.
+    pub access: Access,
+}
+
+/// How a client holds a backend.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Hold {
+    /// It is between two transactions.
+    pub is_parked: bool,
+    /// Its session cannot move.
+    pub is_pinned: bool,
+}
+
+/// The limits on backends.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Limits {
+    /// For one lane, without pinned backends.
+    pub pool_size: usize,
+    /// For one server.
+    pub per_server: usize,
+    /// How long a backend may be free; 0 means for ever.
+    pub idle_timeout: u64,
+}
+
+/// Where transactions may begin.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Routes {
+    /// The primary, while it accepts commits.
+    pub primary: Option<u32>,
+    /// The standbys that take reads.
+    pub standbys: Vec<u32>,
+    /// The servers that are about to stop.
+    pub draining: Vec<u32>,
+}
+
+/// What the pools must know about a backend.
+pub trait Pooled {
+    /// When it was opened.
+    fn opened_at(&self) -> u64;
+}
+
+/// What the caller must do.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action<B, W> {
+    /// Give the backend to this waiting client. It counts as held.
+    Grant(W, LaneKey, B),
+    /// Close the given backend, then open one; report with [`Pools::opened`] or [`Pools::open_failed`].
+    Open(LaneKey, Option<B>),
+    /// Close the backend.
+    Close(B),
+    /// The pool has had no client for a while: forget its credentials.
+    Unused(PoolId),
+    /// The pool is gone.
+    Forget(PoolId),
+}
+
+/// A lane's totals.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Transactions.
+    pub transactions: u64,
+    /// Queries.
+    pub queries: u64,
+    /// Bytes from clients.
+    pub received: u64,
+    /// Bytes to clients.
+    pub sent: u64,
+    /// Time in transactions.
+    pub transaction_time: u64,
+    /// Time in queries.
+    pub query_time: u64,
+    /// Time that clients waited for a backend.
+    pub wait_time: u64,
+}
+
+impl Usage {
+    /// Adds other totals to these.
+    pub fn add(&mut self, other: Usage) {
+        self.transactions += other.transactions;
+        self.queries += other.queries;
+        self.received += other.received;
+        self.sent += other.sent;
+        self.transaction_time += other.transaction_time;
+        self.query_time += other.query_time;
+        self.wait_time += other.wait_time;
+    }
+}
+
+/// One lane.
+pub struct Lane<B, W> {
+    /// Free backends and since when; the most recently used is last.
+    pub idle: Vec<(B, u64)>,
+    /// Waiting clients and since when; the longest waiting is first.
+    pub waiting: VecDeque<(W, u64)>,
+    /// Backends that clients hold.
+    pub held: usize,
+    /// Backends that are being opened.
+    pub opening: usize,
+    /// Its totals.
+    pub usage: Usage,
+    parked: usize,
+    pinned: usize,
+    /// No backend is opened before this time.
+    retry_at: u64,
+    /// Backends that were opened before this time are not used again.
+    retire_before: u64,
+}
+
+impl<B, W> Default for Lane<B, W> {
+    fn default() -> Self {
+        Lane {
+            idle: Vec::new(),
+            waiting: VecDeque::new(),
+            held: 0,
+            opening: 0,
+            usage: Usage::default(),
+            parked: 0,
+            pinned: 0,
+            retry_at: 0,
+            retire_before: 0,
+        }
+    }
+}
+
+impl<B, W> Lane<B, W> {
+    fn total(&self) -> usize {
+        self.idle.len() + self.held + self.opening
+    }
+
+    /// The backends that can serve a waiting client, now or later.
+    fn size(&self) -> usize {
+        self.total() - self.pinned
+    }
+
+    fn wants_more(&self, limits: Limits, now: u64) -> bool {
+        self.waiting.len() > self.opening
+            && self.size() < limits.pool_size
+            && self.opening < MAX_OPENING
+            && now >= self.retry_at
+    }
+
+    /// Its claim to the next free slot on its server; lower comes first.
+    fn claim(&self) -> (usize, u64) {
+        (
+            self.size(),
+            self.waiting.front().map_or(u64::MAX, |(_, since)| *since),
+        )
+    }
+
+    fn count(&mut self, from: Hold, to: Hold) {
+        self.parked = self.parked + usize::from(to.is_parked) - usize::from(from.is_parked);
+        self.pinned = self.pinned + usize::from(to.is_pinned) - usize::from(from.is_pinned);
+    }
+}
+
+/// One role and database.
+pub struct Pool {
+    /// The role.
+    pub user: Vec<u8>,
+    /// The database.
+    pub database: Vec<u8>,
+    /// Its clients.
+    pub clients: usize,
+    /// When the last client left.
+    unused_since: u64,
+}
+
+/// All pools. `B` is a backend and `W` names a waiting client.
+pub struct Pools<B, W> {
+    /// The limits. [`Pools::maintain`] applies a change.
+    pub limits: Limits,
+    /// The routes. [`Pools::maintain`] applies a change.
+    pub routes: Routes,
+    /// The databases that the console has paused; None stands for all. [`Pools::maintain`] applies a change.
+    pub paused: BTreeSet<Option<Vec<u8>>>,
+    /// What the caller must do; it takes them after each call.
+    pub actions: Vec<Action<B, W>>,
+    pools: BTreeMap<PoolId, Pool>,
+    lanes: BTreeMap<LaneKey, Lane<B, W>>,
+    last_id: PoolId,
+    /// The servers whose limit may be holding a lane back.
+    contended: BTreeSet<u32>,
+}
+
+impl<B, W> Default for Pools<B, W> {
+    fn default() -> Self {
+        Pools {
+            limits: Limits::default(),
+            routes: Routes::default(),
+            paused: BTreeSet::new(),
+            actions: Vec::new(),
+            pools: BTreeMap::new(),
+            lanes: BTreeMap::new(),
+            last_id: 0,
+            contended: BTreeSet::new(),
+        }
+    }
+}
+
+impl<B: Pooled, W: PartialEq> Pools<B, W> {
+    /// The pools.
+    pub fn pools(&self) -> &BTreeMap<PoolId, Pool> {
+        &self.pools
+    }
+
+    /// The lanes.
+    pub fn lanes(&self) -> &BTreeMap<LaneKey, Lane<B, W>> {
+        &self.lanes
+    }
+
+    fn lane(&mut self, key: LaneKey) -> &mut Lane<B, W> {
+        self.lanes.entry(key).or_default()
+    }
+
+    fn on_server(&self, node: u32) -> impl Iterator<Item = (&LaneKey, &Lane<B, W>)> {
+        self.lanes.iter().filter(move |(key, _)| key.node == node)
+    }
+
+    /// Adds a client to the pool of its role and database.
+    pub fn join(&mut self, user: &[u8], database: &[u8]) -> PoolId {
+        let known = self
+            .pools
+            .iter()
+            .find(|(_, pool)| pool.user == user && pool.database == database);
+        let id = known.map_or(self.last_id + 1, |(id, _)| *id);
+        self.last_id = self.last_id.max(id);
+        let new = || Pool {
+            user: user.to_vec(),
+            database: database.to_vec(),
+            clients: 0,
+            unused_since: 0,
+        };
+        self.pools.entry(id).or_insert_with(new).clients += 1;
+        id
+    }
+
+    /// Removes a client from its pool.
+    pub fn leave(&mut self, id: PoolId, now: u64) {
+        if let Some(pool) = self.pools.get_mut(&id) {
+            (pool.clients, pool.unused_since) = (pool.clients - 1, now);
+        }
+    }
+
+    /// Whether the console has paused a pool.
+    pub fn is_paused(&self, id: PoolId) -> bool {
+        let database = || self.pools.get(&id).map(|pool| &pool.database);
+        self.paused
+            .iter()
+            .any(|paused| paused.is_none() || paused.as_ref() == database())
+    }
+
+    /// Whether a client may begin a transaction on a lane. A pinned client may stay on a standby that takes no reads.
+    pub fn may_begin(&self, key: LaneKey, is_pinned: bool) -> bool {
+        let is_routed = match key.access {
+            Access::Primary => self.routes.primary == Some(key.node),
+            Access::Standby | Access::Guarded => is_pinned || self.routes.standbys.contains(&key.node),
+        };
+        is_routed && !self.routes.draining.contains(&key.node) && !self.is_paused(key.pool)
+    }
+
+    /// Whether a lane gives out backends.
+    pub fn is_open(&self, key: LaneKey) -> bool {
+        self.may_begin(key, false)
+    }
+
+    /// Takes the free backend with the best score; 3 is good enough.
+    pub fn take(&mut self, key: LaneKey, score: impl Fn(&B) -> u8) -> Option<B> {
+        let lane = self.is_open(key).then(|| self.lanes.get_mut(&key))??;
+        let mut best: Option<(usize, u8)> = None;
+        for (index, (backend, _)) in lane.idle.iter().enumerate().rev() {
+            let score = score(backend);
+            if best.is_none_or(|(_, best)| score > best) {
+                best = Some((index, score));
+            }
+            if score >= 3 {
+                break;
+            }
+        }
+        let (backend, _) = lane.idle.remove(best?.0);
+        lane.held += 1;
+        Some(backend)
+    }
+
+    /// Queues a client for which [`Pools::take`] had nothing.
+    pub fn wait(&mut self, key: LaneKey, client: W, now: u64) {
+        self.lane(key).waiting.push_back((client, now));
+        self.supply(key, now);
+    }
+
+    /// Removes a client from a queue. False means that a backend is already on its way to it.
+    pub fn stop_waiting(&mut self, key: LaneKey, client: &W) -> bool {
+        let waiting = &mut self.lane(key).waiting;
+        let index = waiting.iter().position(|(known, _)| known == client);
+        index.and_then(|index| waiting.remove(index)).is_some()
+    }
+
+    /// Opens backends for a lane's waiting clients, as far as the limits allow.
+    fn supply(&mut self, key: LaneKey, now: u64) {
+        while self
+            .lanes
+            .get(&key)
+            .is_some_and(|lane| lane.wants_more(self.limits, now))
+            && self.is_open(key)
+        {
+            let mut evicted = None;
+            if self
+                .on_server(key.node)
+                .map(|(_, lane)| lane.total())
+                .sum::<usize>()
+                >= self.limits.per_server
+            {
+                let idle = self
+                    .on_server(key.node)
+                    .filter_map(|(key, lane)| Some((lane.idle.first()?.1, *key)));
+                let Some((_, victim)) = idle.min() else {
+                    self.contended.insert(key.node);
+                    return;
+                };
+                evicted = Some(self.lane(victim).idle.remove(0).0);
+            }
+            self.open(key, evicted);
+        }
+    }
+
+    fn open(&mut self, key: LaneKey, evicted: Option<B>) {
+        self.lane(key).opening += 1;
+        self.actions.push(Action::Open(key, evicted));
+    }
+
+    /// The lane with the best claim among those that the server's limit holds back.
+    fn neediest(&mut self, node: u32, now: u64) -> Option<((usize, u64), LaneKey)> {
+        if !self.contended.contains(&node) {
+            return None;
+        }
+        let needy = self
+            .on_server(node)
+            .filter(|(key, lane)| lane.wants_more(self.limits, now) && self.is_open(**key));
+        let neediest = needy.map(|(key, lane)| (lane.claim(), *key)).min();
+        if neediest.is_none() {
+            self.contended.remove(&node);
+        }
+        neediest
+    }
+
+    /// A backend has been opened.
+    pub fn opened(&mut self, key: LaneKey, backend: B, now: u64) {
+        let lane = self.lane(key);
+        (lane.opening, lane.retry_at) = (lane.opening - 1, 0);
+        // It serves at least one client before another lane can claim its slot.
+        self.place(key, backend, now);
+        self.supply(key, now);
+    }
+
+    /// A backend could not be opened. With `give_up`, returns the clients for which the lane has no other backend.
+    pub fn open_failed(&mut self, key: LaneKey, give_up: bool, now: u64) -> Vec<W> {
+        let lane = self.lane(key);
+        (lane.opening, lane.retry_at) = (lane.opening - 1, now + RETRY_AFTER);
+        let count = if give_up && lane.size() == 0 {
+            lane.waiting.len()
+        } else {
+            0
+        };
+        let failed = lane.waiting.drain(..count).map(|(client, _)| client).collect();
+        self.fill_slot(key, now);
+        failed
+    }
+
+    /// Gives a backend that is in no count to the next client, or keeps it, or closes it.
+    fn place(&mut self, key: LaneKey, backend: B, now: u64) {
+        let (is_open, limits) = (self.is_open(key), self.limits);
+        let lane = self.lane(key);
+        let born = backend.opened_at();
+        if !is_open || born < lane.retire_before || now >= born + LIFETIME || lane.size() >= limits.pool_size
+        {
+            self.actions.push(Action::Close(backend));
+            self.fill_slot(key, now);
+        } else if let Some((client, _)) = lane.waiting.pop_front() {
+            lane.held += 1;
+            self.actions.push(Action::Grant(client, key, backend));
+        } else {
+            lane.idle.push((backend, now));
+            if let Some((_, needy)) = self.neediest(key.node, now) {
+                self.supply(needy, now);
+            }
+        }
+    }
+
+    /// A slot of this lane has become free.
+    fn fill_slot(&mut self, key: LaneKey, now: u64) {
+        if let Some((_, needy)) = self.neediest(key.node, now) {
+            self.supply(needy, now);
+        }
+        self.supply(key, now);
+    }
+
+    /// A client gives up its backend. None means that the backend is closed.
+    pub fn release(&mut self, key: LaneKey, hold: Hold, backend: Option<B>, usage: Usage, now: u64) {
+        let lane = self.lane(key);
+        lane.count(hold, Hold::default());
+        lane.held -= 1;
+        lane.usage.add(usage);
+        let own_claim = lane.claim();
+        let Some(backend) = backend else {
+            return self.fill_slot(key, now);
+        };
+        match self.neediest(key.node, now) {
+            // Between lanes that are nearly even, moving backends to and fro would only cost connections.
+            Some((claim, needy))
+                if needy != key && claim < own_claim && (claim.0 == 0 || claim.0 < own_claim.0) =>
+            {
+                self.open(needy, Some(backend));
+            }
+            _ => self.place(key, backend, now),
+        }
+    }
+
+    /// Changes how a client holds its backend. False means that nothing has changed, because pinned backends would
+    /// leave too few of the server's for the others.
+    pub fn change(&mut self, key: LaneKey, from: Hold, to: Hold, usage: Usage, now: u64) -> bool {
+        self.lane(key).usage.add(usage);
+        let pins = to.is_pinned && !from.is_pinned;
+        let pinned = || {
+            self.on_server(key.node)
+                .map(|(_, lane)| lane.pinned)
+                .sum::<usize>()
+        };
+        if pins && pinned() >= self.max_pinned() {
+            return false;
+        }
+        self.lane(key).count(from, to);
+        if pins {
+            self.supply(key, now);
+        }
+        true
+    }
+
+    /// How many backends of one server may be pinned.
+    fn max_pinned(&self) -> usize {
+        (self.limits.per_server * 3 / 4).max(1)
+    }
+
+    /// Removes a free backend that has failed.
+    pub fn remove_idle(&mut self, is_it: impl Fn(&B) -> bool) -> Option<B> {
+        self.lanes.values_mut().find_map(|lane| {
+            let index = lane.idle.iter().position(|(backend, _)| is_it(backend))?;
+            Some(lane.idle.remove(index).0)
+        })
+    }
+
+    /// Whether no transaction is open on the lanes that `includes` selects.
+    pub fn is_drained(&self, includes: impl Fn(LaneKey) -> bool) -> bool {
+        self.lanes
+            .iter()
+            .all(|(key, lane)| lane.held == lane.parked || !includes(*key))
+    }
+
+    /// Replaces the backends of one database, or of all, as soon as each is free.
+    pub fn reconnect(&mut self, database: Option<&[u8]>, now: u64) {
+        for (key, lane) in &mut self.lanes {
+            if database.is_none() || self.pools.get(&key.pool).map(|pool| &pool.database[..]) == database {
+                lane.retire_before = now;
+            }
+        }
+        self.maintain(now);
+    }
+
+    /// Closes the backends that are no longer wanted and retries failed lanes. Called several times a second.
+    pub fn maintain(&mut self, now: u64) {
+        let keys: Vec<LaneKey> = self.lanes.keys().copied().collect();
+        let is_unused = |pool: &Pool, time: u64| pool.clients == 0 && now >= pool.unused_since + time;
+        for &key in &keys {
+            let is_wanted = self.is_open(key)
+                && self
+                    .pools
+                    .get(&key.pool)
+                    .is_some_and(|pool| !is_unused(pool, UNUSED_FOR));
+            let limits = self.limits;
+            let lane = self.lanes.entry(key).or_default();
+            let (mut excess, retire_before) =
+                (lane.size().saturating_sub(limits.pool_size), lane.retire_before);
+            let closed = lane.idle.extract_if(.., |(backend, since)| {
+                let is_expired = limits.idle_timeout > 0 && now >= *since + limits.idle_timeout;
+                let is_closed = !is_wanted || excess > 0 || is_expired || backend.opened_at() < retire_before;
+                excess = excess.saturating_sub(1);
+                is_closed
+            });
+            self.actions
+                .extend(closed.map(|(backend, _)| Action::Close(backend)));
+        }
+        for key in keys {
+            self.supply(key, now);
+        }
+        let (lanes, actions) = (&mut self.lanes, &mut self.actions);
+        self.pools.retain(|id, pool| {
+            let is_kept = !is_unused(pool, FORGET_AFTER)
+                || lanes
+                    .iter()
+                    .any(|(key, lane)| key.pool == *id && lane.total() > 0);
+            if !is_kept {
+                lanes.retain(|key, _| key.pool != *id);
+                actions.push(Action::Forget(*id));
+            } else if is_unused(pool, UNUSED_FOR) {
+                actions.push(Action::Unused(*id));
+            }
+            is_kept
+        });
+    }
+}

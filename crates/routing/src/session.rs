@@ -1,0 +1,422 @@
+//! A client's session, which moves between backends without the client noticing.
+//!
+//! The caller passes bytes in and sends the bytes that come out. Each method consumes a prefix of its input; the caller
+//! passes the rest again when more has arrived. Only the few messages that must be read are held back until they are
+//! complete, so large rows and COPY data stream through.
+//!
+//! The session keeps a queue of the replies that the backend owes. With it, it hides the replies to its own messages,
+//! takes back what a failed pipeline has skipped, and knows when the backend is free.
+
+mod replies;
+mod requests;
+mod statements;
+mod unattached;
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use pg_ha_router_api::backend::{BackendReport, Command, EMPTY_STATE, Pins, REPORT, Setting};
+
+pub use self::statements::Registry;
+use self::statements::{Named, Prepared, Statement, StatementId, Unnamed};
+pub use self::unattached::{Need, ReadRequest};
+use crate::lexer::Kind;
+use crate::wire::{self, SqlError};
+
+/// Transaction states of ReadyForQuery.
+const IDLE: u8 = b'I';
+const FAILED: u8 = b'E';
+/// Leaves a backend in a failed transaction block. Its error in the server log names the reason.
+const FAIL_TRANSACTION: &str = "BEGIN; ROLLBACK TO SAVEPOINT transaction_lost_with_its_server";
+
+/// A session's settings for load balancing, as its backend reports them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Preferences {
+    /// `ha.router_split_reads`.
+    pub split_reads: bool,
+    /// `ha.router_read_your_writes`.
+    pub read_your_writes: bool,
+}
+
+/// What the router knows about one backend's session.
+pub struct Link {
+    /// The latest value of each setting that the server reports.
+    pub parameters: Vec<Setting>,
+    /// What ties a client to it.
+    pub pins: Pins,
+    /// It must not serve another client.
+    pub is_tainted: bool,
+    /// The position of its latest report, until the caller takes it.
+    pub position: u64,
+    /// The error that has ended it.
+    pub fatal: Option<SqlError>,
+    state: Arc<str>,
+    preferences: Preferences,
+    last_client: u64,
+    used_sequences: bool,
+    statements: HashMap<StatementId, Prepared>,
+}
+
+impl Default for Link {
+    fn default() -> Link {
+        Link {
+            parameters: Vec::new(),
+            pins: Pins::default(),
+            is_tainted: false,
+            position: 0,
+            fatal: None,
+            state: EMPTY_STATE.into(),
+            preferences: Preferences::default(),
+            last_client: 0,
+            used_sequences: false,
+            statements: HashMap::new(),
+        }
+    }
+}
+
+impl Link {
+    /// Takes note of a ParameterStatus message. Gives the report if it is one.
+    pub fn note_parameter<'a>(&mut self, body: &'a [u8]) -> Result<Option<BackendReport<'a>>, SqlError> {
+        let invalid = || SqlError::protocol("invalid ParameterStatus message from the server");
+        let (name, rest) = wire::string(body).ok_or_else(invalid)?;
+        let (value, _) = wire::string(rest).ok_or_else(invalid)?;
+        if name != REPORT.as_bytes() {
+            self.parameters.retain(|(known, _)| known != name);
+            self.parameters.push((name.to_vec(), value.to_vec()));
+            return Ok(None);
+        }
+        let report = BackendReport::decode(value).ok_or_else(invalid)?;
+        self.pins = report.pins;
+        self.used_sequences = report.used_sequences;
+        self.preferences = Preferences {
+            split_reads: report.split_reads,
+            read_your_writes: report.read_your_writes,
+        };
+        self.position = self.position.max(report.position);
+        if let Some(state) = report.state.filter(|state| **state != *self.state) {
+            self.state = state.into();
+        }
+        if report.dropped_statements {
+            self.statements
+                .values_mut()
+                .for_each(|prepared| *prepared = Prepared::STALE);
+        }
+        Ok(Some(report))
+    }
+
+    /// Whether the server has reported that it is a standby.
+    pub fn is_standby(&self) -> bool {
+        self.parameters
+            .iter()
+            .any(|(name, value)| name == b"in_hot_standby" && value == b"on")
+    }
+}
+
+/// The message that completes a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reply {
+    Parsed,
+    Closed,
+    Bound,
+    Described,
+    Executed,
+    /// None: this marks the client's CopyDone or CopyFail in the queue.
+    CopyEnd,
+    /// ReadyForQuery, after Sync.
+    Synced,
+    /// ReadyForQuery, after Query or FunctionCall.
+    Ready,
+    /// ReadyForQuery, after a query of the router's that must succeed.
+    Command,
+    /// ReadyForQuery, after [`FAIL_TRANSACTION`].
+    FailingCommand,
+}
+
+/// What to take back if the server fails or skips a request.
+enum Undo {
+    Nothing,
+    /// The backend's unnamed statement is not the client's.
+    Unnamed,
+    /// The backend may still have this statement.
+    Closed(StatementId),
+    /// The backend lacks this statement.
+    Parsed(StatementId),
+    /// The client's name still has its previous meaning.
+    Name {
+        name: Box<[u8]>,
+        previous: Option<Named>,
+        parsed: Option<Arc<Statement>>,
+    },
+}
+
+/// A reply that the backend owes.
+struct Pending {
+    reply: Reply,
+    is_for_client: bool,
+    undo: Undo,
+}
+
+/// The part of a message that has not passed yet.
+#[derive(Default)]
+struct Remainder {
+    length: usize,
+    is_forwarded: bool,
+}
+
+impl Remainder {
+    /// Forwards or drops as much of it as `input` has, and gives the rest of `input`.
+    fn pass<'a>(&mut self, input: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
+        let (part, rest) = input.split_at(self.length.min(input.len()));
+        if self.is_forwarded {
+            out.extend_from_slice(part);
+        }
+        self.length -= part.len();
+        rest
+    }
+}
+
+/// What has happened since the caller last asked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Queries that have ended.
+    pub queries: u64,
+    /// Transactions that have ended.
+    pub transactions: u64,
+    /// A request has failed, and not because it was cancelled.
+    pub failed: bool,
+    /// A standby has refused a statement.
+    pub needs_primary: bool,
+}
+
+/// The circumstances in which a backend was lost.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Loss {
+    /// The server is known to stop or to be no longer the primary.
+    pub is_server_leaving: bool,
+    /// The backend ran on a standby, so nothing can have been committed.
+    pub was_standby: bool,
+}
+
+/// One client's session.
+pub struct Session {
+    /// Its settings for load balancing.
+    pub preferences: Preferences,
+    /// It has sent Terminate.
+    pub is_terminated: bool,
+    id: u64,
+    /// Names its role and database, within which statements are shared.
+    scope: u64,
+    state: Arc<str>,
+    named: HashMap<Box<[u8]>, Named>,
+    named_bytes: usize,
+    unnamed: Unnamed,
+    status: u8,
+    pending: VecDeque<Pending>,
+    request: Remainder,
+    reply: Remainder,
+    /// Messages of the extended protocol were sent after the last Sync.
+    is_unsynced: bool,
+    /// After an error, messages are dropped until Sync.
+    is_skipping: bool,
+    is_copying_in: bool,
+    /// The server ignores a Sync that the client sent before the running COPY began.
+    has_ignored_sync: bool,
+    /// Since the backend last owed nothing: a BEGIN was sent; something was sent that can commit.
+    has_begun: bool,
+    may_commit: bool,
+    portal: Kind,
+    /// The answer to the next request.
+    refusal: Option<SqlError>,
+    progress: Progress,
+}
+
+impl Session {
+    /// A session with this encoded state. `id` is unique and not 0.
+    pub fn new(id: u64, scope: u64, state: Arc<str>) -> Session {
+        Session {
+            preferences: Preferences::default(),
+            is_terminated: false,
+            id,
+            scope,
+            state,
+            named: HashMap::new(),
+            named_bytes: 0,
+            unnamed: Unnamed::default(),
+            status: IDLE,
+            pending: VecDeque::new(),
+            request: Remainder::default(),
+            reply: Remainder::default(),
+            is_unsynced: false,
+            is_skipping: false,
+            is_copying_in: false,
+            has_ignored_sync: false,
+            has_begun: false,
+            may_commit: false,
+            portal: Kind::Other,
+            refusal: None,
+            progress: Progress::default(),
+        }
+    }
+
+    /// Its encoded state.
+    pub fn state(&self) -> &Arc<str> {
+        &self.state
+    }
+
+    /// How well a free backend suits it; higher is better.
+    pub fn affinity(&self, link: &Link) -> u8 {
+        match (link.state == self.state, link.last_client == self.id) {
+            (true, true) => 3,
+            (true, false) if !link.used_sequences => 2,
+            (true, false) => 1,
+            (false, _) => 0,
+        }
+    }
+
+    /// Makes a backend its own. What that takes goes in front of the client's request, without a round trip.
+    pub fn attach(&mut self, link: &mut Link, to_server: &mut Vec<u8>) {
+        if self.affinity(link) < 2 {
+            let adopt = Command::Adopt(&self.state).encode();
+            self.command(&adopt, Reply::Command, to_server);
+        } else {
+            self.preferences = link.preferences;
+        }
+        if self.status == FAILED {
+            self.command(FAIL_TRANSACTION, Reply::FailingCommand, to_server);
+        }
+        link.last_client = self.id;
+        self.unnamed.is_on_backend = false;
+    }
+
+    /// Asks a standby to wait for a position. Its answer is [`Link::position`].
+    pub fn await_position(&mut self, position: u64, to_server: &mut Vec<u8>) {
+        self.command(&Command::Await(position).encode(), Reply::Command, to_server);
+    }
+
+    /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.
+    pub fn reset(&mut self, discard: bool, to_server: &mut Vec<u8>) {
+        if std::mem::replace(&mut self.status, IDLE) != IDLE {
+            self.command("ROLLBACK", Reply::Command, to_server);
+        }
+        if discard {
+            self.command("DISCARD ALL", Reply::Command, to_server);
+        }
+    }
+
+    fn command(&mut self, text: &str, reply: Reply, to_server: &mut Vec<u8>) {
+        wire::put(to_server, b'Q', &[text.as_bytes(), b"\0"]);
+        self.unnamed.is_on_backend = false;
+        self.expect(reply, false, Undo::Nothing);
+    }
+
+    fn expect(&mut self, reply: Reply, is_for_client: bool, undo: Undo) {
+        self.pending.push_back(Pending {
+            reply,
+            is_for_client,
+            undo,
+        });
+    }
+
+    /// Whether the backend owes nothing and no message is under way.
+    pub fn is_quiet(&self) -> bool {
+        self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd)
+            && !(self.is_unsynced || self.is_skipping)
+            && self.request.length == 0
+            && self.reply.length == 0
+    }
+
+    /// Whether it is between two transactions.
+    pub fn is_idle(&self) -> bool {
+        self.status == IDLE && self.is_quiet() && !self.unnamed.awaits_bind
+    }
+
+    /// Whether a command of the router's is under way, which a cancel request must not hit.
+    pub fn runs_command(&self) -> bool {
+        self.pending
+            .front()
+            .is_some_and(|first| matches!(first.reply, Reply::Command | Reply::FailingCommand))
+    }
+
+    /// Whether the client is in the middle of a message from the server, so that no other can be sent to it.
+    pub fn is_mid_reply(&self) -> bool {
+        self.reply.length > 0 && self.reply.is_forwarded
+    }
+
+    /// What has happened since the last call.
+    pub fn take_progress(&mut self) -> Progress {
+        std::mem::take(&mut self.progress)
+    }
+
+    /// Answers the client's next request with an error.
+    pub fn refuse(&mut self, error: SqlError) {
+        self.refusal = Some(error);
+    }
+
+    /// Takes back everything that the backend has not confirmed, as if it had never been sent.
+    pub fn abandon(&mut self, link: &mut Link) {
+        while let Some(pending) = self.pending.pop_back() {
+            self.undo(link, pending.undo);
+        }
+        (self.request, self.reply) = Default::default();
+        self.is_terminated = false;
+        (self.is_unsynced, self.is_skipping, self.is_copying_in) = (false, false, false);
+        (self.has_ignored_sync, self.has_begun, self.may_commit) = (false, false, false);
+        self.unnamed.awaits_bind = false;
+    }
+
+    /// Handles the loss of the backend. An error ends the client's connection. Nothing is ever sent again.
+    pub fn lose(&mut self, link: &mut Link, loss: Loss, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
+        let is_unaffected = self.is_idle() && !link.pins.any();
+        if let Some(fatal) = link.fatal.take() {
+            let is_stop = matches!(&*fatal.code, "57P01" | "57P02");
+            if !(is_stop && (loss.is_server_leaving || is_unaffected)) {
+                return Err(fatal);
+            }
+        }
+        if is_unaffected {
+            return Ok(());
+        }
+        let ends = |pending: &&Pending| matches!(pending.reply, Reply::Synced | Reply::Ready);
+        let owed = self.pending.iter().filter(ends).count();
+        if self.may_commit && !loss.was_standby {
+            return Err(SqlError::new(
+                "08007",
+                "connection to the server was lost while a commit may have been in progress",
+            )
+            .detail("The transaction may or may not have been committed. It was not sent again."));
+        }
+        if let Some(pins) = link.pins.describe() {
+            return Err(
+                SqlError::new("57P01", "terminating connection because its server was lost").detail(format!(
+                    "The session had state that cannot move to another server: {pins}."
+                )),
+            );
+        }
+        let is_open = self.is_unsynced || self.is_skipping;
+        if owed + usize::from(is_open) > 1
+            || self.is_mid_reply()
+            || self.is_copying_in
+            || self.request.length > 0
+        {
+            return Err(SqlError::new("08006", "connection to the server was lost")
+                .detail("The transaction was rolled back."));
+        }
+        let error = SqlError::new("40001", "transaction was rolled back because its server was lost")
+            .hint("The transaction might succeed if retried.");
+        if self.status != IDLE || self.has_begun {
+            self.status = FAILED;
+        }
+        let has_failed = self.is_skipping;
+        self.abandon(link);
+        self.is_skipping = is_open;
+        match (owed, is_open) {
+            (0, false) => self.refusal = Some(error).filter(|_| self.status == FAILED),
+            _ if has_failed => {}
+            _ => error.put(to_client),
+        }
+        if owed == 1 {
+            wire::put_ready(to_client, self.status);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,214 @@
+//! Replies: the messages from a backend to its client.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::{IDLE, Link, Remainder, Reply, Session, Undo};
+use crate::wire::{self, HEADER, SqlError};
+
+/// A longer error or ParameterStatus passes unread. A backend's report is always shorter.
+const MAX_READ: usize = 256 << 10;
+
+fn unexpected(tag: u8) -> SqlError {
+    SqlError::protocol(format!(
+        "unexpected message type \"{}\" from the server",
+        char::from(tag)
+    ))
+}
+
+impl Session {
+    /// Takes bytes from the backend. Returns how many it has consumed. Stops at an error that sets [`Link::fatal`].
+    pub fn replies(
+        &mut self,
+        link: &mut Link,
+        input: &[u8],
+        to_client: &mut Vec<u8>,
+    ) -> Result<usize, SqlError> {
+        let mut rest = input;
+        loop {
+            rest = self.reply.pass(rest, to_client);
+            let Some((tag, length)) = wire::header(rest)? else {
+                break;
+            };
+            let is_read = matches!(tag, b'Z' | b'S' | b'E' | b'C') && length <= MAX_READ;
+            let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
+                break;
+            };
+            while self
+                .pending
+                .front()
+                .is_some_and(|first| first.reply == Reply::CopyEnd)
+            {
+                self.pending.pop_front();
+            }
+            let is_forwarded = match self.runs_command() {
+                true => self.receive_for_command(link, tag, body)?,
+                false => self.receive(link, tag, body, to_client)?,
+            };
+            if link.fatal.is_some() {
+                return Ok(input.len());
+            }
+            self.reply = Remainder {
+                length: HEADER + length,
+                is_forwarded,
+            };
+        }
+        Ok(input.len() - rest.len())
+    }
+
+    fn next_reply(&self) -> Option<Reply> {
+        self.pending.front().map(|first| first.reply)
+    }
+
+    /// Handles a reply to the router's own query. Returns whether the client gets it.
+    fn receive_for_command(&mut self, link: &mut Link, tag: u8, body: &[u8]) -> Result<bool, SqlError> {
+        match tag {
+            // The client already believes in the values that the backend now reports.
+            b'S' => _ = self.receive_parameter(link, body)?,
+            b'E' if self.next_reply() == Some(Reply::Command) || is_fatal(body) => {
+                link.fatal = Some(SqlError::parse(body));
+            }
+            b'Z' => _ = self.pending.pop_front(),
+            _ => {}
+        }
+        Ok(false)
+    }
+
+    /// Handles a reply to the client's request. Returns whether the client gets it.
+    fn receive(
+        &mut self,
+        link: &mut Link,
+        tag: u8,
+        body: &[u8],
+        to_client: &mut Vec<u8>,
+    ) -> Result<bool, SqlError> {
+        let next = self.next_reply();
+        match (tag, next) {
+            (b'1', Some(Reply::Parsed))
+            | (b'2', Some(Reply::Bound))
+            | (b'3', Some(Reply::Closed))
+            | (b'T' | b'n', Some(Reply::Described))
+            | (b'I' | b's', Some(Reply::Executed)) => return Ok(self.complete()),
+            (b'1' | b'2' | b'3', _) => return Err(unexpected(tag)),
+            (b'C', _) => {
+                self.has_ignored_sync = false;
+                if matches!(body, b"DEALLOCATE ALL\0" | b"DISCARD ALL\0") {
+                    self.undefine_all();
+                }
+                if next == Some(Reply::Executed) {
+                    self.complete();
+                }
+            }
+            (b'S', _) => return self.receive_parameter(link, body),
+            (b'G', _) => self.begin_copy_in(),
+            (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
+            (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
+            (b'Z', _) => {
+                match next {
+                    Some(Reply::Synced | Reply::Ready) => _ = self.complete(),
+                    _ if link.is_tainted => (self.is_unsynced, self.is_skipping) = (false, false),
+                    _ => return Err(unexpected(tag)),
+                }
+                self.status = *body.first().ok_or_else(|| unexpected(tag))?;
+                self.progress.queries += 1;
+                self.progress.transactions += u64::from(self.status == IDLE);
+                if self.pending.iter().all(|pending| pending.reply == Reply::CopyEnd) && !self.is_unsynced {
+                    self.pending.clear();
+                    (self.has_begun, self.may_commit) = (false, false);
+                }
+            }
+            _ => {}
+        }
+        Ok(true)
+    }
+
+    /// Removes the first owed reply. Returns whether it is the client's.
+    fn complete(&mut self) -> bool {
+        self.pending.pop_front().is_some_and(|pending| {
+            if let Undo::Name {
+                parsed: Some(statement),
+                ..
+            } = &pending.undo
+            {
+                statement.is_valid.store(true, Relaxed);
+            }
+            pending.is_for_client
+        })
+    }
+
+    fn receive_parameter(&mut self, link: &mut Link, body: &[u8]) -> Result<bool, SqlError> {
+        if body.is_empty() {
+            return Ok(true);
+        }
+        let Some(report) = link.note_parameter(body)? else {
+            return Ok(true);
+        };
+        if report.state.is_some() {
+            self.state = link.state.clone();
+        }
+        self.preferences = link.preferences;
+        self.progress.needs_primary |= report.needs_primary;
+        Ok(false)
+    }
+
+    /// The server ignores every Sync until the client ends the copy.
+    fn begin_copy_in(&mut self) {
+        let end = self
+            .pending
+            .iter()
+            .position(|pending| pending.reply == Reply::CopyEnd);
+        let (before, mut index) = (self.pending.len(), 0);
+        self.pending.retain(|pending| {
+            index += 1;
+            let is_within = end.is_none_or(|end| index <= end + 1);
+            !(is_within && matches!(pending.reply, Reply::Synced | Reply::CopyEnd))
+        });
+        self.has_ignored_sync |= before - self.pending.len() > usize::from(end.is_some());
+        self.is_copying_in = end.is_none();
+        self.is_unsynced |= self
+            .pending
+            .back()
+            .is_some_and(|last| last.reply == Reply::Executed);
+    }
+
+    fn receive_error(&mut self, link: &mut Link, body: &[u8], to_client: &mut Vec<u8>) -> bool {
+        // The error may have come before the server read that Sync, which it then answers. Nobody else may get that.
+        link.is_tainted |= std::mem::take(&mut self.has_ignored_sync);
+        self.is_copying_in = false;
+        match self.pending.front_mut() {
+            Some(query) if query.reply == Reply::Ready => {
+                let undo = std::mem::replace(&mut query.undo, Undo::Nothing);
+                self.undo(link, undo);
+            }
+            _ => {
+                let sync = self
+                    .pending
+                    .iter()
+                    .position(|pending| pending.reply == Reply::Synced);
+                self.is_skipping = sync.is_none();
+                let skipped: Vec<_> = self.pending.drain(..sync.unwrap_or(self.pending.len())).collect();
+                for pending in skipped.into_iter().rev() {
+                    self.undo(link, pending.undo);
+                }
+            }
+        }
+        let code = wire::error_field(body, b'C').unwrap_or_default();
+        self.progress.failed |= code != b"57014";
+        // A fenced primary has rolled the transaction back, and a retry will reach its successor.
+        let is_fenced = code == b"25006"
+            && wire::error_field(body, b'M').is_some_and(|text| text.ends_with(b" is fenced"));
+        if is_fenced {
+            let error = SqlError {
+                code: "40001".to_owned(),
+                ..SqlError::parse(body)
+            };
+            error
+                .hint("The transaction might succeed if retried.")
+                .put(to_client);
+        }
+        !is_fenced
+    }
+}
+
+fn is_fatal(error: &[u8]) -> bool {
+    matches!(wire::error_field(error, b'V'), Some(b"FATAL" | b"PANIC"))
+}

@@ -1,0 +1,159 @@
+//! The requests of a client that has no backend: what the router answers itself, and what kind of backend the rest needs.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::requests::{Request, string};
+use super::statements::text_of;
+use super::{FAILED, IDLE, Registry, Session};
+use crate::lexer::{self, Kind};
+use crate::wire::{self, HEADER, SqlError};
+
+/// A longer request is not tried on a standby, because it must be kept for a second attempt.
+const MAX_READ_REQUEST: usize = 64 << 10;
+
+/// What a client without a backend needs next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// More input.
+    Input,
+    /// A backend, for the first message that was not consumed.
+    Backend,
+}
+
+/// A complete request that runs one read outside a transaction block. It may be sent twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadRequest {
+    /// Its length in bytes.
+    pub length: usize,
+    /// A hash of its text without the digits, so that it is the same for other numbers.
+    pub fingerprint: u64,
+}
+
+impl Session {
+    /// Takes bytes from the client while it has no backend. Returns how many it has consumed.
+    pub fn advance(&mut self, input: &[u8], to_client: &mut Vec<u8>) -> Result<(usize, Need), SqlError> {
+        let mut rest = input;
+        let need = loop {
+            self.request.is_forwarded = false;
+            rest = self.request.pass(rest, to_client);
+            let Some(request) = Request::read(rest)?.filter(|_| !self.is_terminated) else {
+                break Need::Input;
+            };
+            match request.tag {
+                b'X' => self.is_terminated = true,
+                b'S' => {
+                    self.is_skipping = false;
+                    wire::put_ready(to_client, self.status);
+                }
+                b'H' | b'd' | b'c' | b'f' => {}
+                _ if self.is_skipping => {}
+                _ => {
+                    let Some(error) = self.refusal.take() else {
+                        break Need::Backend;
+                    };
+                    match self.text(&request, None).map(lexer::kind_of_query) {
+                        Some(Kind::Rollback) if self.status == FAILED => {
+                            if error.code == "40001" {
+                                break Need::Backend;
+                            }
+                        }
+                        Some(Kind::Commit) => self.status = IDLE,
+                        _ => {}
+                    }
+                    error.put(to_client);
+                    match request.tag {
+                        b'Q' | b'F' => wire::put_ready(to_client, self.status),
+                        _ => self.is_skipping = true,
+                    }
+                }
+            }
+            self.request = request.remainder(false);
+        };
+        Ok((input.len() - rest.len(), need))
+    }
+
+    /// The SQL text that a message holds or names. `parse` is the Parse message before it.
+    fn text<'a>(&'a self, request: &Request<'a>, parse: Option<&'a [u8]>) -> Option<&'a [u8]> {
+        let second = || wire::string(request.head).map(|(_, rest)| text_of(rest));
+        let name = match request.tag {
+            b'Q' => return Some(text_of(request.head)),
+            b'P' => return second(),
+            b'B' => second()?,
+            _ => return None,
+        };
+        Some(text_of(match parse.and_then(wire::string) {
+            Some((parsed, definition)) if parsed == name => definition,
+            Some(_) => return None,
+            None if name.is_empty() => &self.unnamed.definition,
+            None => &self.named.get(name)?.statement.definition,
+        }))
+    }
+
+    /// The request at the start of `input`, if it is a read that a standby may be able to run.
+    pub fn read_request(&self, input: &[u8]) -> Option<ReadRequest> {
+        if !self.is_idle() {
+            return None;
+        }
+        let (mut length, mut parse, mut text, mut previous) = (0, None, None, 0);
+        loop {
+            let (tag, body) = wire::message(&input[length..], MAX_READ_REQUEST).ok()??;
+            let request = Request {
+                tag,
+                length: body.len(),
+                head: body,
+            };
+            length += HEADER + body.len();
+            match (previous, tag) {
+                (0, b'Q') if lexer::kind_of_query(text_of(body)) == Kind::Read => {
+                    text = Some(text_of(body));
+                    break;
+                }
+                (0, b'P') => parse = Some(body),
+                (0 | b'P', b'B') => text = self.text(&request, parse),
+                (b'P', b'D') => continue,
+                (b'B', b'D') | (b'B' | b'D', b'E') => {}
+                (b'E', b'S') => break,
+                _ => return None,
+            }
+            previous = tag;
+        }
+        let text = text.filter(|text| {
+            length.max(text.len()) <= MAX_READ_REQUEST && lexer::kind_of_statement(text) == Kind::Read
+        })?;
+        let letters = text.iter().filter(|byte| !byte.is_ascii_digit());
+        let fingerprint = letters.fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
+            (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+        });
+        Some(ReadRequest { length, fingerprint })
+    }
+
+    /// Answers a request that only prepares a statement which a server has accepted before. Returns its length.
+    ///
+    /// For when no backend is free. A program that prepares synchronously, with other connections of the same thread
+    /// in open transactions, would otherwise wait for itself.
+    pub fn prepare_without_backend(
+        &mut self,
+        registry: &mut Registry,
+        input: &[u8],
+        now: u64,
+        to_client: &mut Vec<u8>,
+    ) -> Result<Option<usize>, SqlError> {
+        let Some(request) = Request::read(input)?.filter(|request| request.tag == b'P' && request.is_whole())
+        else {
+            return Ok(None);
+        };
+        let length = HEADER + request.length;
+        let (name, definition) = string(request.head)?;
+        if name.is_empty() || self.status != IDLE || !input[length..].starts_with(b"S\0\0\0\x04") {
+            return Ok(None);
+        }
+        let statement = self.statement(registry, definition);
+        if !statement.is_valid.load(Relaxed) {
+            return Ok(None);
+        }
+        self.define(name, &statement, now)?;
+        wire::put(to_client, b'1', &[]);
+        wire::put_ready(to_client, IDLE);
+        Ok(Some(length + HEADER))
+    }
+}

@@ -1,0 +1,124 @@
+//! Seeded histories of the pools: the limits always hold, and every client is served.
+
+use std::collections::BTreeSet;
+
+use pg_ha_routing::pool::{Access, Action, Hold, LaneKey, Limits, Pooled, Pools, Usage};
+
+#[derive(Debug, PartialEq)]
+struct Backend;
+
+impl Pooled for Backend {
+    fn opened_at(&self) -> u64 {
+        0
+    }
+}
+
+fn pools(pool_size: usize, per_server: usize) -> Pools<Backend, usize> {
+    let mut pools = Pools::default();
+    pools.limits = Limits {
+        pool_size,
+        per_server,
+        idle_timeout: 0,
+    };
+    pools.routes.primary = Some(1);
+    pools
+}
+
+fn join(pools: &mut Pools<Backend, usize>, user: usize) -> LaneKey {
+    LaneKey {
+        pool: pools.join(&user.to_be_bytes(), b"d"),
+        node: 1,
+        access: Access::Primary,
+    }
+}
+
+#[test]
+fn busy_pools_share_a_full_server() {
+    for seed in 0..12 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let (mut pools, users) = (pools(8, 20), [3, 30, 100][seed as usize % 3]);
+        let lanes: Vec<LaneKey> = (0..200).map(|client| join(&mut pools, client % users)).collect();
+        let (mut holders, mut opening, mut served) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for (client, lane) in lanes.iter().enumerate() {
+            pools.wait(*lane, client, 0);
+        }
+        for now in 1..3000 {
+            for action in std::mem::take(&mut pools.actions) {
+                match action {
+                    Action::Grant(client, lane, _) => {
+                        assert_eq!(lane, lanes[client], "seed {seed}");
+                        holders.push(client);
+                    }
+                    Action::Open(lane, _) => opening.push(lane),
+                    other => panic!("seed {seed}: {other:?}"),
+                }
+            }
+            let idle: usize = pools.lanes().values().map(|lane| lane.idle.len()).sum();
+            assert!(
+                (1..=20).contains(&(holders.len() + opening.len() + idle)),
+                "seed {seed}"
+            );
+            assert!(
+                pools
+                    .lanes()
+                    .values()
+                    .all(|lane| lane.held + lane.opening + lane.idle.len() <= 8),
+                "seed {seed}"
+            );
+            let index = random.usize(..holders.len() + opening.len());
+            if let Some(index) = index.checked_sub(holders.len()) {
+                pools.opened(opening.swap_remove(index), Backend, now);
+                continue;
+            }
+            // Each client asks again at once, so no backend is ever free for long.
+            let client = holders.swap_remove(index);
+            served.insert(client);
+            pools.release(
+                lanes[client],
+                Hold::default(),
+                (random.u8(..) > 5).then_some(Backend),
+                Usage::default(),
+                now,
+            );
+            match pools.take(lanes[client], |_| 0) {
+                Some(_) => holders.push(client),
+                None => pools.wait(lanes[client], client, now),
+            }
+        }
+        assert_eq!(served.len(), 200, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_drain_waits_for_transactions_but_not_for_parked_clients() {
+    let mut pools = pools(1, 4);
+    let (lane, pinned) = (
+        join(&mut pools, 0),
+        Hold {
+            is_parked: true,
+            is_pinned: true,
+        },
+    );
+    // A pinned backend makes room for another in its pool, until three quarters of the server's are pinned.
+    for client in 0..4 {
+        pools.wait(lane, client, 0);
+        pools.opened(lane, Backend, 0);
+        assert_eq!(
+            std::mem::take(&mut pools.actions),
+            [Action::Open(lane, None), Action::Grant(client, lane, Backend)]
+        );
+        assert_eq!(
+            pools.change(lane, Hold::default(), pinned, Usage::default(), 0),
+            client < 3
+        );
+    }
+    pools.routes.draining = vec![1];
+    pools.wait(lane, 4, 0);
+    assert!(!pools.is_drained(|_| true) && !pools.may_begin(lane, true));
+    pools.release(lane, Hold::default(), Some(Backend), Usage::default(), 0);
+    assert!(pools.is_drained(|_| true));
+    assert_eq!(std::mem::take(&mut pools.actions), [Action::Close(Backend)]);
+    pools.routes.draining.clear();
+    pools.maintain(0);
+    assert_eq!(pools.actions, [Action::Open(lane, None)]);
+}
