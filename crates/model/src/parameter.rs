@@ -64,14 +64,14 @@ pub enum Requirement {
     /// It may not be lowered below this number.
     AtLeast(usize),
     /// The list must name pg_ha.
-    Preloads,
+    NamesLibrary,
 }
 
 impl Requirement {
     /// The requirement of a parameter in a group of `members`, whose server has `slots` replication slots.
     pub fn of(name: &str, members: usize, slots: usize) -> Option<Requirement> {
         Some(match name {
-            "shared_preload_libraries" => Requirement::Preloads,
+            "output_plugin_libraries" | "shared_preload_libraries" => Requirement::NamesLibrary,
             "wal_level" => Requirement::Keep("logical"),
             "full_page_writes" | "hot_standby" | "track_commit_timestamp" | "wal_log_hints" => {
                 Requirement::Keep("on")
@@ -99,7 +99,7 @@ impl Requirement {
             Requirement::AtLeast(least) if number(next) < least.min(number(current)) => {
                 Err(format!("be at least {least}"))
             }
-            Requirement::Preloads if !next.split(',').any(is_pg_ha) => Err("include pg_ha".to_owned()),
+            Requirement::NamesLibrary if !next.split(',').any(is_pg_ha) => Err("include pg_ha".to_owned()),
             _ => Ok(()),
         }
     }
