@@ -897,6 +897,125 @@ REVOKE ALL ON FUNCTION ha.backup_configure(text, text, text, interval, text), ha
 GRANT EXECUTE ON FUNCTION ha.backup_wait(bigint, interval), ha.backups_read(), ha.archive_read() TO pg_monitor;
 GRANT SELECT ON ha.backups, ha.status_archive TO pg_monitor;
 
+-- Compare and repair ------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.orphans_query(constraint_oid oid, leaf regclass, from_block bigint) RETURNS text
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$
+    SELECT format('SELECT jsonb_build_object(%s) FROM ONLY %s c WHERE %s%s AND NOT EXISTS (SELECT FROM %s%s p WHERE %s)',
+                  (SELECT string_agg(format('%L, c.%I', a.attname, a.attname), ', ')
+                     FROM pg_attribute a
+                    WHERE a.attrelid = k.conrelid
+                      AND a.attnum = ANY (k.conkey || (SELECT conkey FROM pg_constraint
+                                                        WHERE conrelid = k.conrelid AND contype = 'p'))),
+                  leaf,
+                  -- With MATCH FULL, a key that is partly NULL has no parent either.
+                  format(CASE k.confmatchtype WHEN 'f' THEN 'num_nonnulls(%s) > 0' ELSE 'num_nulls(%s) = 0' END, m.columns),
+                  CASE WHEN from_block > 0 THEN format(' AND c.ctid >= ''(%s,0)''', from_block) END,
+                  CASE WHEN parent.relkind <> 'p' THEN 'ONLY ' END, k.confrelid::regclass, m.conditions)
+      FROM pg_constraint k
+      JOIN pg_class parent ON parent.oid = k.confrelid
+     CROSS JOIN LATERAL (
+           SELECT string_agg(format('c.%I', c.attname), ', '),
+                  string_agg(format('p.%I%s OPERATOR(%s.%s) c.%I%s%s',
+                                    p.attname, CASE WHEN p.atttypid <> o.oprleft THEN '::' || format_type(o.oprleft, -1) END,
+                                    o.oprnamespace::regnamespace, o.oprname,
+                                    c.attname, CASE WHEN c.atttypid <> o.oprright THEN '::' || format_type(o.oprright, -1) END,
+                                    CASE WHEN p.attcollation NOT IN (0, c.attcollation)
+                                         THEN ' COLLATE ' || p.attcollation::regcollation END), ' AND ')
+             FROM unnest(k.conkey, k.confkey, k.conpfeqop) u (child_column, parent_column, equality)
+             JOIN pg_attribute c ON c.attrelid = k.conrelid AND c.attnum = u.child_column
+             JOIN pg_attribute p ON p.attrelid = k.confrelid AND p.attnum = u.parent_column
+             JOIN pg_operator o ON o.oid = u.equality) m (columns, conditions)
+     WHERE k.oid = constraint_oid
+    $$;
+COMMENT ON FUNCTION ha.orphans_query(oid, regclass, bigint) IS
+    'internal: returns the query for the rows of a table or partition, from a block on, that violate a foreign key';
+
+CREATE FUNCTION ha.foreign_keys(OUT constraint_oid oid, OUT leaf regclass) RETURNS SETOF record
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$
+    SELECT k.oid, c.oid::regclass
+      FROM pg_constraint k
+     CROSS JOIN LATERAL (SELECT k.conrelid UNION SELECT relid FROM pg_partition_tree(k.conrelid)) t (oid)
+      JOIN pg_class c ON c.oid = t.oid AND c.relkind = 'r' AND c.relpersistence <> 't'
+     WHERE k.contype = 'f' AND k.conparentid = 0 AND k.connamespace <> 'ha'::regnamespace
+       -- A foreign key with PERIOD, of PostgreSQL 18, does not compare by equality.
+       AND (to_jsonb(k) -> 'conperiod') IS DISTINCT FROM 'true'
+    $$;
+COMMENT ON FUNCTION ha.foreign_keys() IS 'internal: returns each foreign key with each table or partition that it constrains';
+
+CREATE FUNCTION ha.orphans(query text) RETURNS SETOF jsonb
+    LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET row_security = off
+    AS $$ BEGIN RETURN QUERY EXECUTE query; END $$;
+COMMENT ON FUNCTION ha.orphans(text) IS 'internal: runs a query of ha.orphans_query() with the caller''s privileges';
+
+CREATE FUNCTION ha.check_foreign_keys(relation regclass DEFAULT NULL)
+    RETURNS TABLE (relation regclass, constraint_name name, key jsonb)
+    LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
+    AS $$
+    WITH wanted AS MATERIALIZED (
+        SELECT k.conrelid, k.conname, ha.orphans_query(k.oid, f.leaf, 0) AS query
+          FROM ha.foreign_keys() f JOIN pg_constraint k ON k.oid = f.constraint_oid
+         WHERE $1 IS NULL OR $1 IN (k.conrelid, k.confrelid, f.leaf)
+         ORDER BY k.conrelid::regclass::text, k.conname)
+    SELECT w.conrelid::regclass, w.conname, o.key FROM wanted w, ha.orphans(w.query) o (key)
+    $$;
+COMMENT ON FUNCTION ha.check_foreign_keys(regclass) IS
+    'returns the rows of this node that violate a foreign key from or to the relation (NULL: of any table). key has the '
+    'row''s primary key and its foreign key. It reads the tables with the caller''s privileges';
+
+REVOKE ALL ON FUNCTION ha.orphans_query(oid, regclass, bigint), ha.foreign_keys(), ha.orphans(text),
+    ha.check_foreign_keys(regclass) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.orphans_query(oid, regclass, bigint), ha.foreign_keys(), ha.orphans(text),
+    ha.check_foreign_keys(regclass) TO pg_monitor;
+
+-- JSON is returned as text and converted here, so that numbers keep all their digits.
+CREATE FUNCTION ha.compare_tables(relation regclass, node_name name)
+    RETURNS TABLE (relation oid, node_name name, kind text, key text, local_row text, remote_row text)
+    LANGUAGE c VOLATILE
+    AS 'MODULE_PATHNAME', 'compare_tables_wrapper';
+COMMENT ON FUNCTION ha.compare_tables(regclass, name) IS 'internal: returns the rows of ha.table_diff()';
+
+CREATE FUNCTION ha.table_diff(relation regclass DEFAULT NULL, node_name name DEFAULT NULL)
+    RETURNS TABLE (relation regclass, node_name name, kind text, key jsonb, local_row jsonb, remote_row jsonb)
+    LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+    SELECT d.relation::regclass, d.node_name, d.kind, d.key::jsonb, d.local_row::jsonb, d.remote_row::jsonb
+      FROM ha.compare_tables($1, $2) d
+    $$;
+COMMENT ON FUNCTION ha.table_diff(regclass, name) IS
+    'compares a table (NULL: all replicated tables) with another node (NULL: all) while they are in use. kind is '
+    'missing_local, missing_remote, differs, or undecided for a row that kept changing. A change in flight is no '
+    'difference. The caller must be able to read the table';
+
+CREATE FUNCTION ha.repair_table(relation regclass, source name, dry_run boolean)
+    RETURNS TABLE (node_name name, key text, action text)
+    LANGUAGE c VOLATILE
+    AS 'MODULE_PATHNAME', 'repair_table_wrapper';
+COMMENT ON FUNCTION ha.repair_table(regclass, name, boolean) IS 'internal: does the work of ha.table_repair()';
+
+CREATE FUNCTION ha.table_repair(relation regclass, source name DEFAULT NULL, dry_run boolean DEFAULT true)
+    RETURNS TABLE (node_name name, key jsonb, action text)
+    LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT r.node_name, r.key::jsonb, r.action FROM ha.repair_table($1, $2, $3) r $$;
+COMMENT ON FUNCTION ha.table_repair(regclass, name, boolean) IS
+    'makes a table equal on all nodes, or with dry_run only returns what it would do. With a source, that node''s rows '
+    'win. Without one, the newer of two rows wins and missing rows are skipped. A concurrent write is never replaced. '
+    'action is insert, update, delete, or begins with skip. The repair commits on each node; a rollback does not undo it';
+
+CREATE FUNCTION ha.repair_rows(relation regclass, changes text) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET session_replication_role = replica
+    AS 'MODULE_PATHNAME', 'repair_rows_wrapper';
+COMMENT ON FUNCTION ha.repair_rows(regclass, text) IS
+    'internal, called by ha.table_repair() on any node: writes rows with their true versions, and sends them to no node';
+
+REVOKE ALL ON FUNCTION ha.compare_tables(regclass, name), ha.table_diff(regclass, name),
+    ha.repair_table(regclass, name, boolean), ha.table_repair(regclass, name, boolean), ha.repair_rows(regclass, text)
+    FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.table_diff(regclass, name) TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.sync_event(), ha.repair_rows(regclass, text) TO ha_replication;
+
 -- Reference comments ------------------------------------------------------------------------------------------
 
 -- These replace the comments of 0.1.0. `cargo xtask docs` generates docs/reference/sql.md from them.

@@ -5,6 +5,7 @@ mod archive;
 mod backup;
 pub(crate) mod connection;
 mod divergence;
+mod foreign_keys;
 pub(crate) mod group;
 mod join;
 mod member;
@@ -133,6 +134,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
     // The watermarks are kept by the supervisor, which does not run on a standby.
     if !subscriptions.is_empty() && !pg_server::in_recovery() {
         checks.extend(tombstone_checks()?);
+        checks.extend(foreign_keys::check()?);
     }
     Ok(checks)
 }

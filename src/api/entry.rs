@@ -9,6 +9,7 @@
 
 mod backup;
 mod cluster;
+mod compare;
 mod group;
 mod join;
 mod router;

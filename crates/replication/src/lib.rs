@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod apply;
+pub mod compare;
 pub mod conflict;
 pub mod dump_script;
 pub mod interleave;

@@ -16,6 +16,7 @@ pub(crate) mod preimage;
 pub(crate) mod random;
 pub(crate) mod rewrite;
 pub(crate) mod special_cases;
+pub(crate) mod table_diff;
 pub(crate) mod tombstones;
 pub(crate) mod unique;
 pub(crate) mod wraparound;
@@ -33,6 +34,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     equal_keys::SCENARIOS,
     local_changes::SCENARIOS,
     tombstones::SCENARIOS,
+    table_diff::SCENARIOS,
     preimage::SCENARIOS,
     unique::SCENARIOS,
     last_write_wins::SCENARIOS,

@@ -1,0 +1,286 @@
+//! Failure story: nodes differ, or hold orphans, and nothing says so; a comparison raises false alarms under load; or a
+//! repair overwrites what an application has just written.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::node::Node;
+use crate::harness::{compare, sql, wait};
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::support::{disable, enable, refused};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "table_diff_and_repair",
+        "a missing, extra or changed row or an orphan is not reported, or a repair leaves the nodes different",
+        planted,
+    ),
+    Scenario::new(
+        "table_diff_under_load",
+        "changes in flight are reported as differences, or a repair loses a concurrent write or revives a deleted row",
+        under_load,
+    )
+    .full_only(),
+];
+
+fn expect(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
+    let seen = sql::show(&node.rows(&cluster.database, query)?);
+    ensure!(seen == wanted, "{query} on {} gave:\n{seen}", node.name);
+    Ok(())
+}
+
+/// Makes changes that stay on this node, since no subscription forwards other origins.
+fn plant(cluster: &Cluster, node: &Node, changes: &str) -> Result<()> {
+    let mut session = node.session(&cluster.database)?;
+    session.exec(
+        "SELECT pg_replication_origin_create('damage') WHERE pg_replication_origin_oid('damage') IS NULL",
+    )?;
+    session.exec("SELECT pg_replication_origin_session_setup('damage')")?;
+    session.exec(&format!("SET session_replication_role = replica; {changes}"))?;
+    session.exec("SELECT pg_replication_origin_session_reset()")
+}
+
+fn mesh(stage: &Stage, nodes: usize, tables: impl Fn(&Node) -> String + Sync) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(Plan::nodes(nodes))?;
+    cluster.create_nodes()?;
+    cluster.on_all(|node| node.exec(&cluster.database, &tables(node)))?;
+    cluster.mesh()?;
+    Ok(cluster)
+}
+
+fn tables(node: &Node) -> String {
+    let items = match node.number {
+        1 => r#"CREATE TABLE "It'ems" (shop text, id int, note text, price numeric, PRIMARY KEY (shop, id))"#,
+        _ => {
+            r#"CREATE TABLE "It'ems" (price numeric, note text, id int, shop text, PRIMARY KEY (shop, id)) PARTITION BY HASH (id);
+               CREATE TABLE even PARTITION OF "It'ems" FOR VALUES WITH (MODULUS 2, REMAINDER 0);
+               CREATE TABLE odd PARTITION OF "It'ems" FOR VALUES WITH (MODULUS 2, REMAINDER 1)"#
+        }
+    };
+    format!(
+        r#"{items};
+           INSERT INTO "It'ems" (shop, id, note, price) SELECT 'a"b', g, '', g FROM generate_series(1, 2000) g;
+           CREATE TABLE log (line text); INSERT INTO log VALUES ('twice'), ('twice');
+           CREATE TABLE parent (id int PRIMARY KEY); INSERT INTO parent VALUES (1);
+           CREATE TABLE child (id int PRIMARY KEY, parent int REFERENCES parent ON DELETE CASCADE);
+           SELECT ha.repset_add_table('default', t) FROM unnest(ARRAY['"It''ems"', 'parent', 'child']::regclass[]) t;
+           SELECT ha.repset_add_table('default_insert_only', 'log')"#
+    )
+}
+
+fn planted(stage: &Stage) -> Result<()> {
+    const ITEMS: &str = r#"'"It''ems"'"#;
+    let cluster = mesh(stage, 2, tables)?;
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    let on_one = |query: &str, wanted: &str| expect(&cluster, one, query, wanted);
+    let diff = "SELECT node_name, kind, coalesce(key ->> 'id', local_row ->> 'line') FROM ha.table_diff() ORDER BY 3";
+    let repair = |arguments: &str| {
+        format!("SELECT node_name, key ->> 'id', action FROM ha.table_repair({ITEMS}{arguments}) ORDER BY 2")
+    };
+    on_one(diff, "(no rows)")?;
+    plant(&cluster, two, "DELETE FROM log WHERE ctid = '(0,1)'")?;
+    // Outside the set, changes keep this node as their origin, and so have a known version.
+    two.exec(
+        database,
+        r#"SELECT ha.repset_remove_table('default', '"It''ems"');
+           DELETE FROM "It'ems" WHERE id = 1;
+           UPDATE "It'ems" SET note = NULL WHERE id = 2;
+           UPDATE "It'ems" SET note = (SELECT string_agg(md5(g::text), '') FROM generate_series(1, 900) g),
+                               price = 0.1234567890123456789012345 WHERE id = 3;
+           INSERT INTO "It'ems" (shop, id) VALUES ('new', 4);
+           SELECT ha.repset_add_table('default', '"It''ems"')"#,
+    )?;
+    let found = "n2 | missing_remote | 1\nn2 | differs | 2\nn2 | differs | 3\nn2 | missing_local | 4\nn2 | missing_remote | twice";
+    on_one(diff, found)?;
+    let price =
+        format!("SELECT remote_row ->> 'price' FROM ha.table_diff({ITEMS}, 'n2') WHERE key ->> 'id' = '3'");
+    on_one(&price, "0.1234567890123456789012345")?;
+    on_one(
+        &repair(", 'n1'"),
+        "n2 | 1 | insert\nn2 | 2 | update\nn2 | 3 | update\nn2 | 4 | delete",
+    )?;
+    on_one(diff, found)?;
+    on_one(
+        &repair(", dry_run => false"),
+        "n2 | 1 | skip: needs a source\nn1 | 2 | update\nn1 | 3 | update\nn1 | 4 | skip: needs a source",
+    )?;
+    expect(
+        &cluster,
+        two,
+        &repair(", 'n1', false"),
+        "n2 | 1 | insert\nn2 | 4 | delete",
+    )?;
+    on_one(&repair(", 'n2', false"), "(no rows)")?;
+    let copy = r#"SELECT count(*), count(note), max(length(note)), min(price) FROM "It'ems""#;
+    cluster.on_all(|node| {
+        expect(
+            &cluster,
+            node,
+            copy,
+            "2000 | 1999 | 28800 | 0.1234567890123456789012345",
+        )
+    })?;
+    on_one("SELECT sum(rows_applied) FROM ha.status_subscriptions", "0")?;
+
+    refused(
+        one,
+        database,
+        "SELECT ha.table_repair('log')",
+        &["0A000"],
+        &["primary key"],
+    )?;
+    refused(
+        one,
+        database,
+        "SELECT ha.table_diff('log', 'n9')",
+        &["42704"],
+        &["n9"],
+    )?;
+    refused(
+        one,
+        database,
+        "SELECT ha.table_diff('log', 'n1')",
+        &["22023"],
+        &["this node"],
+    )?;
+    one.exec(
+        database,
+        "CREATE ROLE watcher IN ROLE pg_monitor; CREATE TABLE lone (id int)",
+    )?;
+    let as_watcher = "SET LOCAL ROLE watcher; SELECT ha.table_diff()";
+    refused(
+        one,
+        database,
+        as_watcher,
+        &["42501"],
+        &["permission denied for table"],
+    )?;
+    refused(one, database, "SELECT ha.table_diff('lone')", &["42P01"], &["n2"])?;
+    two.exec(database, "CREATE TABLE lone (id bigint)")?;
+    refused(
+        one,
+        database,
+        "SELECT ha.table_diff('lone')",
+        &["42804"],
+        &["integer"],
+    )?;
+    orphans(&cluster)?;
+    two.kill_server()?;
+    refused(one, database, "SELECT ha.table_diff()", &["08006"], &["n2"]).map(drop)
+}
+
+fn orphans(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let finding = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'foreign keys'";
+    expect(cluster, one, finding, "t | no orphans")?;
+    disable(cluster, one, two)?;
+    one.exec(&cluster.database, "DELETE FROM parent")?;
+    two.exec(&cluster.database, "INSERT INTO child VALUES (7, 1)")?;
+    enable(cluster, one, two)?;
+    cluster.sync_all()?;
+    cluster.on_all(|node| {
+        expect(
+            cluster,
+            node,
+            finding,
+            "f | orphans violate child_parent_fkey on public.child",
+        )?;
+        expect(
+            cluster,
+            node,
+            "SELECT key FROM ha.check_foreign_keys()",
+            r#"{"id": 7, "parent": 1}"#,
+        )
+    })
+}
+
+/// Increments counters, and deletes and inserts rows, in this node's third of the first 3000 keys. Returns the increments.
+fn write(cluster: &Cluster, node: &Node, seed: u64, stop: &AtomicBool) -> Result<i64> {
+    let mut session = node.session(&cluster.database)?;
+    let mut random = fastrand::Rng::with_seed(seed);
+    let mut increments = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let id = random.usize(0..1000) * 3 + node.number;
+        increments += session.number(&format!(
+            "WITH done AS (UPDATE accounts SET n = n + 1 WHERE id = {id} RETURNING 1) SELECT count(*) FROM done"
+        ))?;
+        let other = id + 3000;
+        session.exec(&format!(
+            "WITH gone AS (DELETE FROM accounts WHERE id = {other} RETURNING 1)
+             INSERT INTO accounts SELECT {other}, 0, '' WHERE NOT EXISTS (SELECT FROM gone)"
+        ))?;
+        wait::pause(Duration::from_millis(5));
+    }
+    Ok(increments)
+}
+
+fn under_load(stage: &Stage) -> Result<()> {
+    let table = "CREATE TABLE accounts (id int PRIMARY KEY, n int, filler text);
+                 INSERT INTO accounts SELECT g, 0, '' FROM generate_series(1, 100000) g;
+                 SELECT ha.repset_add_table('default', 'accounts')";
+    let cluster = mesh(stage, 3, |_| table.to_owned())?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let confirmed =
+        "SELECT node_name, kind, count(*), min((key ->> 'id')::int) FROM ha.table_diff('accounts')
+                      WHERE kind <> 'undecided' GROUP BY 1, 2 ORDER BY 1, 2";
+    let start = Instant::now();
+    expect(&cluster, one, confirmed, "(no rows)")?;
+    stage.measured(format!(
+        "two idle comparisons of 100,000 rows: {} ms",
+        start.elapsed().as_millis()
+    ));
+    let stop = AtomicBool::new(false);
+    let work = || -> Result<()> {
+        for _ in 0..3 {
+            expect(&cluster, one, confirmed, "(no rows)")?;
+        }
+        plant(
+            &cluster,
+            two,
+            "DELETE FROM accounts WHERE id BETWEEN 10001 AND 16000;
+             UPDATE accounts SET filler = 'damaged' WHERE id BETWEEN 20001 AND 20300;
+             INSERT INTO accounts SELECT g, 0, '' FROM generate_series(200001, 200300) g",
+        )?;
+        let planted = "n2 | differs | 300 | 20001\nn2 | missing_local | 300 | 200001\nn2 | missing_remote | 6000 | 10001";
+        expect(&cluster, one, confirmed, planted)?;
+        // Also damage to the rows that n1 and n3 keep writing.
+        plant(
+            &cluster,
+            two,
+            "UPDATE accounts SET filler = 'damaged' WHERE id <= 6000 AND id % 3 <> 2",
+        )?;
+        let start = Instant::now();
+        let repair = "SELECT count(*) FROM ha.table_repair('accounts', 'n1', false)";
+        ensure!(
+            one.number(&cluster.database, repair)? >= 6600,
+            "too few rows were repaired"
+        );
+        stage.measured(format!(
+            "the repair under load: {} ms",
+            start.elapsed().as_millis()
+        ));
+        Ok(())
+    };
+    let increments = thread::scope(|scope| {
+        let start = |node| {
+            let (cluster, seed, stop) = (&cluster, stage.seed, &stop);
+            scope.spawn(move || write(cluster, node, seed, stop))
+        };
+        let writers: Vec<_> = cluster.nodes.iter().map(start).collect();
+        let worked = work();
+        stop.store(true, Ordering::Relaxed);
+        let joined = writers
+            .into_iter()
+            .map(|writer| writer.join().map_err(|_| anyhow!("a writer panicked"))?);
+        worked.and(joined.sum::<Result<i64>>())
+    })?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["accounts"])?;
+    let totals = "SELECT sum(n), count(*) FILTER (WHERE filler <> '') FROM accounts";
+    expect(&cluster, two, totals, &format!("{increments} | 0"))
+}

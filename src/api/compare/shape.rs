@@ -1,0 +1,250 @@
+//! A table's shape on one node, and the SQL that hashes and reads its rows there. In all statements the table is `t`.
+
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use pgrx::spi::quote_identifier;
+use serde::Deserialize;
+
+use crate::node::peer::connection::literal;
+use crate::pg::error::{Report, SqlResult};
+
+/// Rows are summed into this many buckets by the hash of their key.
+const BUCKETS: u32 = 8192;
+
+/// A column that is not generated.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Column {
+    pub(super) name: String,
+    /// As SQL.
+    pub(super) r#type: String,
+    /// No column list leaves it out.
+    pub(super) is_sent: bool,
+    pub(super) is_identity: bool,
+}
+
+/// A column of the replica identity or primary key.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct KeyColumn {
+    pub(super) name: String,
+    r#type: String,
+    /// The schema of its index's operators, quoted.
+    operators: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Shape {
+    /// Qualified and quoted.
+    pub(super) name: String,
+    pub(super) oid: u32,
+    /// The table under which its row versions are recorded.
+    pub(super) root: u32,
+    is_partitioned: bool,
+    pub(super) has_row_filter: bool,
+    pub(super) has_merge_rules: bool,
+    /// Ordered by name, since the nodes may have them in different orders.
+    pub(super) columns: Vec<Column>,
+    /// In the order of the index; empty if there is none.
+    pub(super) key: Vec<KeyColumn>,
+}
+
+/// The text of a column by its output function, or NULL.
+fn text_of(name: &str) -> String {
+    let column = quote_identifier(name);
+    format!("CASE WHEN num_nulls(t.{column}) = 0 THEN format('%s', t.{column}) END")
+}
+
+/// A JSON object with the texts of these columns.
+fn texts_of(names: &[&str]) -> String {
+    let keys: Vec<String> = names.iter().map(|name| literal(name)).collect();
+    let values: Vec<String> = names.iter().map(|name| text_of(name)).collect();
+    format!(
+        "jsonb_object(ARRAY[{}]::text[], ARRAY[{}]::text[])",
+        keys.join(", "),
+        values.join(", ")
+    )
+}
+
+fn listed(names: &[&str]) -> String {
+    let columns: Vec<String> = names
+        .iter()
+        .map(|name| format!("t.{}", quote_identifier(name)))
+        .collect();
+    columns.join(", ")
+}
+
+fn hash(names: &[&str]) -> String {
+    format!("hashtextextended(ROW({})::text COLLATE \"C\", 0)", listed(names))
+}
+
+/// These columns as users see them.
+fn shown(names: &[&str]) -> String {
+    format!("(SELECT to_jsonb(r.*) FROM (SELECT {}) r)::text", listed(names))
+}
+
+/// A column's value from a JSON object of texts.
+pub(super) fn value_from(object: &str, name: &str, r#type: &str) -> String {
+    format!("({object} ->> {})::{}", literal(name), r#type)
+}
+
+impl Shape {
+    /// The query that returns a table's shape as JSON, or no row.
+    pub(super) fn query(table: &str) -> String {
+        format!(
+            "SELECT jsonb_build_object( \
+                'name', c.oid::regclass::text, 'oid', c.oid::bigint, 'root', r.oid::bigint, 'is_partitioned', c.relkind = 'p', \
+                'has_row_filter', EXISTS (SELECT FROM ha.replication_set_tables m \
+                                           WHERE m.relation = ANY (f.family) AND m.row_filter IS NOT NULL), \
+                'has_merge_rules', EXISTS (SELECT FROM ha.column_merge_rules m WHERE m.relation = ANY (f.family)), \
+                'columns', to_jsonb(ARRAY( \
+                    SELECT jsonb_build_object('name', a.attname, 'type', format_type(a.atttypid, a.atttypmod), \
+                               'is_identity', a.attidentity = 'a', \
+                               'is_sent', NOT EXISTS (SELECT FROM ha.replication_set_tables m \
+                                                       WHERE m.relation = ANY (f.family) AND a.attname::text <> ALL (m.columns))) \
+                      FROM pg_attribute a \
+                     WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '')), \
+                'key', to_jsonb(ARRAY( \
+                    SELECT jsonb_build_object('name', a.attname, 'type', format_type(a.atttypid, a.atttypmod), \
+                                              'operators', o.opcnamespace::regnamespace::text) \
+                      FROM (SELECT * FROM pg_index x WHERE x.indrelid = c.oid AND (x.indisreplident OR x.indisprimary) \
+                             ORDER BY x.indisreplident DESC LIMIT 1) x \
+                     CROSS JOIN LATERAL unnest(x.indkey::int2[], x.indclass::oid[]) WITH ORDINALITY u (attnum, opclass, n) \
+                      JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = u.attnum \
+                      JOIN pg_opclass o ON o.oid = u.opclass ORDER BY u.n)))::text \
+               FROM pg_class c, LATERAL (SELECT coalesce(pg_partition_root(c.oid)::oid, c.oid)) r (oid), \
+                    LATERAL (SELECT ARRAY(SELECT c.oid::regclass UNION SELECT relid FROM pg_partition_tree(r.oid))) f (family) \
+              WHERE c.oid = to_regclass({}) AND c.relkind IN ('r', 'p')",
+            literal(table)
+        )
+    }
+
+    /// Reads the result of [`Shape::query`].
+    pub(super) fn parse(json: &str) -> SqlResult<Shape> {
+        let mut shape: Shape = serde_json::from_str(json).map_err(|error| {
+            Report::new(
+                Code::ERRCODE_INTERNAL_ERROR,
+                "could not read a table's definition",
+            )
+            .detail(error.to_string())
+        })?;
+        shape.columns.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(shape)
+    }
+
+    /// The table for a FROM clause, without tables that inherit from it.
+    pub(super) fn only(&self) -> String {
+        format!(
+            "{}{} t",
+            if self.is_partitioned { "" } else { "ONLY " },
+            self.name
+        )
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.columns.iter().map(|column| column.name.as_str()).collect()
+    }
+
+    /// The names of the key's columns, in order of name.
+    pub(super) fn key_names(&self) -> Vec<&str> {
+        let mut names: Vec<&str> = self.key.iter().map(|column| column.name.as_str()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    fn row_hash(&self) -> String {
+        hash(&self.names())
+    }
+
+    fn key_hash(&self) -> String {
+        match self.key.is_empty() {
+            true => self.row_hash(),
+            false => hash(&self.key_names()),
+        }
+    }
+
+    fn bucket(&self) -> String {
+        format!("({} & {})", self.key_hash(), BUCKETS - 1)
+    }
+
+    /// The condition that `t` has the key in this JSON object of texts.
+    pub(super) fn has_key(&self, object: &str) -> String {
+        let equal = |column: &KeyColumn| {
+            let value = value_from(object, &column.name, &column.r#type);
+            format!(
+                "t.{} OPERATOR({}.=) {value}",
+                quote_identifier(&column.name),
+                column.operators
+            )
+        };
+        self.key.iter().map(equal).collect::<Vec<_>>().join(" AND ")
+    }
+
+    /// The digest by which `ha.row_versions` knows a row.
+    pub(super) fn digest(&self) -> String {
+        let part = |column: &KeyColumn| format!("octet_length({0}) || ':' || {0}", text_of(&column.name));
+        let text = self.key.iter().map(part).collect::<Vec<_>>().join(" || ");
+        format!("substr(sha256(convert_to({text}, getdatabaseencoding())), 1, 16)")
+    }
+
+    /// Returns each bucket with the sum of its rows' hashes.
+    pub(super) fn sums(&self) -> String {
+        format!(
+            "SELECT {}, sum({}) FROM {} GROUP BY 1",
+            self.bucket(),
+            self.row_hash(),
+            self.only()
+        )
+    }
+
+    /// Returns the rows of these buckets in order: both hashes, the key for [`Shape::read`], and the size.
+    pub(super) fn listing(&self, buckets: &str) -> String {
+        let key = match self.key.is_empty() {
+            true => format!("to_jsonb({})", self.row_hash()),
+            false => texts_of(&self.key_names()),
+        };
+        format!(
+            "SELECT {}, {}, {key}, octet_length(ROW({})::text) FROM {} WHERE {} = ANY ('{{{buckets}}}'::bigint[]) ORDER BY 1, 2",
+            self.key_hash(),
+            self.row_hash(),
+            listed(&self.names()),
+            self.only(),
+            self.bucket()
+        )
+    }
+
+    /// Returns the rows with these keys: the key's position from 1, the writer, the content, the row and the key as
+    /// shown. With the group's `origin` also the texts of the values, and the true version as far as it is known.
+    pub(super) fn read(&self, keys: &[&str], origin: Option<i32>) -> String {
+        let keys = literal(&format!("[{}]", keys.join(",")));
+        let from = format!(
+            "jsonb_array_elements({keys}::jsonb) WITH ORDINALITY k (key, n) JOIN {}",
+            self.only()
+        );
+        let (row, hash) = (shown(&self.names()), self.row_hash());
+        if self.key.is_empty() {
+            return format!(
+                "SELECT k.n, sum(t.xmin::text::bigint), count(*), min({row}) FROM {from} ON {hash} = k.key::bigint GROUP BY 1"
+            );
+        }
+        let (columns, on) = (
+            format!("k.n, t.xmin, {hash}, {row}, {}", shown(&self.key_names())),
+            self.has_key("k.key"),
+        );
+        let Some(origin) = origin else {
+            return format!("SELECT {columns} FROM {from} ON {on}");
+        };
+        // An entry without a key stands for all rows that a rewrite left; like one without an origin, it is only a bound.
+        format!(
+            "SELECT {columns}, {}, \
+                    (extract(epoch FROM coalesce(v.committed_at, c.timestamp)) * 1000000)::bigint - 946684800000000, \
+                    CASE WHEN v.committed_at IS NOT NULL THEN v.origin WHEN c.roident = 0 THEN {origin} \
+                         ELSE (SELECT o.node_id FROM ha.origin_ids o WHERE o.roident = c.roident) END \
+               FROM {from} ON {on} \
+              CROSS JOIN LATERAL pg_xact_commit_timestamp_origin(t.xmin) c \
+               LEFT JOIN LATERAL (SELECT v.committed_at, v.origin FROM ha.row_versions v \
+                                   WHERE v.relation IN ({}, t.tableoid) AND v.key IN ({}, '') AND v.holds_for = t.xmin \
+                                   ORDER BY v.key DESC, v.committed_at DESC LIMIT 1) v ON true",
+            texts_of(&self.names()),
+            self.root,
+            self.digest()
+        )
+    }
+}

@@ -1,0 +1,77 @@
+//! Entry points of the SQL functions that compare and repair tables; see [`compare`].
+#![allow(unsafe_code)]
+#![allow(
+    clippy::type_complexity,
+    reason = "pg_extern reads the columns from the signature itself"
+)]
+
+use pgrx::iter::TableIterator;
+use pgrx::pg_sys::Oid;
+use pgrx::{name, pg_extern};
+
+use super::text;
+use crate::api::compare;
+use crate::pg::error::or_raise;
+use crate::pg::text::{Name, Text};
+
+#[pg_extern(sql = false)]
+fn compare_tables(
+    relation: Option<Oid>,
+    node_name: Option<Name>,
+) -> TableIterator<
+    'static,
+    (
+        name!(relation, Oid),
+        name!(node_name, Name),
+        name!(kind, Text),
+        name!(key, Option<Text>),
+        name!(local_row, Option<Text>),
+        name!(remote_row, Option<Text>),
+    ),
+> {
+    let batches = or_raise(compare::table_diff(relation, text(node_name)));
+    TableIterator::new(batches.flat_map(or_raise).map(|row| {
+        let [local, remote] = row.rows.map(|row| row.map(Text));
+        let kind = Text(row.kind.to_owned());
+        (
+            row.relation,
+            Name(row.node_name),
+            kind,
+            row.key.map(Text),
+            local,
+            remote,
+        )
+    }))
+}
+
+#[pg_extern(sql = false)]
+fn repair_table(
+    relation: Option<Oid>,
+    source: Option<Name>,
+    dry_run: Option<bool>,
+) -> TableIterator<
+    'static,
+    (
+        name!(node_name, Name),
+        name!(key, Option<Text>),
+        name!(action, Text),
+    ),
+> {
+    let batches = or_raise(compare::repair::table_repair(relation, text(source), dry_run));
+    let rows = batches.flat_map(or_raise);
+    TableIterator::new(rows.map(|row| {
+        (
+            Name(row.node_name),
+            row.key.map(Text),
+            Text(row.action.to_owned()),
+        )
+    }))
+}
+
+#[pg_extern(sql = false)]
+fn repair_rows(relation: Option<Oid>, changes: Option<Text>) -> Text {
+    Text(or_raise(compare::repair_rows::repair_rows(
+        relation,
+        text(changes),
+    )))
+}
