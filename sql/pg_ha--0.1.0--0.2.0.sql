@@ -320,12 +320,47 @@ COMMENT ON COLUMN ha.schema_state.ddl_position IS 'the ddl_id of the last entry 
 COMMENT ON COLUMN ha.schema_state.suspended_by IS 'the joining node for which DDL is suspended';
 
 CREATE TABLE ha.ddl_vote (
-    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
-    holder   name NOT NULL,
-    attempt  text NOT NULL
+    only_row       boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    holder         name,
+    attempt        text,
+    known_position bigint NOT NULL DEFAULT 0
 );
-COMMENT ON TABLE ha.ddl_vote IS
-    'the group that has this group''s vote for the DDL lock, and its attempt. No row: no other group has it';
+INSERT INTO ha.ddl_vote DEFAULT VALUES;
+COMMENT ON TABLE ha.ddl_vote IS 'one row: the other group that has this group''s vote for the DDL lock, if any, and its attempt';
+COMMENT ON COLUMN ha.ddl_vote.known_position IS 'the highest DDL position that a request for the vote has named';
+
+CREATE TABLE ha.ddl_log (
+    ddl_id      bigint UNIQUE,
+    at          timestamptz NOT NULL,
+    origin_node name NOT NULL,
+    role_name   name NOT NULL,
+    command_tag text NOT NULL,
+    command     text NOT NULL,
+    state       text NOT NULL,
+    entry       text NOT NULL
+);
+ALTER TABLE ha.ddl_log REPLICA IDENTITY FULL;
+COMMENT ON TABLE ha.ddl_log IS 'what ha.ddl_history shows, with each entry as it was sent';
+
+CREATE TABLE ha.added_columns (
+    relation      oid,
+    column_number integer,
+    value         text,
+    PRIMARY KEY (relation, column_number)
+);
+COMMENT ON TABLE ha.added_columns IS
+    'columns that were added while a group was down, with the value that a change gets if it arrives without them';
+
+CREATE VIEW ha.ddl_history AS
+    SELECT ddl_id, at, origin_node, role_name, command_tag, command, state FROM ha.ddl_log ORDER BY ddl_id;
+COMMENT ON VIEW ha.ddl_history IS 'the last 10,000 replicated DDL statements of all nodes. Passwords are masked';
+COMMENT ON COLUMN ha.ddl_history.ddl_id IS
+    'its place in the order of statements. In schema mode automatic it is the same on all nodes, and NULL for a '
+    'statement from a provider in mode manual';
+COMMENT ON COLUMN ha.ddl_history.at IS 'when the statement started on its origin';
+COMMENT ON COLUMN ha.ddl_history.state IS
+    'on this node: applied; building (CREATE INDEX CONCURRENTLY is still running); skipped; or unfrozen (applied after '
+    'its freeze had ended, so rows that were written meanwhile may differ between nodes)';
 
 CREATE FUNCTION ha.schema_mode() RETURNS text
     LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp
@@ -347,42 +382,62 @@ COMMENT ON FUNCTION ha.ddl_position() IS 'returns the ddl_id of the last DDL tha
 CREATE FUNCTION ha.ddl_start_at(ddl_position bigint, mode text) RETURNS void
     LANGUAGE sql SET search_path = pg_catalog, pg_temp
     AS $$
-    DELETE FROM ha.ddl_vote;
+    DELETE FROM ha.ddl_log;
+    UPDATE ha.ddl_vote SET holder = NULL, attempt = NULL, known_position = 0;
     UPDATE ha.schema_state SET ddl_position = $1, automatic = $2 = 'automatic', suspended_by = NULL;
 $$;
 COMMENT ON FUNCTION ha.ddl_start_at(bigint, text) IS 'internal: gives a joining node the cluster''s DDL position and schema mode';
 
 CREATE FUNCTION ha.ddl_suspend(node_name name) RETURNS bigint
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-    AS $$
-BEGIN
-    UPDATE ha.schema_state SET suspended_by = node_name WHERE coalesce(suspended_by, node_name) = node_name;
-    IF NOT FOUND THEN
-        RAISE 'another node is joining' USING ERRCODE = 'lock_not_available';
-    END IF;
-    RETURN ha.ddl_position();
-END
-$$;
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'ddl_suspend_wrapper';
 COMMENT ON FUNCTION ha.ddl_suspend(name) IS
     'internal: suspends DDL in the cluster while a node joins, and returns the DDL position';
 
 CREATE FUNCTION ha.ddl_resume(node_name name) RETURNS boolean
-    LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-    AS $$
-    WITH resumed AS (UPDATE ha.schema_state SET suspended_by = NULL WHERE suspended_by = $1 RETURNING 1)
-    SELECT EXISTS (SELECT FROM resumed)
-$$;
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'ddl_resume_wrapper';
 COMMENT ON FUNCTION ha.ddl_resume(name) IS 'internal: ends ha.ddl_suspend. Returns false if DDL was not suspended for that node';
 
 CREATE FUNCTION ha.ddl_forget(group_name name) RETURNS void
     LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
-    DELETE FROM ha.ddl_vote WHERE holder = $1;
+    UPDATE ha.ddl_vote SET holder = nullif(holder, $1), attempt = CASE WHEN holder <> $1 THEN attempt END, known_position = 0;
     UPDATE ha.schema_state SET suspended_by = NULL WHERE suspended_by = $1;
 $$;
 COMMENT ON FUNCTION ha.ddl_forget(name) IS
     'internal: takes this group''s vote back from a parted group, and ends a suspension of DDL for it';
 
+CREATE FUNCTION ha.set_schema_mode(mode text) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'set_schema_mode_wrapper';
+COMMENT ON FUNCTION ha.set_schema_mode(text) IS
+    'sets the schema mode of the whole cluster. manual: DDL stays local, and tables are added to replication sets by '
+    'hand. automatic: DDL and all tables are replicated, and sequences are interleaved; all groups must be reachable, '
+    'subscribe to each other and have the same schema';
+
+-- The command runs with the caller's rights and search path.
+CREATE FUNCTION ha.replicate_ddl(command text, replication_sets text[] = '{ddl_sql}') RETURNS boolean
+    LANGUAGE c VOLATILE AS 'MODULE_PATHNAME', 'replicate_ddl_wrapper';
+COMMENT ON FUNCTION ha.replicate_ddl(text, text[]) IS
+    'runs DDL here and on the subscribers of these replication sets, in either schema mode. Returns true';
+
+CREATE FUNCTION ha.ddl_catch_up(group_name name) RETURNS bigint
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'ddl_catch_up_wrapper';
+COMMENT ON FUNCTION ha.ddl_catch_up(name) IS
+    'applies the DDL that this node lacks from another group''s log, without the rows of those transactions. For DDL '
+    'whose origin is lost, and whose subscription is disabled or dropped. Returns the new DDL position';
+
+CREATE FUNCTION ha.ddl_request(request text) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'ddl_request_wrapper';
+COMMENT ON FUNCTION ha.ddl_request(text) IS 'internal: answers another group''s request for a vote or a freeze';
+
+REVOKE ALL ON FUNCTION ha.set_schema_mode(text), ha.replicate_ddl(text, text[]), ha.ddl_catch_up(name),
+    ha.ddl_request(text) FROM PUBLIC;
+GRANT SELECT ON ha.ddl_history TO pg_monitor;
+GRANT EXECUTE ON FUNCTION ha.ddl_catch_up(name), ha.ddl_request(text) TO ha_replication;
 REVOKE ALL ON FUNCTION ha.schema_mode(), ha.cluster_create(name, text, text), ha.ddl_position(),
     ha.ddl_start_at(bigint, text), ha.ddl_suspend(name), ha.ddl_resume(name), ha.ddl_forget(name) FROM PUBLIC;
 GRANT SELECT ON ha.schema_state, ha.ddl_vote TO pg_monitor, ha_replication;

@@ -2,6 +2,7 @@
 
 mod backup;
 mod conflict;
+mod ddl;
 mod group;
 mod node;
 mod quarantine;
@@ -16,6 +17,7 @@ use pgrx::guc::GucSetting;
 
 pub(crate) use backup::*;
 pub(crate) use conflict::*;
+pub(crate) use ddl::*;
 pub(crate) use group::*;
 pub(crate) use node::*;
 pub(crate) use quarantine::*;
@@ -27,6 +29,7 @@ pub(crate) use subscription::*;
 pub(crate) fn register() {
     backup::define();
     conflict::define();
+    ddl::define();
     group::define();
     node::define();
     quarantine::define();

@@ -260,7 +260,7 @@ fn check_merge_rules(relation: Option<Oid>) {
 
 #[pg_extern(sql = false)]
 fn attaches_partition() -> bool {
-    crate::pg::utility::attaches_partition()
+    crate::pg::utility::attaches_partition() && !crate::logical::ddl::capture::attaches_replicated_table()
 }
 
 #[pg_extern(sql = false)]

@@ -11,6 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
 use crate::logical::capture::{rewrite, trigger_guard};
+use crate::logical::ddl;
 use crate::logical::join::gate;
 use crate::logical::sequence;
 use crate::pg::subxact;
@@ -21,11 +22,13 @@ use crate::router::session;
 /// afterwards.
 type Feature = fn(&mut Statement) -> Option<AfterStep>;
 
-/// Called in this order; their later steps run in the reverse order. The fence is outermost.
+/// Called in this order; their later steps run in the reverse order. The fence is outermost. DDL
+/// capture precedes those that lock tables or change the statement.
 const FEATURES: &[Feature] = &[
     fence::before_utility,
     gate::before_utility,
     session::before_utility,
+    ddl::capture::before_utility,
     utility::track,
     own_triggers::before_utility,
     database::before_utility,
@@ -86,7 +89,7 @@ unsafe extern "C-unwind" fn on_utility(
     let mut steps: AfterSteps = [None; FEATURES.len()];
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server; the steps run within this call.
     unsafe {
-        let mut statement = Statement::new(planned, read_only_tree);
+        let mut statement = Statement::new(planned, query, read_only_tree, context);
         before(&mut statement, &mut steps);
         let (planned, read_only_tree) = (statement.planned(), statement.is_read_only_tree());
         let run = || {

@@ -181,6 +181,16 @@ pub(crate) fn connect(database: u32) {
     super::pinned_settings::pin_worker();
 }
 
+/// Whether this process is one of pg_ha's workers.
+pub(crate) fn is_own() -> bool {
+    // SAFETY: null, or this process's entry, whose library name is nul-terminated.
+    unsafe {
+        pg_sys::MyBgworkerEntry
+            .as_ref()
+            .is_some_and(|worker| CStr::from_ptr(worker.bgw_library_name.as_ptr()) == c"pg_ha")
+    }
+}
+
 /// This process's id.
 pub(crate) fn process_id() -> i32 {
     // SAFETY: a variable set when the process started.

@@ -138,6 +138,21 @@ impl Connection {
         self.collect(sent, timeout)
     }
 
+    /// Sends SQL without waiting for its result, which [`Self::finish`] must read before the next query.
+    pub(crate) fn send(&mut self, sql: &str) -> Result<(), Error> {
+        let sql = c_string(sql)?;
+        // SAFETY: a live connection without a query under way.
+        match unsafe { PQsendQuery(self.raw.as_ptr(), sql.as_ptr()) } {
+            0 => Err(Error::Lost(self.message())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the result of [`Self::send`].
+    pub(crate) fn finish(&mut self, timeout: Duration) -> Result<Rows, Error> {
+        self.collect(1, timeout)
+    }
+
     /// Runs one statement with text parameters.
     pub(crate) fn query(&mut self, sql: &str, parameters: &[&str], timeout: Duration) -> Result<Rows, Error> {
         let sql = c_string(sql)?;

@@ -8,6 +8,8 @@
 
 use std::any::{Any, TypeId};
 use std::ffi::CString;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
@@ -82,6 +84,30 @@ fn statement(sql: &str) -> Result<CString, Error> {
     encoding::c_string(sql).map_err(|_| Error::ZeroByte)
 }
 
+/// How many statements of [`write`] and [`execute`] are running.
+static RUNNING: AtomicU32 = AtomicU32::new(0);
+
+/// Counts one of them until it ends, also with an error.
+struct Running;
+
+impl Running {
+    fn begin() -> Running {
+        RUNNING.fetch_add(1, Relaxed);
+        Running
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        RUNNING.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Whether the caller runs within one of pg_ha's own statements that change something.
+pub(crate) fn is_running() -> bool {
+    RUNNING.load(Relaxed) > 0
+}
+
 /// Runs a query that changes nothing.
 pub(crate) fn read<T>(
     sql: &str,
@@ -113,6 +139,7 @@ pub(crate) fn write<T>(
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
+    let _running = Running::begin();
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {
             client
@@ -125,6 +152,7 @@ pub(crate) fn write<T>(
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
+    let _running = Running::begin();
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {
             Ok(client

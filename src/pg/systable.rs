@@ -37,6 +37,10 @@ impl CatalogRow {
         self.value(column).map_or(0, |datum| datum.value() as i32)
     }
 
+    pub(crate) fn bigint(&self, column: &CStr) -> i64 {
+        self.value(column).map_or(0, |datum| datum.value() as i64)
+    }
+
     pub(crate) fn boolean(&self, column: &CStr) -> bool {
         self.value(column).is_some_and(|datum| datum.value() as u8 != 0)
     }

@@ -1,16 +1,19 @@
 //! A utility statement as the features of the utility hook see it, and facts about the one that is running.
 
-use std::ffi::c_int;
+use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::{PgMemoryContexts, pg_sys};
 
-use super::server;
+use super::{encoding, server};
 
 /// A utility statement that is about to run.
 pub(crate) struct Statement {
     planned: *mut pg_sys::PlannedStmt,
+    /// The string that it is a part of.
+    query: *const c_char,
+    context: pg_sys::ProcessUtilityContext::Type,
     /// The parse tree must not be changed.
     read_only_tree: bool,
     in_subtransaction: bool,
@@ -51,9 +54,16 @@ parse_nodes! {
 impl Statement {
     /// # Safety
     /// The arguments of the utility hook; the result is used only during that call.
-    pub(crate) unsafe fn new(planned: *mut pg_sys::PlannedStmt, read_only_tree: bool) -> Self {
+    pub(crate) unsafe fn new(
+        planned: *mut pg_sys::PlannedStmt,
+        query: *const c_char,
+        read_only_tree: bool,
+        context: pg_sys::ProcessUtilityContext::Type,
+    ) -> Self {
         Self {
             planned,
+            query,
+            context,
             read_only_tree,
             in_subtransaction: false,
         }
@@ -61,6 +71,46 @@ impl Statement {
 
     pub(crate) fn planned(&self) -> *mut pg_sys::PlannedStmt {
         self.planned
+    }
+
+    pub(crate) fn tree(&self) -> *mut pg_sys::Node {
+        // SAFETY: the statement is alive (see `new`).
+        unsafe { (*self.planned).utilityStmt }
+    }
+
+    /// Its command tag.
+    pub(crate) fn tag(&self) -> &'static str {
+        // SAFETY: a valid parse tree; the name is a constant of the server.
+        let name =
+            unsafe { CStr::from_ptr(pg_sys::GetCommandTagName(pg_sys::CreateCommandTag(self.tree()))) };
+        name.to_str().unwrap_or_default()
+    }
+
+    /// Its own text, without the other statements of the query string.
+    pub(crate) fn text(&self) -> String {
+        // SAFETY: the statement and its nul-terminated string are alive (see `new`).
+        let (query, planned) = unsafe { (CStr::from_ptr(self.query).to_bytes(), &*self.planned) };
+        let rest = usize::try_from(planned.stmt_location)
+            .ok()
+            .and_then(|start| query.get(start..));
+        // A length of 0 means the rest of the string.
+        let length = usize::try_from(planned.stmt_len)
+            .ok()
+            .filter(|length| *length > 0);
+        let own = rest.map(|rest| length.and_then(|length| rest.get(..length)).unwrap_or(rest));
+        encoding::decode(own.unwrap_or(query).trim_ascii())
+    }
+
+    /// Whether the server made it as a part of another statement.
+    pub(crate) fn is_subcommand(&self) -> bool {
+        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND
+    }
+
+    /// Whether it is a transaction of its own, so that it may commit by itself.
+    pub(crate) fn may_commit(&self) -> bool {
+        // SAFETY: reads this process's transaction state.
+        self.context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL
+            && unsafe { !pg_sys::IsTransactionBlock() && !pg_sys::IsSubTransaction() }
     }
 
     pub(crate) fn is_read_only_tree(&self) -> bool {

@@ -3,6 +3,7 @@
 mod api;
 mod backup;
 mod conflict;
+mod ddl;
 mod environment;
 mod failover;
 mod forwarding;
@@ -20,6 +21,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     api::FAMILIES,
     backup::FAMILIES,
     conflict::FAMILIES,
+    ddl::FAMILIES,
     environment::FAMILIES,
     failover::FAMILIES,
     forwarding::FAMILIES,

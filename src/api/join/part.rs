@@ -177,6 +177,7 @@ fn part(target: &Group, nodes: &[Node], survivors: &mut [Member], force: bool) -
     )?;
     tell_all(survivors, &Request::Detach { uid: uid() })?;
     if !drained {
+        ddl::even_out(survivors)?;
         even_out_rows(target, survivors)?;
     }
     tell_all(survivors, &Request::Forget { uid: uid() })?;

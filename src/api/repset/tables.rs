@@ -11,6 +11,7 @@ use crate::api::{arguments, quoted_list, reject_in_recovery};
 use crate::logical::catalog::repset_tables::{self as members, Member};
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
 use crate::logical::catalog::{row_filter, subscription_tables};
+use crate::logical::ddl;
 use crate::pg::error::{Report, SqlResult, replace_error, sentence};
 use crate::pg::relation::{self, ColumnKind, Relation};
 
@@ -546,6 +547,10 @@ pub(crate) fn repset_check_table(set_id: Option<i32>, relation: Option<Oid>) -> 
     else {
         return Ok(());
     };
+    // A table that loses its key is moved to the other predefined set when the statement ends.
+    if error.code() != Code::ERRCODE_WRONG_OBJECT_TYPE && ddl::sets::is_about_to_assign(set.id, &member) {
+        return Ok(());
+    }
     let (code, hint) = match error.code() {
         // Unlike a replica identity, this can be set when a partition is created. So it gets a SQLSTATE that the event
         // trigger does not downgrade to a warning.

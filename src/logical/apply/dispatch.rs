@@ -1,5 +1,6 @@
 //! The dispatcher: turns the messages of a change stream into local transactions.
 
+mod ddl;
 mod dedup;
 mod quarantine;
 mod row;
@@ -36,7 +37,7 @@ use crate::logical::catalog::subscription_tables::{
     self, CopiedMessage, CopyMessage, ExistingRows, NewTable,
 };
 use crate::logical::catalog::worker_config::PlannedSubscription;
-use crate::logical::catalog::{applied_changes, seen_origins};
+use crate::logical::catalog::{applied_changes, ddl_log, seen_origins};
 use crate::logical::clock;
 use crate::logical::sequence;
 use crate::node::peer::handshake;
@@ -103,6 +104,8 @@ impl Dispatcher {
             prepared_counts: HashMap::new(),
             seen,
             seen_changed: false,
+            // A build may have been interrupted.
+            has_index_to_build: true,
             // A watermark reported to an earlier applier precedes everything that this one will receive.
             provider_watermark: watermarks::reported_watermark(provider),
         };
@@ -264,8 +267,13 @@ impl Dispatcher {
             }
             Message::Truncate(truncate) => self.truncate(truncate)?,
             Message::Logical(logical) => {
-                if logical.transactional {
+                if logical.transactional && ddl_log::is_message(logical.prefix) {
+                    self.ddl(logical)?;
+                } else if logical.transactional {
                     self.handle_transactional(logical)?;
+                } else if ddl_log::is_message(logical.prefix) && self.transaction.open.is_none() {
+                    self.ddl_notice(logical).map_err(ApplierError::Bookkeeping)?;
+                    progress.received(logical.lsn.0);
                 } else {
                     self.handle_nontransactional(logical, progress);
                 }
@@ -518,6 +526,7 @@ impl Dispatcher {
             Some(open) if open.skipped.is_some() => {
                 open.path.origin.use_in_session();
                 self.stream.skip.begin_replacement()?;
+                self.log_skipped_ddl()?;
             }
             Some(open) if open.clears_skip => self.stream.skip.clear()?,
             _ => {}

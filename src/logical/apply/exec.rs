@@ -35,6 +35,8 @@ use pg_ha_replication::protocol::codec::Prior;
 use pgrx::pg_sys;
 
 use super::conflict::{json, parked_rows};
+use crate::logical::catalog::ddl_locks;
+use crate::pg::error::or_raise;
 use crate::pg::origin::Origin;
 use crate::pg::{run_as, unguarded, walwriter};
 
@@ -330,6 +332,5 @@ pub(crate) fn commit_local() {
 
 /// Locks a table for row changes until the end of the transaction, and so processes pending invalidations.
 pub(crate) fn lock_table(oid: pg_sys::Oid) {
-    // SAFETY: in a transaction; locking an oid that is gone is harmless.
-    unsafe { pg_sys::LockRelationOid(oid, pg_sys::RowExclusiveLock as i32) };
+    or_raise(ddl_locks::lock_for_apply(oid).map_err(Into::into));
 }

@@ -25,6 +25,7 @@ use super::exec;
 use super::preimage::OwnedPreImage;
 use super::relation_map::Tables;
 use crate::guc;
+use crate::logical::catalog::ddl_log;
 use crate::logical::catalog::exceptions::{self as catalog, ApplyFailure, NewChange, NewTransaction};
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::catalog::messages::{self, WatermarkMessage};
@@ -588,7 +589,10 @@ pub(super) fn is_change(message: &Message<'_>) -> bool {
         Message::Insert(_) | Message::Update(_) | Message::Delete(_) | Message::Truncate(_) => true,
         // The applier ignores users' logical messages.
         Message::Logical(logical) => {
-            logical.transactional && logical.prefix.starts_with("pg_ha.") && logical.prefix != RETRIED_MESSAGE
+            logical.transactional
+                && logical.prefix.starts_with("pg_ha.")
+                && logical.prefix != RETRIED_MESSAGE
+                && !ddl_log::is_message(logical.prefix)
         }
         _ => false,
     }

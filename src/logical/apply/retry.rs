@@ -20,6 +20,7 @@ use super::quarantine::Replay;
 use super::spool::SpooledTransaction;
 use super::worker::OptimisticInsert;
 use crate::guc;
+use crate::logical::catalog::ddl_log::ENTRY_MESSAGE;
 use crate::pg::error::Report;
 use crate::pg::{bgworker, latch, xact};
 
@@ -185,6 +186,10 @@ fn available(
     if !repeatable || !has_commit(replay, end)? {
         return Ok(Available::Part);
     }
+    // Later transactions depend on its DDL.
+    if has_ddl(replay)? {
+        return Ok(Available::Nothing);
+    }
     let table = apply.table_of(replay, apply.message_number())?;
     Ok(Available::All {
         repeated_error: apply.is_repeated_error(classified, table.as_ref()),
@@ -268,4 +273,13 @@ fn has_commit(replay: &dyn Replay, end: u64) -> Result<bool, ApplierError> {
         Ok(())
     })?;
     Ok(ended)
+}
+
+fn has_ddl(replay: &dyn Replay) -> Result<bool, ApplierError> {
+    let mut found = false;
+    replay.each(&mut |message| {
+        found |= matches!(message, Message::Logical(logical) if logical.prefix == ENTRY_MESSAGE);
+        Ok(())
+    })?;
+    Ok(found)
 }

@@ -172,6 +172,7 @@ fn serve(shared: &'static layout::Subscription, mut queue: Receiver) -> Result<(
             // Refresh now, so that a later lock on the catalogs does not delay the next transaction.
             apply.refresh_paths()?;
             apply.refresh_quarantine()?;
+            apply.build_index()?;
             if clock.since(pruned_at) >= prune_interval {
                 let retention = guc::duplicate_retention().as_micros() as i64;
                 let more = apply.prune_digests(PgTimestamp(clock.now.saturating_sub(retention)))?;

@@ -42,12 +42,7 @@ impl Trigger {
 
 /// Whether this process is one of pg_ha's workers. They record tombstones themselves, and fire none of these triggers.
 pub(crate) fn in_own_worker() -> bool {
-    // SAFETY: null, or this process's entry, whose library name is nul-terminated.
-    unsafe {
-        pg_sys::MyBgworkerEntry
-            .as_ref()
-            .is_some_and(|worker| CStr::from_ptr(worker.bgw_library_name.as_ptr()) == c"pg_ha")
-    }
+    crate::pg::bgworker::is_own()
 }
 
 /// Whether a user's session has switched triggers off with `session_replication_role = replica`. Raises nothing.

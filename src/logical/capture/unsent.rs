@@ -11,7 +11,7 @@ use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::schema_mode;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::systable::scan;
-use crate::pg::{relation, server};
+use crate::pg::{relation, server, spi};
 
 /// A table and an SQL command.
 type Change = (pg_sys::Oid, &'static str);
@@ -24,6 +24,10 @@ thread_local! {
 /// Reports that `operation` changes `table` on this node only; once for each statement of the client.
 #[cold]
 pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
+    // CREATE TABLE AS sends its rows by deleting and inserting them.
+    if spi::is_running() {
+        return;
+    }
     // SAFETY: reads a variable of this process.
     let statement = unsafe { pg_sys::GetCurrentStatementStartTimestamp() };
     let first = WARNED.with_borrow_mut(|(started, changes)| {

@@ -1,3 +1,45 @@
 //! Replicated DDL.
+//!
+//! On the node that runs a statement, [`capture`] takes the DDL [`lock`], has the other groups [`freeze`] the tables
+//! that [`statement`] names, and logs the statement with its [`effects`]. On the other nodes a backend [`serve`]s those
+//! requests, and the applier [`replay`]s the log.
 
+pub(crate) mod capture;
+mod effects;
+mod freeze;
+pub(crate) mod links;
+pub(crate) mod lock;
+pub(crate) mod protocol;
+pub(crate) mod replay;
+pub(crate) mod serve;
 pub(crate) mod sets;
+mod statement;
+mod targets;
+mod waits;
+
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{bgworker, session};
+
+/// Runs our own work in a user's transaction: as a superuser, with a fixed search path, and on current catalogs.
+pub(crate) fn privileged<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R> {
+    let settings = [
+        ("search_path", "pg_catalog, pg_temp"),
+        ("check_function_bodies", "on"),
+    ];
+    session::as_role(pgrx::pg_sys::BOOTSTRAP_SUPERUSERID.into(), false, || {
+        session::with_any_settings(&settings, || bgworker::with_latest_snapshot(work))
+    })
+}
+
+/// The error for a statement that cannot be replicated.
+fn refusal(what: &str, detail: impl Into<String>, hint: impl Into<String>) -> Report {
+    Report::new(
+        pgrx::PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot replicate {what}"),
+    )
+    .detail(detail)
+    .hint(hint)
+}
+
+/// The advice for a statement that can only be run by hand.
+const ON_EACH_NODE: &str = "Run it on each node, after SET ha.replicate_ddl = off.";

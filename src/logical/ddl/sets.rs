@@ -5,6 +5,7 @@
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::repset_tables::{self as members, Member};
+use crate::logical::catalog::{membership, schema_mode};
 use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
 use crate::pg::spi;
@@ -13,8 +14,8 @@ use crate::pg::spi;
 const DEFAULT: i32 = 1;
 const INSERT_ONLY: i32 = 2;
 
-/// Adds every table that is in no set, and moves those whose key has come or gone.
-pub(crate) fn add_all_tables() -> SqlResult<()> {
+/// Adds every table that is in no set, and moves those whose key has come or gone. Returns the former.
+pub(crate) fn add_all_tables() -> SqlResult<Vec<Oid>> {
     let tables: Vec<(Oid, bool)> = spi::read(
         "SELECT c.oid, NOT EXISTS (SELECT FROM ha.replication_set_tables t \
                                     WHERE t.relation = c.oid \
@@ -24,9 +25,16 @@ pub(crate) fn add_all_tables() -> SqlResult<()> {
         &[],
         |row| Ok((row.get(1)?, row.get(2)?)),
     )?;
-    tables
-        .into_iter()
-        .try_for_each(|(table, is_in_no_set)| assign(table, is_in_no_set))
+    let mut added = Vec::new();
+    for (table, is_in_no_set) in tables {
+        assign(table, is_in_no_set)?;
+        added.extend(
+            is_in_no_set
+                .then_some(table)
+                .filter(|table| membership::of(*table).is_some()),
+        );
+    }
+    Ok(added)
 }
 
 /// Puts a table into the set that fits its definition. Unless `is_new`, it must be in one of the two already.
@@ -65,6 +73,14 @@ pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
     Ok(())
 }
 
+/// Whether a running statement will end with [`assign`] for this member of a set.
+pub(crate) fn is_about_to_assign(set: i32, member: &Member) -> bool {
+    set == DEFAULT
+        && is_whole(member)
+        && super::capture::is_altering(member.relation)
+        && schema_mode::is_automatic()
+}
+
 fn is_user_table(table: &Relation) -> bool {
     matches!(table.kind, 'r' | 'p') && table.persistence == 'p' && !table.is_system
 }
@@ -75,22 +91,16 @@ fn is_whole(member: &Member) -> bool {
 
 /// Whether the updates and deletes of a table, and of all its partitions, carry what finds their rows.
 fn has_key(table: &Relation) -> SqlResult<bool> {
-    let mut tables = vec![table.clone()];
-    if table.kind == 'p' {
-        tables.extend(relation::leaf_partitions(table.oid)?);
+    let partitions = match table.kind {
+        'p' => relation::leaf_partitions(table.oid)?,
+        _ => Vec::new(),
+    };
+    if !table.has_identity || !partitions.iter().all(|partition| partition.has_identity) {
+        return Ok(false);
     }
-    for table in tables {
-        if !table.has_identity {
-            return Ok(false);
-        }
-        // Generated columns are not sent.
-        let sent = relation::columns(table.oid)?;
-        if !relation::identity_columns(table.oid)?
-            .iter()
-            .all(|column| sent.contains(column))
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    // Generated columns are not sent.
+    let sent = relation::columns(table.oid)?;
+    Ok(relation::identity_columns(table.oid)?
+        .iter()
+        .all(|column| sent.contains(column)))
 }

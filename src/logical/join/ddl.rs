@@ -1,8 +1,10 @@
 //! The cluster's DDL during a join or part. A join suspends it, so that the schema that it copies stays the cluster's.
 
+use std::time::Duration;
+
 use super::member::Member;
 use crate::pg::error::SqlResult;
-use crate::pg::spi;
+use crate::pg::{latch, spi};
 
 /// What a new node inherits: the number of the last DDL, and the schema mode.
 pub(super) struct Position {
@@ -30,6 +32,27 @@ pub(super) fn suspend(source: &mut Member, joiner: &str) -> SqlResult<Position> 
 pub(super) fn resume(members: &mut [Member], joiner: &str) -> SqlResult<()> {
     if let Some(member) = members.first_mut() {
         member.value("SELECT ha.ddl_resume($1)::text", &[joiner])?;
+    }
+    Ok(())
+}
+
+/// Gives each survivor the DDL of a lost group that another has received.
+pub(crate) fn even_out(members: &mut [Member]) -> SqlResult<()> {
+    let number = |text: String| text.parse::<i64>().unwrap_or(0);
+    let mut furthest = (0, String::new());
+    for member in members.iter_mut() {
+        if member.value("SELECT ha.schema_mode()", &[])? != "automatic" {
+            return Ok(());
+        }
+        let position = number(member.value("SELECT ha.ddl_position()::text", &[])?);
+        furthest = furthest.max((position, member.name().to_owned()));
+    }
+    let (position, source) = furthest;
+    for member in members.iter_mut().filter(|member| member.name() != source) {
+        // The DDL of the survivors arrives by itself.
+        while number(member.value("SELECT ha.ddl_catch_up($1)::text", &[&source])?) < position {
+            latch::pause(Duration::from_millis(100));
+        }
     }
     Ok(())
 }

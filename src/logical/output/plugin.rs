@@ -24,7 +24,7 @@ use super::{cork, holdback, publication};
 use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::logical::catalog::row_filter::{self, FilterResult, RowFilter};
-use crate::pg::error::Report;
+use crate::pg::error::{Report, or_raise};
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
 use crate::pg::{bgworker, compat, pinned_settings};
@@ -397,6 +397,7 @@ unsafe extern "C-unwind" fn message(
             return;
         }
         let prefix = prefix.to_string_lossy();
+        or_raise(plugin.session.require_understood(&prefix, content));
         if encode_or_raise(plugin.session.message(transactional, lsn, &prefix, content)) && !transactional {
             send(ctx, &mut plugin.session, true);
         }

@@ -21,6 +21,7 @@ pub(crate) use super::relation::ColumnForm;
 
 use super::origin_filter::OriginFilter;
 use super::relation::Published;
+use crate::logical::catalog::ddl_log;
 use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
 use crate::pg::error::Report;
 use crate::pg::{server, slot};
@@ -417,6 +418,25 @@ impl Session {
             wal_end: Lsn(crate::pg::flushed_wal()),
         })?;
         Ok(true)
+    }
+
+    /// Fails for DDL that is meant for a subscriber of version 0.1, which would ignore it.
+    pub(crate) fn require_understood(&self, prefix: &str, content: &[u8]) -> Result<(), Report> {
+        let is_meant = |entry: ddl_log::Entry| entry.runs_in(&self.options.replication_sets);
+        if prefix != ddl_log::ENTRY_MESSAGE
+            || !self.options.extension_version.starts_with("0.1.")
+            || !serde_json::from_slice(content).is_ok_and(is_meant)
+        {
+            return Ok(());
+        }
+        Err(Report::new(
+            pgrx::PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("cannot send DDL to node \"{}\"", self.options.node_name),
+        )
+        .detail(format!("It runs pg_ha {}.", self.options.extension_version))
+        .hint(
+            "Upgrade that node, or remove the set \"ddl_sql\" from its subscription and run the DDL there.",
+        ))
     }
 
     /// A logical message; true if it was one of ours and was written.

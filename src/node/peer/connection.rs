@@ -160,6 +160,18 @@ impl Peer {
         result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
     }
 
+    /// Sends SQL without waiting for its result, which [`Peer::finish`] must read before the next query.
+    pub(crate) fn send(&mut self, sql: &str) -> Result<(), PeerError> {
+        let result = self.connection.send(sql);
+        result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
+    }
+
+    /// Reads the result of [`Peer::send`].
+    pub(crate) fn finish(&mut self, timeout: Duration) -> Result<Rows, PeerError> {
+        let result = self.connection.finish(timeout);
+        result.map_err(|error| describe(error, self.name.clone(), &self.secrets))
+    }
+
     /// The peer's connection string, quoted and without passwords.
     pub(crate) fn name(&self) -> &str {
         &self.name

@@ -6,16 +6,16 @@ use std::ops::Range;
 ///
 /// The body of a rule or of `BEGIN ATOMIC` has semicolons of its own, and counts as several statements. That does no
 /// harm: the statements that are edited cannot stand in such a body.
-pub(super) struct Statement<'s> {
+pub(crate) struct Statement<'s> {
     /// Where it stands in the script, without the comments and white space around it.
-    pub(super) range: Range<usize>,
+    pub(crate) range: Range<usize>,
     /// With their quotes, and with the semicolon.
-    pub(super) tokens: Vec<&'s str>,
+    pub(crate) tokens: Vec<&'s str>,
     /// Where each token begins in the script.
-    pub(super) starts: Vec<usize>,
+    pub(crate) starts: Vec<usize>,
 }
 
-pub(super) fn statements(script: &str) -> impl Iterator<Item = Statement<'_>> {
+pub(crate) fn statements(script: &str) -> impl Iterator<Item = Statement<'_>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         let (mut tokens, mut starts) = (Vec::new(), Vec::new());

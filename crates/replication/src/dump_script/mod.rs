@@ -2,7 +2,7 @@
 //!
 //! Whole statements are dropped or replaced, recognized by their tokens. Every other byte stays as pg_dump wrote it.
 
-mod lexer;
+pub(crate) mod lexer;
 #[cfg(test)]
 mod tests;
 

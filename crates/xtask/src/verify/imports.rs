@@ -38,7 +38,14 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         APPLY,
         &[
             BASE,
-            &[CATALOG, CLOCK, SEQUENCE, "logical::receiver", "group::fence"],
+            &[
+                CATALOG,
+                CLOCK,
+                SEQUENCE,
+                "logical::ddl",
+                "logical::receiver",
+                "group::fence",
+            ],
         ],
     ),
     ("logical::apply::exec", &[BASE, EXECUTOR]),

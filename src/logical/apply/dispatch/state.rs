@@ -14,6 +14,7 @@ use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::resolve::OriginNodes;
 use crate::logical::apply::skip::{SkipRequest, SkippedTransaction};
 use crate::logical::apply::stats::Counts;
+use crate::logical::catalog::ddl_log::Entry;
 use crate::pg::origin::Origin;
 use crate::shmem::layout;
 
@@ -38,6 +39,8 @@ pub(super) struct StreamState {
     /// The provider's version vector: how far it has applied each other origin.
     pub(super) seen: VersionVector,
     pub(super) seen_changed: bool,
+    /// The DDL log may end with an index that is still to be built.
+    pub(super) has_index_to_build: bool,
     /// The provider's applied watermark, as last reported.
     pub(super) provider_watermark: PgTimestamp,
 }
@@ -52,6 +55,9 @@ pub(super) struct TransactionState {
     pub(super) pre_image: Option<OwnedPreImage>,
     /// The transaction has requested a table copy.
     pub(super) copy_requested: bool,
+    pub(super) has_ddl: bool,
+    /// The DDL of a transaction that `ha.sub_skip_lsn` names.
+    pub(super) skipped_ddl: Vec<Entry>,
 }
 
 /// State of the attempts to apply one frame or one spooled transaction. The retry loop controls it.

@@ -113,6 +113,14 @@ impl OpenTable {
                 *nulls.add(column.index) = datum.is_none();
                 *values.add(column.index) = datum.unwrap_or(pg_sys::Datum::from(0));
             }
+            for (column, value) in &target.late {
+                let value = value
+                    .as_ref()
+                    .map_or(Value::Null, |text| Value::Text(text.as_bytes()));
+                let datum = datum_of(target, column, &value)?;
+                *nulls.add(column.index) = datum.is_none();
+                *values.add(column.index) = datum.unwrap_or(pg_sys::Datum::from(0));
+            }
             // It raises nothing.
             unguarded::ExecStoreVirtualTuple(slot);
             Ok(())

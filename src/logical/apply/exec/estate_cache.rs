@@ -29,15 +29,16 @@ pub(crate) struct CachedEState {
 
 impl CachedEState {
     /// Locks a table in a new transaction ([`super::lock_table`]) and opens it, if its cached state is still valid.
-    /// Otherwise discards the state. An error while locking leaves the cache intact.
+    /// Otherwise, or if the lock is busy, discards the state. An error while locking leaves the cache intact.
     pub(crate) fn resume(cached: &mut Option<CachedEState>, target: &Target) -> Option<super::OpenTarget> {
         let (oid, generation) = (target.oid, cached.as_ref()?.generation);
         // SAFETY: in a transaction. Once the table is locked its definition stays; where it is what it was, so is all that is
         // kept, in a memory of its own. Numbers and plain pointers cross the guard.
         unsafe {
             let relation = unguarded::guarded(|| {
-                unguarded::LockRelationOid(oid, pg_sys::RowExclusiveLock as i32);
-                if inval::nothing_since(generation) {
+                if unguarded::ConditionalLockRelationOid(oid, pg_sys::RowExclusiveLock as i32)
+                    && inval::nothing_since(generation)
+                {
                     unguarded::table_open(oid, pg_sys::NoLock as i32)
                 } else {
                     core::ptr::null_mut()

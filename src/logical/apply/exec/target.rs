@@ -3,6 +3,7 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
+use std::ffi::CString;
 use std::rc::Rc;
 
 use pg_ha_replication::origin::dedup::moves_key;
@@ -12,6 +13,7 @@ use pgrx::pg_sys;
 
 use super::merge::{self, MappedMergeColumn};
 use super::{ApplyError, build_tuple, lookup};
+use crate::logical::catalog::ddl_log;
 use crate::logical::catalog::merge_columns::{self, TableResolvers};
 use crate::pg::datum::{self, Plain};
 use crate::pg::run_as::{ApplyUser, Operation, SavedUserContext, TablePrivileges};
@@ -46,6 +48,8 @@ pub(crate) struct Target {
     pub(crate) columns: Vec<LocalColumn>,
     /// Local columns (from 0) that the provider does not send and that have, or may get, a default to be computed.
     pub(crate) defaulted: Vec<usize>,
+    /// Columns that were added after the provider made its changes, with the value that its rows get from that DDL.
+    pub(super) late: Vec<(LocalColumn, Option<CString>)>,
     pub(crate) key: LookupKey,
     /// Which of the remote columns a key row has, in order.
     pub(crate) key_columns: Vec<usize>,
@@ -122,6 +126,20 @@ impl Drop for Target {
     }
 }
 
+impl RemoteColumn {
+    fn like(attribute: &pg_sys::FormData_pg_attribute) -> RemoteColumn {
+        RemoteColumn {
+            // SAFETY: a name is nul-terminated.
+            name: unsafe { datum::identifier(attribute.attname.data.as_ptr()) },
+            type_oid: attribute.atttypid,
+            type_name: String::new(),
+            typmod: attribute.atttypmod,
+            key: false,
+            counted: false,
+        }
+    }
+}
+
 impl RemoteTable {
     pub(crate) fn new(relation: &codec::Relation<'_>) -> RemoteTable {
         RemoteTable {
@@ -178,6 +196,7 @@ impl Target {
             if oid == pg_sys::InvalidOid {
                 return Err(missing());
             }
+            super::lock_table(oid);
             let relation = pg_sys::try_table_open(oid, pg_sys::RowExclusiveLock as i32);
             if relation.is_null() {
                 return Err(missing());
@@ -220,6 +239,7 @@ impl Target {
                 name: name.clone(),
                 columns: Vec::new(),
                 defaulted: Vec::new(),
+                late: Vec::new(),
                 key: LookupKey::None,
                 key_columns: (0..remote.columns.len())
                     .filter(|col_idx| remote.columns[*col_idx].key)
@@ -259,6 +279,17 @@ impl Target {
                     &name,
                     memory,
                 )?);
+            }
+            for (number, value) in ddl_log::late_columns(target.oid) {
+                let index = number as usize - 1;
+                if sent.get(index) == Some(&false) && !compat::attribute(desc, index).attisdropped {
+                    sent[index] = true;
+                    let attribute = compat::attribute(desc, index);
+                    let column = RemoteColumn::like(attribute);
+                    target
+                        .late
+                        .push((LocalColumn::new(attribute, index, &column, &name, memory)?, value));
+                }
             }
             target.defaulted = (0..natts)
                 .filter(|index| {

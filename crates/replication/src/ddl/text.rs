@@ -1,0 +1,123 @@
+//! The text of one statement: facts about it and edits of it, by its tokens.
+
+use std::ops::Range;
+
+use crate::dump_script::lexer;
+
+/// Each token with its place in the text.
+fn tokens(text: &str) -> Vec<(Range<usize>, &str)> {
+    lexer::statements(text)
+        .flat_map(|statement| statement.starts.into_iter().zip(statement.tokens))
+        .map(|(start, token)| (start..start + token.len(), token))
+        .collect()
+}
+
+fn replace(text: &str, range: Range<usize>, new: &str) -> String {
+    let (before, after) = (text.get(..range.start), text.get(range.end..));
+    format!("{}{new}{}", before.unwrap_or_default(), after.unwrap_or_default())
+}
+
+/// Whether a keyword or an identifier is this word. String constants and comments do not count.
+#[must_use]
+pub fn has_word(text: &str, word: &str) -> bool {
+    tokens(text)
+        .iter()
+        .any(|(_, token)| token.trim_matches('"').eq_ignore_ascii_case(word))
+}
+
+/// Whether a name is qualified with the session's temporary schema.
+#[must_use]
+pub fn names_temporary_schema(text: &str) -> bool {
+    tokens(text).windows(2).any(|pair| {
+        matches!(pair, [(_, schema), (_, ".")] if schema.trim_matches('"').eq_ignore_ascii_case("pg_temp"))
+    })
+}
+
+/// The statement without the keyword CONCURRENTLY.
+#[must_use]
+pub fn without_concurrently(text: &str) -> String {
+    let found = tokens(text)
+        .into_iter()
+        .find(|(_, token)| token.eq_ignore_ascii_case("concurrently"));
+    found.map_or_else(|| text.to_owned(), |(range, _)| replace(text, range, ""))
+}
+
+/// CREATE or ALTER ROLE with `new` in the place of its password. None if it has no password.
+#[must_use]
+pub fn replace_password(text: &str, new: &str) -> Option<String> {
+    let is_string = |token: &str| token.ends_with('\'') || token.len() > 1 && token.starts_with('$');
+    // A constant may continue on the next line, or be U&'…' UESCAPE '…'.
+    let is_part = |token: &str| {
+        is_string(token)
+            || ["u", "&", "uescape"]
+                .iter()
+                .any(|word| token.eq_ignore_ascii_case(word))
+    };
+    let tokens = tokens(text);
+    tokens.iter().enumerate().find_map(|(at, (_, token))| {
+        let rest = tokens
+            .get(at + 1..)
+            .filter(|_| token.eq_ignore_ascii_case("password"))?;
+        let constant = rest.iter().take_while(|(_, token)| is_part(token));
+        let (last, _) = constant.filter(|(_, token)| is_string(token)).last()?;
+        Some(replace(
+            text,
+            rest.first()?.0.start..last.end,
+            &format!(" {new} "),
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_form_of_password_is_replaced() {
+        let constants = [
+            "'secret'",
+            "'sec''ret'",
+            "E'sec\\'ret'",
+            "$$secret$$",
+            "$a$sec$$ret$a$",
+            "'sec'\n'ret'",
+            "U&'sec!0072et' UESCAPE '!'",
+        ];
+        for constant in constants {
+            for blank in [" ", "\n", "/* x */"] {
+                let text = format!("ALTER ROLE password PassWord{blank}{constant} VALID UNTIL 'infinity'");
+                let expected = format!("ALTER ROLE password PassWord{blank} NULL  VALID UNTIL 'infinity'");
+                assert_eq!(replace_password(&text, "NULL"), Some(expected));
+            }
+        }
+        assert_eq!(replace_password("ALTER ROLE a PASSWORD NULL", "x"), None);
+        assert_eq!(replace_password("CREATE ROLE password", "x"), None);
+    }
+
+    #[test]
+    fn constants_and_comments_are_not_words() {
+        assert!(has_word("GRANT a TO Session_User", "session_user"));
+        assert!(!has_word(
+            "COMMENT ON TABLE t IS 'session_user' -- session_user",
+            "session_user"
+        ));
+        assert!(names_temporary_schema("DROP FUNCTION \"pg_temp\" . f"));
+        assert!(!names_temporary_schema(
+            "ALTER FUNCTION f SET search_path = pg_temp"
+        ));
+        assert_eq!(
+            without_concurrently("/* concurrently */ DROP INDEX CONCURRENTLY \"concurrently\""),
+            "/* concurrently */ DROP INDEX  \"concurrently\""
+        );
+    }
+
+    #[test]
+    fn truncated_text_is_handled() {
+        let text = "CREATE ROLE \"é\" PASSWORD E'ä\\'' /* ü */ $x$ pg_temp. concurrently $x$";
+        for (end, _) in text.char_indices() {
+            let part = &text[..end];
+            assert_eq!(without_concurrently(part), part);
+            assert!(replace_password(part, "NULL").is_none_or(|masked| !masked.contains('ä')));
+        }
+    }
+}

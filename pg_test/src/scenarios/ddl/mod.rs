@@ -1,0 +1,10 @@
+//! Replicated DDL: statements of every kind, under load, and with nodes that fail.
+
+mod faults;
+mod statements;
+mod support;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[faults::SCENARIOS, statements::SCENARIOS];

@@ -1,0 +1,178 @@
+//! Guards against DDL that reaches other nodes twice, out of order, with another meaning, or not at all.
+
+use anyhow::{Result, ensure};
+
+use super::support::{all_equal, run, three};
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::sql::literal;
+use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::quarantine::basic::{await_value, expect};
+use crate::scenarios::support::refused;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "ddl_statements",
+        "DDL of some kind leaves the nodes with different schemas or rows",
+        statements,
+    ),
+    Scenario::new(
+        "ddl_modes",
+        "the schema mode changes although the nodes are not ready for it",
+        modes,
+    )
+    .full_only(),
+];
+
+fn statements(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(3), "SELECT")?;
+    let mut session = cluster.node(1)?.session(&cluster.database)?;
+    for paragraph in include_str!("statements.sql").split("\n\n") {
+        session.exec(paragraph)?;
+    }
+    refusals(&cluster)?;
+    all_equal(&cluster)?;
+    let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'";
+    let expected = cluster.node(1)?.text(&cluster.database, verifier)?;
+    cluster.on_all(|node| {
+        expect(node, &cluster, verifier, &expected)?;
+        let facts = "SELECT (SELECT count(*) FROM a), (SELECT count(*) FROM drawn), (SELECT count(*) FROM app.own_ids),
+                            (SELECT hits FROM counters), (SELECT column_name FROM ha.column_merge_rules),
+                            (SELECT count(*) FROM ha.ddl_log WHERE entry ~ 'hunter2|SCRAM'),
+                            (SELECT count(*) FROM ha.tables WHERE NOT replicated)";
+        expect(node, &cluster, facts, "2 | 50 | 2 | 1 | hits | 0 | 1")?;
+        for file in std::fs::read_dir(node.data().join("pg_wal"))?.flatten() {
+            let wal = std::fs::read(file.path()).unwrap_or_default();
+            ensure!(!String::from_utf8_lossy(&wal).contains("hunter2"), "the password is in the WAL");
+        }
+        Ok(())
+    })?;
+    failed_replay(&cluster)?;
+    all_equal(&cluster)
+}
+
+fn refusals(cluster: &Cluster) -> Result<()> {
+    let cases = [
+        (
+            "ALTER TABLE a ADD code uuid UNIQUE DEFAULT gen_random_uuid()",
+            "code",
+        ),
+        (
+            "ALTER TABLE selected ADD id serial PRIMARY KEY",
+            "without a default",
+        ),
+        ("EXPLAIN ANALYZE CREATE TABLE explained AS SELECT 1", "EXPLAIN"),
+        ("CREATE TEMP TABLE t (); DROP TABLE t, b", "temporary"),
+        ("CREATE TEMP TABLE t (); CREATE TABLE u (LIKE t)", "temporary"),
+        ("ALTER TABLE scratch SET LOGGED", "has rows"),
+        ("GRANT SELECT ON b TO SESSION_USER", "CURRENT_USER"),
+        ("IMPORT FOREIGN SCHEMA s FROM SERVER s INTO public", "each node"),
+        (
+            "CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'x')",
+            "each node",
+        ),
+        ("CREATE TABLE prepared (); PREPARE TRANSACTION 'p'", "COMMIT"),
+    ];
+    for (statement, word) in cases {
+        refused(
+            cluster.node(1)?,
+            &cluster.database,
+            statement,
+            &["0A000"],
+            &[word],
+        )?;
+    }
+    let keyless = "DELETE FROM selected";
+    refused(
+        cluster.node(1)?,
+        &cluster.database,
+        keyless,
+        &["55000"],
+        &["REPLICA IDENTITY FULL"],
+    )
+    .map(drop)
+}
+
+/// A statement that fails on a node stops its stream until it is repaired or skipped. A role gains no rights.
+fn failed_replay(cluster: &Cluster) -> Result<()> {
+    let (db, second) = (&cluster.database, cluster.node(2)?);
+    let stopped = |words: &str| {
+        let query = format!("SELECT count(*) FROM ha.status_subscriptions WHERE last_error LIKE '%{words}%'");
+        await_value(second, cluster, &query, "1")
+    };
+    run(cluster, 2, "SET ha.replicate_ddl = off; ALTER ROLE app SUPERUSER")?;
+    run(
+        cluster,
+        1,
+        "SET ROLE app; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)",
+    )?;
+    stopped("is a superuser here")?;
+    run(
+        cluster,
+        2,
+        "SET ha.replicate_ddl = off; ALTER ROLE app NOSUPERUSER; CREATE VIEW twice AS SELECT 1",
+    )?;
+    run(cluster, 1, "CREATE VIEW twice AS SELECT 1")?;
+    stopped("could not apply CREATE VIEW")?;
+    let skip =
+        "SELECT substring(last_error FROM 'SELECT ha.sub_skip_lsn[^)]*[)]') FROM ha.status_subscriptions
+                 WHERE last_error IS NOT NULL";
+    second.exec(db, &second.text(db, skip)?)?;
+    await_value(
+        second,
+        cluster,
+        "SELECT command_tag FROM ha.ddl_history WHERE state = 'skipped'",
+        "CREATE VIEW",
+    )?;
+    run(cluster, 2, "DROP VIEW twice")
+}
+
+fn modes(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(2))?;
+    let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
+    cluster.create_database()?;
+    one.exec(db, "CREATE EXTENSION pg_ha")?;
+    two.exec(db, "CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    cluster.on_all(|node| cluster.create_node(node))?;
+    cluster.subscribe(2, 1)?;
+    let switch = |words: &[&str]| {
+        refused(
+            one,
+            db,
+            "SELECT ha.set_schema_mode('automatic')",
+            &["55000"],
+            words,
+        )
+        .map(drop)
+    };
+    switch(&["n2", "ALTER EXTENSION"])?;
+    two.exec(db, "ALTER EXTENSION pg_ha UPDATE")?;
+    switch(&["subscriptions"])?;
+    cluster.subscribe(1, 2)?;
+    one.exec(db, "CREATE TABLE stays (id int PRIMARY KEY)")?;
+    switch(&["stays"])?;
+    let command = "CREATE TABLE stays (id int PRIMARY KEY); CREATE TABLE sent (id serial PRIMARY KEY)";
+    one.exec(
+        db,
+        &format!("DROP TABLE stays; SELECT ha.replicate_ddl({})", literal(command)),
+    )?;
+    one.exec(
+        db,
+        "SELECT ha.replicate_ddl('COMMENT ON TABLE sent IS NULL', '{}')",
+    )?;
+    cluster.sync_all()?;
+    expect(
+        two,
+        &cluster,
+        "SELECT string_agg(state, ' ') FROM ha.ddl_history",
+        "applied applied skipped",
+    )?;
+    two.exec(db, "SELECT ha.set_schema_mode('automatic')")?;
+    one.exec(db, "ALTER TABLE sent ADD v int")?;
+    cluster.sync_all()?;
+    cluster.everywhere("INSERT INTO sent (v) VALUES (1)")?;
+    all_equal(&cluster)?;
+    expect(two, &cluster, "SELECT count(*) FROM sent", "2")?;
+    one.exec(db, "SELECT ha.set_schema_mode('manual')")?;
+    cluster.everywhere("ALTER TABLE sent ADD w int")?;
+    all_equal(&cluster)
+}

@@ -1,0 +1,39 @@
+//! Settings of replicated DDL.
+
+use std::time::Duration;
+
+use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
+
+use super::milliseconds;
+
+static REPLICATE_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
+static DDL_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(30_000);
+
+pub(super) fn define() {
+    GucRegistry::define_bool_guc(
+        c"ha.replicate_ddl",
+        c"Replicates this session's DDL in schema mode automatic.",
+        c"When off, DDL changes this node only, and new tables join no replication set.",
+        &REPLICATE_DDL,
+        GucContext::Suset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"ha.ddl_lock_timeout",
+        c"Sets the maximum time that DDL waits for other groups.",
+        c"It also limits how long other groups keep a table frozen for DDL that does not reach them.",
+        &DDL_LOCK_TIMEOUT,
+        100,
+        86_400_000,
+        GucContext::Suset,
+        GucFlags::UNIT_MS,
+    );
+}
+
+pub(crate) fn replicate_ddl() -> bool {
+    REPLICATE_DDL.get()
+}
+
+pub(crate) fn ddl_lock_timeout() -> Duration {
+    milliseconds(&DDL_LOCK_TIMEOUT)
+}

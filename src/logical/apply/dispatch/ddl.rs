@@ -1,0 +1,117 @@
+//! DDL in the dispatcher. A statement that fails stops the stream: later changes depend on it.
+
+use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
+
+use pg_ha_replication::apply::quarantine::{self, ErrorClass};
+use pg_ha_replication::protocol::codec::Logical;
+
+use super::{ApplierError, Dispatcher};
+use crate::logical::catalog::ddl_log::{self, END_MESSAGE, Entry, State};
+use crate::logical::catalog::schema_mode;
+use crate::logical::ddl::replay;
+use crate::pg::error::{Report, sqlstate_text};
+use crate::pg::{bgworker, latch, run_as};
+
+/// The longest time between two looks at the DDL position.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Dispatcher {
+    /// Handles a transactional message with an entry, or with the end of its attempt.
+    pub(super) fn ddl(&mut self, logical: &Logical<'_>) -> Result<(), ApplierError> {
+        let Some(open) = &self.transaction.open else {
+            return Ok(());
+        };
+        if open.skip && (open.skipped.is_none() || logical.prefix == END_MESSAGE) {
+            return Ok(());
+        }
+        if logical.prefix == END_MESSAGE {
+            if self.transaction.has_ddl {
+                replay::announce_position();
+            }
+            return bgworker::with_latest_snapshot(|| release_vote(logical)).map_err(Into::into);
+        }
+        let entry: Entry = serde_json::from_slice(logical.content).map_err(ApplierError::Message)?;
+        if open.skip {
+            self.transaction.skipped_ddl.push(entry);
+            return Ok(());
+        }
+        let subscribed = entry.runs_in(&self.stream.replication_sets);
+        self.transaction.has_ddl = true;
+        // DDL rejects tables that are open or have pending trigger events.
+        self.tables.close();
+        run_as::fire_deferred();
+        let outcome = bgworker::catch_within(|| replay::replay(&entry, subscribed));
+        let error = match outcome {
+            Ok(Ok(state)) => {
+                self.stream.has_index_to_build |= state == Some(State::Building);
+                return Ok(());
+            }
+            Ok(Err(error)) => error,
+            Err(caught) if quarantine::classify(&sqlstate_text(caught.sqlstate)) == ErrorClass::Transient => {
+                return Err(ApplierError::Raised(caught));
+            }
+            Err(caught) => Report::from(caught),
+        };
+        let context = format!("could not apply {} of node \"{}\"", entry.tag, entry.origin);
+        let statement: String = entry.command.chars().take(200).collect();
+        Err(ApplierError::Bookkeeping(
+            error
+                .prefixed(&context)
+                .more_detail(&format!("The statement is: {statement}.")),
+        ))
+    }
+
+    /// Logs the entries of a transaction that `ha.sub_skip_lsn` names, so that later DDL can follow.
+    pub(super) fn log_skipped_ddl(&mut self) -> Result<(), ApplierError> {
+        let skipped = std::mem::take(&mut self.transaction.skipped_ddl);
+        for entry in &skipped {
+            replay::replay(entry, false).map_err(ApplierError::Bookkeeping)?;
+        }
+        Ok(())
+    }
+
+    /// Handles the end of an attempt that was rolled back, or the provider's DDL position. Between transactions.
+    pub(super) fn ddl_notice(&mut self, logical: &Logical<'_>) -> Result<(), Report> {
+        if logical.prefix == END_MESSAGE {
+            return bgworker::read(|| release_vote(logical));
+        }
+        let position = String::from_utf8_lossy(logical.content).parse().unwrap_or(0);
+        let mut pause = Duration::from_millis(1);
+        let mut waited = false;
+        // The provider's next changes may need DDL that another subscription is about to bring.
+        while bgworker::in_transaction(|| schema_mode::is_automatic() && ddl_log::position() < position)? {
+            if pause == MAX_POLL_INTERVAL && !std::mem::replace(&mut waited, true) {
+                self.stream
+                    .shared
+                    .set_action(&format!("waiting for DDL {position} of another node"));
+            }
+            latch::wait(pause);
+            pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
+            bgworker::handle_interrupts(0);
+            if self.stream.shared.receiver_pid.load(Acquire) == 0 {
+                bgworker::exit(0);
+            }
+        }
+        if waited {
+            self.stream.shared.set_action("streaming");
+        }
+        Ok(())
+    }
+
+    /// Builds the index of a CREATE INDEX CONCURRENTLY that was logged but not run. Between transactions.
+    pub(crate) fn build_index(&mut self) -> Result<(), Report> {
+        match std::mem::take(&mut self.stream.has_index_to_build) {
+            true => replay::build_index(),
+            false => Ok(()),
+        }
+    }
+}
+
+fn release_vote(end: &Logical<'_>) -> Result<(), crate::pg::spi::Error> {
+    let attempt = String::from_utf8_lossy(end.content);
+    match ddl_log::vote().holder.is_some_and(|holder| holder.id == attempt) {
+        true => ddl_log::release_vote(&attempt),
+        false => Ok(()),
+    }
+}

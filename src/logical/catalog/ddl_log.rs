@@ -1,0 +1,324 @@
+//! `ha.ddl_log` and `ha.ddl_vote`, and the messages that carry DDL in the change stream.
+#![allow(unsafe_code)]
+
+use std::collections::BTreeMap;
+
+use pg_ha_replication::ddl::ballot::{Attempt, Vote};
+use pgrx::pg_sys;
+use serde::{Deserialize, Serialize};
+
+use super::membership::extension_relation;
+use crate::pg::datum;
+use crate::pg::spi::{Error, execute, read, read_one};
+use crate::pg::systable::{CatalogRow, scan};
+
+/// The prefix of the transactional message that carries an [`Entry`].
+pub(crate) const ENTRY_MESSAGE: &str = "pg_ha.ddl";
+
+/// The prefix of the message that ends an attempt at the DDL lock, whose id is its text. It is transactional if the
+/// attempt commits.
+pub(crate) const END_MESSAGE: &str = "pg_ha.ddl_end";
+
+/// The prefix of the message by which a node reports that its later changes may depend on DDL of another node. The text
+/// is the DDL position. It is not transactional.
+pub(crate) const POSITION_MESSAGE: &str = "pg_ha.ddl_position";
+
+/// Whether a logical message is one of these.
+pub(crate) fn is_message(prefix: &str) -> bool {
+    [ENTRY_MESSAGE, END_MESSAGE, POSITION_MESSAGE].contains(&prefix)
+}
+
+/// The replication set that carries DDL unless `ha.replicate_ddl()` names others.
+pub(crate) const DEFAULT_SET: &str = "ddl_sql";
+
+/// How many entries the log keeps.
+const KEPT_ENTRIES: i64 = 10_000;
+
+/// A table's schema and name, by which other nodes find it.
+pub(crate) type TableName = (String, String);
+
+/// One entry of the log, as it is sent and stored.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// Its place in the cluster's order. None: it was written without the DDL lock, in schema mode `manual`.
+    pub(crate) id: Option<i64>,
+    /// The attempt that held the DDL lock.
+    pub(crate) attempt: Option<String>,
+    /// The start times of its transaction and its statement.
+    pub(crate) times: (i64, i64),
+    pub(crate) origin: String,
+    pub(crate) role: String,
+    pub(crate) superuser: bool,
+    pub(crate) tag: String,
+    /// The statement, with its password masked.
+    pub(crate) command: String,
+    pub(crate) action: Action,
+}
+
+/// What an entry does on each node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Action {
+    Run(Box<Run>),
+    /// `groups`: those of the cluster.
+    SetMode {
+        automatic: bool,
+        groups: Vec<String>,
+    },
+    /// Suspends DDL for a joining node, or with None resumes it.
+    Suspend {
+        node: Option<String>,
+    },
+}
+
+/// How to run a statement on another node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Run {
+    pub(crate) sets: Vec<String>,
+    pub(crate) settings: BTreeMap<String, String>,
+    /// Rows that other nodes wrote before it might not fit afterwards, so they were frozen and drained.
+    pub(crate) needs_freeze: bool,
+    /// The tables whose replication set may change, and whether each needs its first one.
+    pub(crate) tables: Vec<(TableName, bool)>,
+    /// Tables that start to be replicated, and must hold no rows.
+    pub(crate) empty_tables: Vec<TableName>,
+    /// Table, column and value (an array of one element) with which ADD COLUMN filled the existing rows.
+    pub(crate) missing_values: Vec<(TableName, String, String)>,
+    /// Table, column and fill value of the columns that it adds without a freeze.
+    pub(crate) late_columns: Vec<(TableName, String, Option<String>)>,
+    /// The role that it creates. One that exists is accepted.
+    pub(crate) new_role: Option<String>,
+    pub(crate) has_password: bool,
+    /// The statement with the password's verifier. It is sent, but not stored.
+    pub(crate) with_verifier: Option<String>,
+    pub(crate) concurrent_index: Option<ConcurrentIndex>,
+}
+
+/// An index that was built with CREATE INDEX CONCURRENTLY.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ConcurrentIndex {
+    pub(crate) table: TableName,
+    pub(crate) name: String,
+    /// What follows CREATE INDEX, with qualified names.
+    pub(crate) definition: String,
+}
+
+/// `ha.ddl_history.state`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    Applied,
+    Building,
+    Skipped,
+    /// It was applied after the freeze of its tables had ended.
+    Unfrozen,
+}
+
+impl State {
+    fn as_str(self) -> &'static str {
+        match self {
+            State::Applied => "applied",
+            State::Building => "building",
+            State::Skipped => "skipped",
+            State::Unfrozen => "unfrozen",
+        }
+    }
+}
+
+impl Entry {
+    pub(crate) fn to_json(&self) -> Result<String, Error> {
+        serde_json::to_string(self).map_err(content)
+    }
+
+    pub(crate) fn run(&self) -> Option<&Run> {
+        match &self.action {
+            Action::Run(run) => Some(run),
+            _ => None,
+        }
+    }
+
+    /// Whether it has a statement for a subscriber of these sets.
+    pub(crate) fn runs_in(&self, sets: &[String]) -> bool {
+        self.run()
+            .is_some_and(|run| run.sets.iter().any(|set| sets.contains(set)))
+    }
+}
+
+fn content(error: serde_json::Error) -> Error {
+    Error::Content {
+        table: "ha.ddl_log",
+        reason: error.to_string(),
+    }
+}
+
+/// Shows the row of a table that has one, as last committed or as this transaction wrote it. False without the table.
+fn read_row(table: &std::ffi::CStr, visit: impl FnMut(CatalogRow)) -> bool {
+    // SAFETY: in a transaction; the table exists.
+    extension_relation(table)
+        .map(|table| unsafe { scan(table, pg_sys::InvalidOid, None, visit) })
+        .is_some()
+}
+
+/// Whether the catalog has the tables, which that of 0.1.0 has not.
+pub(crate) fn exists() -> bool {
+    extension_relation(c"ddl_log").is_some()
+}
+
+/// The id of the last entry.
+pub(crate) fn position() -> i64 {
+    let mut position = 0;
+    read_row(c"schema_state", |row| position = row.bigint(c"ddl_position"));
+    position
+}
+
+/// The joining node for which DDL is suspended.
+pub(crate) fn suspended_by() -> Option<String> {
+    let mut node = String::new();
+    read_row(c"schema_state", |row| node = row.name(c"suspended_by"));
+    (!node.is_empty()).then_some(node)
+}
+
+pub(crate) fn set_suspended_by(node: Option<&str>) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.schema_state SET suspended_by = $1::text::name",
+        &[node.into()],
+    )
+    .map(drop)
+}
+
+/// Stores an entry under this id, which becomes the position. With None the position stays.
+pub(crate) fn append(id: Option<i64>, entry: &Entry, state: State) -> Result<(), Error> {
+    let mut stored = entry.clone();
+    if let Action::Run(run) = &mut stored.action {
+        run.with_verifier = None;
+    }
+    execute(
+        "WITH moved AS (UPDATE ha.schema_state SET ddl_position = $1 WHERE $1 IS NOT NULL), \
+              pruned AS (DELETE FROM ha.ddl_log WHERE ddl_id = $1 - $2) \
+         INSERT INTO ha.ddl_log (ddl_id, at, origin_node, role_name, command_tag, command, state, entry) \
+         VALUES ($1, '2000-01-01 00:00+00'::timestamptz + $3 * interval '1 microsecond', $4::text::name, \
+                 $5::text::name, $6, $7, $8, $9)",
+        &[
+            id.into(),
+            KEPT_ENTRIES.into(),
+            entry.times.1.into(),
+            entry.origin.as_str().into(),
+            entry.role.as_str().into(),
+            entry.tag.as_str().into(),
+            entry.command.as_str().into(),
+            state.as_str().into(),
+            stored.to_json()?.into(),
+        ],
+    )
+    .map(drop)
+}
+
+fn entries(condition: &str, id: i64) -> Result<Vec<(i64, Entry)>, Error> {
+    let sql = format!("SELECT ddl_id, entry FROM ha.ddl_log WHERE {condition} ORDER BY ddl_id");
+    read(&sql, &[id.into()], |row| {
+        Ok((
+            row.get(1)?,
+            serde_json::from_str(&row.get::<String>(2)?).map_err(content)?,
+        ))
+    })
+}
+
+pub(crate) fn by_id(id: i64) -> Result<Option<Entry>, Error> {
+    Ok(entries("ddl_id = $1", id)?.pop().map(|(_, entry)| entry))
+}
+
+pub(crate) fn after(id: i64) -> Result<Vec<Entry>, Error> {
+    Ok(entries("ddl_id > $1", id)?
+        .into_iter()
+        .map(|(_, entry)| entry)
+        .collect())
+}
+
+/// The entry whose index is still to be built. It can only be the last one.
+pub(crate) fn building() -> Result<Option<(i64, ConcurrentIndex)>, Error> {
+    let found = entries("ddl_id = $1 AND state = 'building'", position())?.pop();
+    Ok(found.and_then(|(id, entry)| Some((id, entry.run()?.concurrent_index.clone()?))))
+}
+
+pub(crate) fn set_applied(id: i64) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.ddl_log SET state = 'applied' WHERE ddl_id = $1",
+        &[id.into()],
+    )
+    .map(drop)
+}
+
+/// Records the value that ADD COLUMN gave to existing rows, for changes that were made without the column.
+pub(crate) fn record_late_column(table: pg_sys::Oid, column: &str, value: Option<&str>) -> Result<(), Error> {
+    execute(
+        "WITH pruned AS (DELETE FROM ha.added_columns \
+                          WHERE NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = relation \
+                                               AND attnum = column_number AND NOT attisdropped)) \
+         INSERT INTO ha.added_columns SELECT $1, attnum, $3 FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2",
+        &[table.into(), column.into(), value.into()],
+    )
+    .map(drop)
+}
+
+/// The numbers and values of a table's columns that [`record_late_column`] has recorded. In a transaction.
+pub(crate) fn late_columns(table: pg_sys::Oid) -> Vec<(i32, Option<std::ffi::CString>)> {
+    let mut columns = Vec::new();
+    if let (Some(entries), Some(index)) = (
+        extension_relation(c"added_columns"),
+        extension_relation(c"added_columns_pkey"),
+    ) {
+        // SAFETY: in a transaction; the index starts with the table's oid.
+        unsafe {
+            scan(entries, index, Some(table), |row| {
+                columns.push((row.integer(c"column_number"), row.text(c"value")))
+            });
+        }
+    }
+    columns
+}
+
+/// This group's vote.
+pub(crate) fn vote() -> Vote {
+    let mut vote = Vote::default();
+    read_row(c"ddl_vote", |row| {
+        vote.position = row.bigint(c"known_position");
+        vote.holder = row.text(c"attempt").map(|id| Attempt {
+            group: row.name(c"holder"),
+            // SAFETY: a nul-terminated text in the database's encoding.
+            id: unsafe { datum::identifier(id.as_ptr()) },
+        });
+    });
+    // Read second: an applier advances it in the commit that releases the vote.
+    vote.position = vote.position.max(position());
+    vote
+}
+
+pub(crate) fn store_vote(holder: &Attempt, position: i64) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.ddl_vote SET holder = $1::text::name, attempt = $2, known_position = $3",
+        &[
+            holder.group.as_str().into(),
+            holder.id.as_str().into(),
+            position.into(),
+        ],
+    )
+    .map(drop)
+}
+
+/// Takes the vote back from an attempt that has ended, if that has it.
+pub(crate) fn release_vote(attempt: &str) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.ddl_vote SET holder = NULL, attempt = NULL WHERE attempt = $1",
+        &[attempt.into()],
+    )
+    .map(drop)
+}
+
+/// A role's name and the verifier of its password.
+pub(crate) fn role(role: pg_sys::Oid) -> Result<Option<(String, Option<String>)>, Error> {
+    read_one(
+        "SELECT rolname::text, rolpassword FROM pg_catalog.pg_authid WHERE oid = $1",
+        &[role.into()],
+        |row| Ok((row.get(1)?, row.maybe(2)?)),
+    )
+}

@@ -1,0 +1,267 @@
+//! A session's connections to the primaries of the other groups. They are kept between transactions, since a migration
+//! has hundreds.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Epoch;
+use pgrx::PgSqlErrorCode as Code;
+
+use super::protocol::{Reply, Request};
+use super::waits::Deadline;
+use crate::guc;
+use crate::logical::catalog::worker_config;
+use crate::node::catalog::{self, Node};
+use crate::node::peer::connection::{Peer, PeerError, literal};
+use crate::node::peer::find_primary;
+use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sentence};
+use crate::pg::libpq::InterruptMode;
+
+/// The longest time that a request waits on the other node.
+pub(super) const REQUEST_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a group that failed is left out where others are enough.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// Empty while they are in use, so that an error closes them all.
+    static LINKS: Cell<Vec<Link>> = const { Cell::new(Vec::new()) };
+}
+
+/// Another group of the cluster: the provider of a subscription.
+pub(crate) struct Link {
+    pub(crate) group: String,
+    pub(super) subscription_id: i32,
+    dsn: String,
+    members: Vec<Node>,
+    epoch: Epoch,
+    peer: Option<Peer>,
+    phase: Phase,
+    failed_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Idle,
+    /// The connection is in a transaction that holds table locks.
+    Freezing,
+    /// That transaction will end by itself. Its result has not been read.
+    Holding,
+}
+
+/// Runs `work` with a link for each other group, as the catalog lists them now.
+pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) -> SqlResult<R> {
+    let mut old = LINKS.take();
+    let nodes = catalog::all()?;
+    let mut links = Vec::new();
+    for subscription in worker_config::subscriptions(None)? {
+        let Some(provider) = nodes
+            .iter()
+            .find(|node| node.node_id == subscription.provider_node)
+        else {
+            continue;
+        };
+        let in_group = |node: &&Node| node.group_name == provider.group_name && node.has_data();
+        let kept = old
+            .iter_mut()
+            .find(|link| link.subscription_id == subscription.id);
+        let (peer, phase, failed_at) = kept.map_or((None, Phase::Idle, None), |link| {
+            (link.peer.take(), link.phase, link.failed_at)
+        });
+        links.push(Link {
+            group: provider.group_name.clone(),
+            subscription_id: subscription.id,
+            dsn: subscription.dsn,
+            members: nodes.iter().filter(in_group).cloned().collect(),
+            epoch: subscription.epoch,
+            peer,
+            phase,
+            failed_at,
+        });
+    }
+    LINKS.set(links);
+    with(work)
+}
+
+/// Runs `work` with the links of the last [`with_current`]. There are none after a raised error.
+pub(crate) fn with<R>(work: impl FnOnce(&mut [Link]) -> R) -> R {
+    let mut links = LINKS.take();
+    let result = work(&mut links);
+    LINKS.set(links);
+    result
+}
+
+/// Waits until the other groups have applied DDL up to a position, and warns of those that have not. Needs no transaction.
+pub(crate) fn await_everywhere(position: i64) {
+    let mut deadline = Deadline::configured();
+    with(|links| {
+        for link in links {
+            if let Err(error) = link.ask_until(&Request::Await { position }, &mut deadline) {
+                Report::new(
+                    Code::ERRCODE_WARNING,
+                    format!("group \"{}\" has not applied the change yet", link.group),
+                )
+                .detail(error.detail_text().unwrap_or(error.message()))
+                .hint("Run no DDL there until ha.schema_mode() shows the new mode.")
+                .warn();
+            }
+        }
+    });
+}
+
+impl Link {
+    pub(super) fn has_failed_recently(&self) -> bool {
+        self.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL)
+    }
+
+    pub(super) fn is_freezing(&self) -> bool {
+        self.phase == Phase::Freezing
+    }
+
+    /// Closes the connection, which ends its freeze.
+    pub(super) fn close(&mut self) {
+        (self.peer, self.phase) = (None, Phase::Idle);
+    }
+
+    fn connect(&self) -> SqlResult<Peer> {
+        let (interrupts, timeout) = (InterruptMode::Interruptible, guc::connect_timeout());
+        let found = find_primary::primary(&self.dsn, &self.members, self.epoch, interrupts, timeout);
+        let mut peer = found.map_err(|error| self.unreachable(&error.to_string()))?.peer;
+        // Keepalives end the freeze if this server vanishes.
+        let limit = guc::ddl_lock_timeout();
+        let probe = (limit.as_secs() / 3).clamp(1, 600);
+        peer.simple(&format!(
+            "SET statement_timeout = 0; SET idle_session_timeout = '5min'; SET tcp_user_timeout = {}; \
+             SET tcp_keepalives_idle = {probe}; SET tcp_keepalives_interval = {probe}; SET tcp_keepalives_count = 2",
+            limit.as_millis().max(1000)
+        ))
+        .map_err(|error| self.unreachable(&error.to_string()))?;
+        Ok(peer)
+    }
+
+    fn unreachable(&self, reason: &str) -> Report {
+        Report::new(
+            Code::ERRCODE_CONNECTION_FAILURE,
+            format!("could not reach group \"{}\"", self.group),
+        )
+        .detail(sentence(reason))
+        .hint("See ha.status. Remove a group that is permanently lost with ha.node_part().")
+    }
+
+    fn report(&self, error: PeerError) -> Report {
+        let PeerError::Server { error, .. } = error else {
+            return self.unreachable(&error.to_string());
+        };
+        if error.sqlstate == "42883" {
+            return Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!(
+                    "group \"{}\" runs a version of pg_ha that does not replicate DDL",
+                    self.group
+                ),
+            )
+            .detail("It has no function ha.ddl_request().")
+            .hint("Install version 0.2.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.");
+        }
+        let message = format!("{} in group \"{}\"", error.message, self.group);
+        let mut report = Report::new(code_of_sqlstate(&error.sqlstate), message);
+        if let Some(detail) = error.detail {
+            report = report.detail(detail);
+        }
+        error.hint.into_iter().fold(report, Report::hint)
+    }
+
+    /// Runs SQL on the group's primary, and returns the first value of its result.
+    fn run(&mut self, sql: &str) -> SqlResult<Option<String>> {
+        if self.phase == Phase::Holding {
+            self.phase = Phase::Idle;
+            self.peer.take_if(|peer| peer.finish(REQUEST_WAIT / 4).is_err());
+        }
+        // A connection that was kept may have been closed, or may lead to a former primary.
+        let mut may_retry = self.peer.is_some() && self.phase == Phase::Idle;
+        loop {
+            let before = self.failed_at.replace(Instant::now());
+            let mut peer = match self.peer.take() {
+                Some(peer) => peer,
+                None => self.connect()?,
+            };
+            let outcome = peer.simple_within(sql, guc::connect_timeout() + REQUEST_WAIT);
+            match outcome {
+                Ok(rows) => {
+                    (self.peer, self.failed_at) = (Some(peer), None);
+                    return Ok(rows.into_iter().flatten().flatten().next());
+                }
+                // The earlier locks are still held.
+                Err(error @ PeerError::Server { .. }) if self.is_freezing() => {
+                    (self.peer, self.failed_at) = (Some(peer), before);
+                    return Err(self.report(error));
+                }
+                Err(error) if !may_retry || matches!(error, PeerError::Timeout { .. }) => {
+                    self.close();
+                    return Err(self.report(error));
+                }
+                Err(_) => may_retry = false,
+            }
+        }
+    }
+
+    pub(crate) fn ask(&mut self, request: &Request) -> SqlResult<Reply> {
+        let reply = self.run(&call(request))?.unwrap_or_default();
+        serde_json::from_str(&reply).map_err(|_| self.unexpected())
+    }
+
+    /// Repeats a request for as long as it is pending.
+    pub(super) fn ask_until(&mut self, request: &Request, deadline: &mut Deadline) -> SqlResult<Reply> {
+        loop {
+            match self.ask(request)? {
+                Reply::Pending { reason, progress } => deadline.check(progress, || {
+                    format!("Group \"{}\" is waiting for {reason}.", self.group)
+                })?,
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    pub(crate) fn unexpected(&self) -> Report {
+        Report::new(
+            Code::ERRCODE_PROTOCOL_VIOLATION,
+            format!("received an unexpected reply from group \"{}\"", self.group),
+        )
+        .hint("Install the same version of pg_ha on all nodes.")
+    }
+
+    /// Starts a step of the freeze that [`Self::undo_step`] can take back.
+    pub(super) fn begin_step(&mut self) -> SqlResult<()> {
+        self.run(match self.is_freezing() {
+            true => "RELEASE step; SAVEPOINT step",
+            false => "BEGIN; SAVEPOINT step",
+        })?;
+        self.phase = Phase::Freezing;
+        Ok(())
+    }
+
+    pub(super) fn undo_step(&mut self) {
+        if self.is_freezing() && self.run("ROLLBACK TO step").is_err() {
+            self.close();
+        }
+    }
+
+    /// Leaves it to the other node to end the freeze. Returns false if that has ended already.
+    pub(super) fn hand_over(&mut self, hold: &Request) -> bool {
+        let sent = self.is_freezing()
+            && self.run("SELECT").is_ok()
+            && (self.peer.as_mut())
+                .is_some_and(|peer| peer.send(&format!("{}; ROLLBACK", call(hold))).is_ok());
+        if sent {
+            self.phase = Phase::Holding;
+        } else if self.is_freezing() {
+            self.close();
+        }
+        sent
+    }
+}
+
+fn call(request: &Request) -> String {
+    let request = serde_json::to_string(request).unwrap_or_default();
+    format!("SELECT ha.ddl_request({})", literal(&request))
+}

@@ -1,0 +1,76 @@
+//! The requests that a group sends to the primaries of the others through `ha.ddl_request`, as JSON.
+//!
+//! A request that waits does so for a moment at most, and then answers [`Reply::Pending`]. The sender repeats it.
+
+use std::collections::BTreeMap;
+
+use pg_ha_replication::ddl::ballot::{Vote, VoteRequest};
+use serde::{Deserialize, Serialize};
+
+use crate::logical::catalog::ddl_log::{Entry, TableName};
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// Answered by [`Reply::Status`].
+    Status,
+    /// Answered by [`Reply::Vote`], or by [`Reply::Busy`].
+    Vote(VoteRequest),
+    /// Gives a vote back.
+    Release { attempt: String },
+    /// Waits until DDL is applied up to a position.
+    Await { position: i64 },
+    /// Locks tables until the connection's transaction ends. Answered by [`Reply::Frozen`].
+    Freeze {
+        attempt: String,
+        tables: Vec<FrozenTable>,
+    },
+    /// Waits until each group's changes are applied up to its marker. Answered by [`Reply::Blocked`] if a session that
+    /// waits for the freeze is in the way, unless it may be canceled.
+    Drain {
+        markers: BTreeMap<String, u64>,
+        cancel: bool,
+    },
+    /// Keeps the freeze until the attempt's DDL is applied or the attempt has failed.
+    Hold {
+        attempt: String,
+        position: i64,
+        timeout_ms: u64,
+    },
+    /// Answered by [`Reply::Entries`].
+    Entries { after: i64 },
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FrozenTable {
+    pub(crate) name: TableName,
+    /// Readers wait too.
+    pub(crate) exclusive: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reply {
+    Done,
+    /// `progress`: earlier DDL is running there, so the wait does not count against the timeout.
+    Pending {
+        reason: String,
+        progress: bool,
+    },
+    /// The groups that it subscribes to.
+    Status {
+        providers: Vec<String>,
+    },
+    Vote(Vote),
+    /// The group runs an attempt of its own.
+    Busy,
+    /// The marker follows all changes of the frozen tables in the group's stream.
+    Frozen {
+        marker: u64,
+    },
+    /// The other tables that those sessions have written to.
+    Blocked {
+        tables: Vec<TableName>,
+    },
+    Entries(Vec<Entry>),
+}

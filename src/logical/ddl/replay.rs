@@ -1,0 +1,317 @@
+//! The replay of another node's DDL, in the applier's transaction.
+
+use std::cell::Cell;
+
+use pg_ha_replication::ddl::text;
+use pgrx::PgSqlErrorCode as Code;
+use pgrx::spi::quote_qualified_identifier;
+
+use super::{capture, privileged, sets};
+use crate::logical::catalog::ddl_locks::{self, REPLAY};
+use crate::logical::catalog::ddl_log::{
+    self, Action, ConcurrentIndex, Entry, POSITION_MESSAGE, Run, State, TableName,
+};
+use crate::logical::catalog::schema_mode;
+use crate::node::events::{self, Severity};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{bgworker, encoding, origin, server, session, spi, xact};
+
+/// An index of a smaller table is built at once, which blocks its writers for a moment.
+const CONCURRENT_BUILD_MIN_BYTES: i64 = 4 << 20;
+
+thread_local! {
+    static RUNNING: Cell<bool> = const { Cell::new(false) };
+    /// Whether the transaction took over its freeze when it replayed its first entry.
+    static HAS_FREEZE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a statement is being replayed.
+pub(super) fn is_running() -> bool {
+    RUNNING.get()
+}
+
+/// Applies an entry unless this node has it. `subscribed`: its statement is meant for this node. Returns its new state.
+pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>> {
+    if !ddl_log::exists() {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "this version of the extension cannot apply DDL",
+        )
+        .hint("Run ALTER EXTENSION pg_ha UPDATE."));
+    }
+    let is_first = REPLAY.lock(false);
+    privileged(|| {
+        let automatic = schema_mode::is_automatic();
+        let position = ddl_log::position();
+        let id = match entry.id {
+            Some(id) if automatic && id <= position => return require_same(id, entry).map(|()| None),
+            Some(id) if automatic && id > position + 1 => return Err(gap(position, id)),
+            Some(id) if automatic || entry.run().is_none() && joins_cluster(entry)? => Some(id),
+            // In mode manual each node counts by itself.
+            _ => (!automatic).then_some(position + 1),
+        };
+        if is_first {
+            let shared = entry
+                .attempt
+                .as_deref()
+                .map(ddl_locks::share_freeze)
+                .transpose()?;
+            HAS_FREEZE.set(shared == Some(true));
+        }
+        // A build that was interrupted, or has not begun yet.
+        if let Some((id, index)) = ddl_log::building()? {
+            for statement in build_statements(&index, "") {
+                spi::run_script(&statement)?;
+            }
+            ddl_log::set_applied(id)?;
+        }
+        let state = match &entry.action {
+            Action::Run(_) if !subscribed => State::Skipped,
+            Action::Run(run) => run_statement(entry, run, automatic)?,
+            _ if id != entry.id || !automatic && !joins_cluster(entry)? => State::Skipped,
+            action => perform(action).map(|()| State::Applied)?,
+        };
+        ddl_log::append(id, entry, state)?;
+        session::next_command();
+        Ok(Some(state))
+    })
+}
+
+/// Whether the entry switches this node to mode automatic. A node that merely subscribes to the cluster is not named.
+fn joins_cluster(entry: &Entry) -> SqlResult<bool> {
+    let Action::SetMode {
+        automatic: true,
+        groups,
+    } = &entry.action
+    else {
+        return Ok(false);
+    };
+    Ok(groups.contains(&super::lock::local_identity()?.group_name))
+}
+
+/// Does what an entry without a statement says, on its origin and on the other nodes.
+pub(crate) fn perform(action: &Action) -> SqlResult<()> {
+    match action {
+        Action::SetMode { automatic, .. } => {
+            if *automatic {
+                sets::add_all_tables()?;
+            }
+            schema_mode::set(*automatic)?;
+        }
+        Action::Suspend { node } => ddl_log::set_suspended_by(node.as_deref())?,
+        Action::Run(_) => {}
+    }
+    Ok(())
+}
+
+fn require_same(id: i64, entry: &Entry) -> SqlResult<()> {
+    match ddl_log::by_id(id)? {
+        Some(known) if known.attempt != entry.attempt => Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the DDL histories of the nodes have diverged",
+        )
+        .detail(format!(
+            "Here DDL {id} is {} of node \"{}\".",
+            known.tag, known.origin
+        ))
+        .hint("Compare ha.ddl_history and ha.schema_diff(). Part one of the nodes, and join it again.")),
+        _ => Ok(()),
+    }
+}
+
+fn gap(position: i64, id: i64) -> Report {
+    Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("DDL {} has not arrived", position + 1),
+    )
+    .detail(format!("DDL {id} depends on it."))
+    .hint("Check the other subscriptions. If its origin is lost, fetch it with ha.ddl_catch_up().")
+}
+
+fn find_table((schema, name): &TableName) -> SqlResult<pgrx::pg_sys::Oid> {
+    session::find_relation(schema, name).ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_UNDEFINED_TABLE,
+            format!("table \"{schema}.{name}\" does not exist"),
+        )
+    })
+}
+
+fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> {
+    let role = require_role(entry)?;
+    if run.has_password && run.with_verifier.is_none() {
+        let message = format!(
+            "{} of node \"{}\" was skipped: the log holds no passwords",
+            entry.tag, entry.origin
+        );
+        return Ok(warn(entry, message, State::Skipped));
+    }
+    if run.new_role.as_deref().and_then(session::find_role).is_some() {
+        return Ok(State::Skipped);
+    }
+    if let Some(index) = run
+        .concurrent_index
+        .as_ref()
+        .filter(|_| origin::of_changes().is_some())
+    {
+        let size = spi::read_one(
+            "SELECT pg_relation_size($1)",
+            &[find_table(&index.table)?.into()],
+            |row| row.get(1),
+        )?;
+        if size >= Some(CONCURRENT_BUILD_MIN_BYTES) {
+            return Ok(State::Building);
+        }
+    }
+    let known = run
+        .settings
+        .iter()
+        .filter(|(name, _)| capture::is_sent_setting(name));
+    let mut settings: Vec<(&str, &str)> = known
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .collect();
+    // The origin has checked the body, perhaps against temporary tables. Parallel workers could not pass the freeze.
+    let is_function = matches!(entry.tag.as_str(), "CREATE FUNCTION" | "CREATE PROCEDURE");
+    settings.push(("check_function_bodies", if is_function { "off" } else { "on" }));
+    settings.extend([
+        ("max_parallel_maintenance_workers", "0"),
+        ("session_replication_role", "replica"),
+    ]);
+    // REFRESH restricts the owner's code by itself, and CONCURRENTLY needs a temporary table.
+    let restricted = !entry.superuser
+        && !(entry.tag == "REFRESH MATERIALIZED VIEW" && text::has_word(&entry.command, "concurrently"));
+    struct Running;
+    impl Drop for Running {
+        fn drop(&mut self) {
+            RUNNING.set(false);
+        }
+    }
+    RUNNING.set(true);
+    let running = Running;
+    session::with_any_settings(&settings, || {
+        session::with_start_times(entry.times, || {
+            session::as_role(role, restricted, || {
+                session::run_sql(run.with_verifier.as_ref().unwrap_or(&entry.command))
+            })
+        })
+    })?;
+    drop(running);
+    session::next_command();
+    bgworker::with_latest_snapshot(|| finish_statement(run, automatic))?;
+    if automatic && run.needs_freeze && !HAS_FREEZE.get() {
+        let message = format!(
+            "{} of node \"{}\" was applied after its freeze had ended; rows that were written meanwhile may differ \
+             between the nodes",
+            entry.tag, entry.origin
+        );
+        return Ok(warn(entry, message, State::Unfrozen));
+    }
+    Ok(State::Applied)
+}
+
+pub(super) fn record_late_columns(run: &Run) -> SqlResult<()> {
+    for (table, column, value) in &run.late_columns {
+        ddl_log::record_late_column(find_table(table)?, column, value.as_deref())?;
+    }
+    Ok(())
+}
+
+fn finish_statement(run: &Run, automatic: bool) -> SqlResult<()> {
+    for (table, column, value) in &run.missing_values {
+        let table = find_table(table)?;
+        server::with_canonical(|| session::set_missing_value(table, column, value));
+    }
+    record_late_columns(run)?;
+    for table in &run.empty_tables {
+        capture::require_empty(find_table(table)?)?;
+    }
+    for ((schema, name), is_new) in run.tables.iter().filter(|_| automatic) {
+        if let Some(table) = session::find_relation(schema, name) {
+            sets::assign(table, *is_new)?;
+        }
+    }
+    Ok(())
+}
+
+/// The role that ran the statement. It must not have more rights here than it had there.
+fn require_role(entry: &Entry) -> SqlResult<pgrx::pg_sys::Oid> {
+    let name = &entry.role;
+    let hint = "Give the role the same attributes on all nodes, after SET ha.replicate_ddl = off.";
+    match session::find_role(name) {
+        Some((role, superuser)) if entry.superuser || !superuser => Ok(role),
+        Some(_) => Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("role \"{name}\" is a superuser here, but not on the origin"),
+        )
+        .hint(hint)),
+        None => Err(Report::new(
+            Code::ERRCODE_UNDEFINED_OBJECT,
+            format!("role \"{name}\" does not exist"),
+        )
+        .hint("Create the role on this node, after SET ha.replicate_ddl = off.")),
+    }
+}
+
+fn warn(entry: &Entry, message: String, state: State) -> State {
+    let details = serde_json::json!({ "ddl_id": entry.id, "origin_node": entry.origin });
+    xact::after_commit(move || {
+        pgrx::warning!("{message}");
+        events::record("ddl", Severity::Warning, &message, details);
+    });
+    state
+}
+
+/// Tells this node's subscribers that what it writes after this transaction needs the DDL that is applied so far.
+pub(crate) fn announce_position() {
+    if schema_mode::is_automatic() {
+        let position = ddl_log::position().to_string();
+        origin::as_local(|| origin::log_message(POSITION_MESSAGE, &position, false));
+    }
+}
+
+/// An interrupted build leaves an invalid index behind.
+fn build_statements(index: &ConcurrentIndex, concurrently: &str) -> [String; 2] {
+    let name = quote_qualified_identifier(&index.table.0, &index.name);
+    [
+        format!("DROP INDEX {concurrently} IF EXISTS {name}"),
+        format!("CREATE INDEX {concurrently} {}", index.definition),
+    ]
+}
+
+/// Builds the index of an entry in state [`State::Building`], without blocking writers. Between transactions.
+pub(crate) fn build_index() -> SqlResult<()> {
+    let pending = || {
+        bgworker::read(|| {
+            if ddl_log::exists() {
+                ddl_log::building()
+            } else {
+                Ok(None)
+            }
+        })
+    };
+    if pending()?.is_none() {
+        return Ok(());
+    }
+    // Without a snapshot, for which another applier's build would wait.
+    while !bgworker::in_transaction(|| {
+        REPLAY.try_lock() && {
+            REPLAY.lock(true);
+            true
+        }
+    })? {
+        crate::pg::latch::wait(super::waits::BLOCKER_CHECK_INTERVAL);
+    }
+    // An error releases the lock.
+    if let Some((id, index)) = pending()? {
+        // The server runs the index's expressions as the table's owner.
+        for statement in build_statements(&index, "CONCURRENTLY") {
+            let statement = encoding::c_string(&statement).unwrap_or_default();
+            bgworker::catch(|| session::run_at_top_level(&statement)).map_err(|caught| {
+                Report::from(caught).prefixed(&format!("could not build index \"{}\"", index.name))
+            })?;
+        }
+        bgworker::read(|| ddl_log::set_applied(id))?;
+    }
+    REPLAY.unlock(true);
+    Ok(())
+}

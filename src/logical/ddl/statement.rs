@@ -1,0 +1,647 @@
+//! What the parse tree of a statement tells before it runs: whether it stays local, and which tables it changes.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char, c_void};
+
+use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType as Object, Oid};
+
+use super::refusal;
+use super::targets::Scope;
+use crate::pg::datum;
+use crate::pg::error::SqlResult;
+use crate::pg::lock::TableLock;
+use crate::pg::utility::{find_table, members};
+
+/// The facts about one statement.
+#[derive(Default)]
+pub(super) struct Facts {
+    /// Its object is temporary, or belongs to the server rather than the database.
+    pub(super) is_local: bool,
+    pub(super) scope: Scope,
+    /// The tables that it may give a key or take one from.
+    pub(super) altered: Vec<Oid>,
+    /// The table of an ALTER TABLE.
+    pub(super) table: Option<Oid>,
+    /// A partition that it detaches.
+    pub(super) detached: Option<Oid>,
+    /// An unlogged table that it makes logged.
+    pub(super) made_logged: Option<Oid>,
+    /// It needs the freeze only for columns that it adds, and they have no constraint but NOT NULL.
+    pub(super) only_adds_columns: bool,
+    pub(super) concurrently: bool,
+    /// It is CREATE INDEX CONCURRENTLY, of an index that is not unique.
+    pub(super) builds_concurrently: bool,
+    /// The extension that it creates or updates without naming a version.
+    pub(super) unpinned_extension: Option<String>,
+}
+
+/// Whether this is EXPLAIN ANALYZE of a statement that creates a table or a materialized view.
+///
+/// # Safety
+/// `node` is a utility statement that is about to run.
+pub(super) unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
+    // SAFETY: the tags give the types; parse analysis has made the explained statement a Query.
+    unsafe {
+        if (*node).type_ != NodeTag::T_ExplainStmt {
+            return false;
+        }
+        let explain = &*node.cast::<pg_sys::ExplainStmt>();
+        let inner = (*explain.query.cast::<pg_sys::Query>()).utilityStmt;
+        option(explain.options, c"analyze").is_some_and(|analyze| pg_sys::defGetBoolean(analyze))
+            && inner.as_ref().is_some_and(|inner| {
+                matches!(
+                    inner.type_,
+                    NodeTag::T_CreateTableAsStmt | NodeTag::T_RefreshMatViewStmt
+                )
+            })
+            && examine(inner).is_ok_and(|facts| !facts.is_local)
+    }
+}
+
+/// Takes no lock on tables. Objects that do not exist, or that the user may not change, are left to the server.
+///
+/// # Safety
+/// `node` is a utility statement that is about to run.
+pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
+    let mut facts = Facts::default();
+    macro_rules! node {
+        ($type:ident) => {
+            &*node.cast::<pg_sys::$type>()
+        };
+    }
+    // SAFETY: the tag gives the node's type, and the grammar those of its fields.
+    unsafe {
+        match (*node).type_ {
+            NodeTag::T_CreateStmt | NodeTag::T_CreateForeignTableStmt => {
+                facts.create_table(node!(CreateStmt))?
+            }
+            NodeTag::T_CreateTableAsStmt => facts.creates((*node!(CreateTableAsStmt).into).rel),
+            NodeTag::T_ViewStmt => facts.creates(node!(ViewStmt).view),
+            NodeTag::T_CreateSeqStmt => facts.creates(node!(CreateSeqStmt).sequence),
+            NodeTag::T_AlterSeqStmt => drop(facts.names(node!(AlterSeqStmt).sequence)),
+            NodeTag::T_AlterTableStmt => facts.alter_table(node!(AlterTableStmt)),
+            NodeTag::T_DropStmt => facts.drop(node!(DropStmt))?,
+            NodeTag::T_IndexStmt => {
+                let index = node!(IndexStmt);
+                facts.concurrently = index.concurrent;
+                facts.builds_concurrently = index.concurrent && !index.unique;
+                facts.scope.needs_freeze = index.unique;
+                facts.locks(index.relation, false);
+            }
+            NodeTag::T_RenameStmt => {
+                let rename = node!(RenameStmt);
+                facts.scope.needs_freeze = !matches!(
+                    rename.renameType,
+                    Object::OBJECT_TRIGGER
+                        | Object::OBJECT_POLICY
+                        | Object::OBJECT_RULE
+                        | Object::OBJECT_TABCONSTRAINT
+                );
+                facts.locks(rename.relation, true);
+                match rename.renameType {
+                    Object::OBJECT_SCHEMA => {
+                        facts.changes(rename.renameType, pg_sys::makeString(rename.subname).cast())
+                    }
+                    kind => facts.changes_named(kind, rename.object),
+                }
+            }
+            NodeTag::T_AlterObjectSchemaStmt => {
+                let moved = node!(AlterObjectSchemaStmt);
+                facts.scope.needs_freeze = true;
+                facts.locks(moved.relation, true);
+                facts.changes_named(moved.objectType, moved.object);
+            }
+            NodeTag::T_AlterEnumStmt if !node!(AlterEnumStmt).oldVal.is_null() => {
+                facts.changes_named(Object::OBJECT_TYPE, node!(AlterEnumStmt).typeName.cast());
+            }
+            NodeTag::T_AlterDomainStmt => {
+                facts.changes_named(Object::OBJECT_TYPE, node!(AlterDomainStmt).typeName.cast());
+            }
+            NodeTag::T_DropOwnedStmt => {
+                let roles = members(node!(DropOwnedStmt).roles)
+                    .map(|role| pg_sys::get_rolespec_oid(role.cast(), true));
+                facts.scope.owners = roles.filter(|role| acts_as(*role)).collect();
+                facts.scope.needs_freeze = true;
+            }
+            NodeTag::T_CreateTrigStmt => drop(facts.locks(node!(CreateTrigStmt).relation, false)),
+            NodeTag::T_CreatePolicyStmt => drop(facts.locks(node!(CreatePolicyStmt).table, true)),
+            NodeTag::T_AlterPolicyStmt => drop(facts.locks(node!(AlterPolicyStmt).table, true)),
+            NodeTag::T_RuleStmt => drop(facts.locks(node!(RuleStmt).relation, true)),
+            NodeTag::T_CreateStatsStmt => {
+                let relations = members(node!(CreateStatsStmt).relations);
+                for relation in relations.filter(|from| tag_of(*from) == NodeTag::T_RangeVar) {
+                    facts.names(relation.cast());
+                }
+            }
+            NodeTag::T_CommentStmt => facts.labels(node!(CommentStmt).objtype, node!(CommentStmt).object),
+            NodeTag::T_SecLabelStmt => facts.labels(node!(SecLabelStmt).objtype, node!(SecLabelStmt).object),
+            NodeTag::T_GrantStmt => {
+                let grant = node!(GrantStmt);
+                let relations =
+                    members(grant.objects).filter(|object| tag_of(*object) == NodeTag::T_RangeVar);
+                facts.names_all("GRANT or REVOKE", relations.map(<*mut c_void>::cast))?;
+                facts.is_local |= is_local_kind(grant.objtype);
+            }
+            NodeTag::T_AlterRoleSetStmt => facts.is_local = !node!(AlterRoleSetStmt).database.is_null(),
+            NodeTag::T_CreateExtensionStmt => {
+                facts.extension(
+                    node!(CreateExtensionStmt).extname,
+                    node!(CreateExtensionStmt).options,
+                );
+            }
+            NodeTag::T_AlterExtensionStmt => {
+                facts.extension(
+                    node!(AlterExtensionStmt).extname,
+                    node!(AlterExtensionStmt).options,
+                );
+            }
+            _ => {}
+        }
+    }
+    Ok(facts)
+}
+
+// Each method needs the parts of a parse tree that its parameters say, in a transaction.
+impl Facts {
+    unsafe fn creates(&mut self, name: *mut pg_sys::RangeVar) {
+        // SAFETY: the caller's promise.
+        self.is_local = unsafe { (*name).relpersistence } as u8 == pg_sys::RELPERSISTENCE_TEMP;
+    }
+
+    /// The relation that the statement is about.
+    unsafe fn names(&mut self, name: *mut pg_sys::RangeVar) -> Option<Oid> {
+        // SAFETY: the caller's promise.
+        let relation = unsafe { find_table(name) }?;
+        self.is_local |= is_temporary(relation);
+        Some(relation)
+    }
+
+    unsafe fn names_all(
+        &mut self,
+        what: &str,
+        names: impl Iterator<Item = *mut pg_sys::RangeVar>,
+    ) -> SqlResult<Vec<Oid>> {
+        // SAFETY: the caller's promise.
+        let found: Vec<Oid> = names.filter_map(|name| unsafe { self.names(name) }).collect();
+        if self.is_local && !found.iter().all(|relation| is_temporary(*relation)) {
+            return Err(refusal(
+                &format!("{what} of both temporary and permanent objects"),
+                "Other nodes do not have the temporary ones.",
+                "Use one statement for each kind.",
+            ));
+        }
+        Ok(found)
+    }
+
+    /// The relation that the statement is about, and locks.
+    unsafe fn locks(&mut self, name: *mut pg_sys::RangeVar, exclusive: bool) -> Option<Oid> {
+        // SAFETY: the caller's promise.
+        let relation = unsafe { self.names(name) }.filter(|relation| may_change(*relation))?;
+        self.lock(relation, exclusive);
+        Some(relation)
+    }
+
+    fn lock(&mut self, table: Oid, exclusive: bool) {
+        // SAFETY: catalog lookups.
+        unsafe {
+            match pg_sys::get_rel_relkind(table) as u8 {
+                pg_sys::RELKIND_RELATION | pg_sys::RELKIND_PARTITIONED_TABLE => {
+                    self.scope.tables.push(TableLock { table, exclusive });
+                }
+                pg_sys::RELKIND_COMPOSITE_TYPE => {
+                    self.scope
+                        .objects
+                        .push((pg_sys::TypeRelationId, pg_sys::get_rel_type_id(table)));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// A type or an extension, as ALTER names it.
+    unsafe fn changes_named(&mut self, kind: Object::Type, name: *mut pg_sys::Node) {
+        // SAFETY: the caller's promise; ALTER gives a type's name as a list.
+        unsafe {
+            match kind {
+                Object::OBJECT_TYPE | Object::OBJECT_DOMAIN => {
+                    self.changes(kind, pg_sys::makeTypeNameFromNameList(name.cast()).cast());
+                }
+                Object::OBJECT_EXTENSION => self.changes(kind, name),
+                _ => {}
+            }
+        }
+    }
+
+    /// An object that tables may depend on.
+    unsafe fn changes(&mut self, kind: Object::Type, name: *mut pg_sys::Node) {
+        let mut relation = std::ptr::null_mut();
+        let lock = pg_sys::AccessShareLock as i32;
+        // SAFETY: the caller's promise; objects of these kinds open no relation.
+        unsafe {
+            let address = pg_sys::get_object_address(kind, name, &mut relation, lock, true);
+            if address.objectId != pg_sys::InvalidOid {
+                // Earlier DDL of another node may still have to change it.
+                pg_sys::UnlockDatabaseObject(address.classId, address.objectId, 0, lock);
+                self.scope.objects.push((address.classId, address.objectId));
+                self.scope.needs_freeze = true;
+            }
+        }
+    }
+
+    unsafe fn labels(&mut self, kind: Object::Type, name: *mut pg_sys::Node) {
+        self.is_local = is_local_kind(kind);
+        // SAFETY: the caller's promise.
+        if let Some(relation) = unsafe { relation_of(kind, name.cast()) } {
+            // SAFETY: as above.
+            unsafe { self.names(relation) };
+        }
+    }
+
+    unsafe fn extension(&mut self, name: *const c_char, options: *mut pg_sys::List) {
+        // SAFETY: the caller's promise.
+        let (name, version) = unsafe { (datum::identifier(name), option(options, c"new_version")) };
+        self.is_local = name == "pg_ha";
+        self.unpinned_extension = version.is_none().then_some(name);
+    }
+
+    /// A column or a constraint, whose foreign keys lock the tables that they reference.
+    unsafe fn defines(&mut self, element: *mut c_void) {
+        // SAFETY: the caller's promise; the tag gives the type.
+        unsafe {
+            match tag_of(element) {
+                NodeTag::T_ColumnDef => {
+                    let constraints = (*element.cast::<pg_sys::ColumnDef>()).constraints;
+                    members(constraints).for_each(|constraint| self.defines(constraint));
+                }
+                NodeTag::T_Constraint => {
+                    if let Some(table) = find_table((*element.cast::<pg_sys::Constraint>()).pktable) {
+                        self.lock(table, false);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    unsafe fn create_table(&mut self, create: &pg_sys::CreateStmt) -> SqlResult<()> {
+        // SAFETY: the caller's promise; the tag gives the type.
+        unsafe {
+            self.creates(create.relation);
+            for element in members(create.tableElts) {
+                self.defines(element);
+                if !self.is_local
+                    && tag_of(element) == NodeTag::T_TableLikeClause
+                    && find_table((*element.cast::<pg_sys::TableLikeClause>()).relation)
+                        .is_some_and(is_temporary)
+                {
+                    return Err(refusal(
+                        "CREATE TABLE LIKE a temporary table",
+                        "Other nodes do not have that table.",
+                        "List the columns, or use CREATE TABLE AS.",
+                    ));
+                }
+            }
+            for parent in members(create.inhRelations).filter(|_| !create.partbound.is_null()) {
+                self.scope.parent = self.locks(parent.cast(), true);
+            }
+        }
+        Ok(())
+    }
+
+    unsafe fn alter_table(&mut self, alter: &pg_sys::AlterTableStmt) {
+        // SAFETY: the caller's promise; each kind of command has its own kind of definition.
+        unsafe {
+            let Some(table) = self.names(alter.relation).filter(|table| may_change(*table)) else {
+                return;
+            };
+            let mut level = pg_sys::AlterTableGetLockLevel(alter.cmds) as u32;
+            for command in members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>()) {
+                self.scope.needs_freeze |= !keeps_rows_valid(command.subtype);
+                match command.subtype {
+                    Command::AT_AddColumn | Command::AT_AddConstraint => self.defines(command.def.cast()),
+                    Command::AT_DropColumn | Command::AT_DropConstraint | Command::AT_AlterColumnType => {
+                        self.scope.parts.push((table, datum::identifier(command.name)));
+                    }
+                    Command::AT_SetLogged => {
+                        let is_unlogged =
+                            pg_sys::get_rel_persistence(table) as u8 == pg_sys::RELPERSISTENCE_UNLOGGED;
+                        self.made_logged = is_unlogged.then_some(table);
+                    }
+                    Command::AT_AttachPartition
+                    | Command::AT_DetachPartition
+                    | Command::AT_DetachPartitionFinalize => {
+                        let command = (command.subtype, &*command.def.cast::<pg_sys::PartitionCmd>());
+                        let partition = self.locks(command.1.name, true);
+                        self.altered.extend(partition);
+                        if command.0 != Command::AT_AttachPartition {
+                            (self.detached, self.concurrently) = (partition, command.1.concurrent);
+                            level = pg_sys::AccessExclusiveLock;
+                        }
+                    }
+                    _ => {}
+                }
+            }
+            let mut commands = members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>());
+            self.only_adds_columns = alter.objtype == Object::OBJECT_TABLE
+                && self.scope.needs_freeze
+                && commands.all(|command| keeps_rows_valid(command.subtype) || adds_plain_column(command));
+            self.table = Some(table);
+            if members(alter.cmds).any(|command| may_change_key(&*command.cast())) {
+                self.altered.push(table);
+            }
+            if self.scope.needs_freeze || level >= pg_sys::ShareLock {
+                let others = std::mem::take(&mut self.scope.tables);
+                self.lock(table, level == pg_sys::AccessExclusiveLock);
+                self.scope.tables.extend(others);
+            }
+        }
+    }
+
+    unsafe fn drop(&mut self, drop: &pg_sys::DropStmt) -> SqlResult<()> {
+        let kind = drop.removeType;
+        self.concurrently = drop.concurrent;
+        // SAFETY: the caller's promise; the kind gives the type of the names.
+        unsafe {
+            let names = members(drop.objects).filter_map(|name| relation_of(kind, name));
+            let found = self.names_all("DROP", names)?;
+            // Functions do this before they create a temporary table, and must not need the other groups for it.
+            self.is_local |= found.is_empty() && drop.missing_ok && kind == Object::OBJECT_TABLE;
+            for relation in found.into_iter().filter(|found| may_change(*found)) {
+                let table = match kind {
+                    Object::OBJECT_INDEX => pg_sys::IndexGetRelation(relation, true),
+                    _ => relation,
+                };
+                self.lock(table, true);
+                if kind == Object::OBJECT_TABLE {
+                    self.scope.needs_freeze = true;
+                    self.scope.dropped.push(table);
+                } else if kind == Object::OBJECT_INDEX {
+                    self.altered.push(table);
+                }
+            }
+            for name in members(drop.objects) {
+                if kind == Object::OBJECT_EXTENSION {
+                    self.is_local |= CStr::from_ptr((*name.cast::<pg_sys::String>()).sval) == c"pg_ha";
+                }
+                let holds_columns = matches!(
+                    kind,
+                    Object::OBJECT_SCHEMA
+                        | Object::OBJECT_TYPE
+                        | Object::OBJECT_DOMAIN
+                        | Object::OBJECT_EXTENSION
+                        | Object::OBJECT_COLLATION
+                );
+                if holds_columns && drop.behavior == pg_sys::DropBehavior::DROP_CASCADE {
+                    self.changes(kind, name.cast());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a row that another node wrote before this ALTER TABLE command means the same afterwards.
+fn keeps_rows_valid(command: Command::Type) -> bool {
+    matches!(
+        command,
+        Command::AT_ColumnDefault
+            | Command::AT_DropNotNull
+            | Command::AT_SetStatistics
+            | Command::AT_SetOptions
+            | Command::AT_ResetOptions
+            | Command::AT_SetStorage
+            | Command::AT_SetCompression
+            | Command::AT_ChangeOwner
+            | Command::AT_ClusterOn
+            | Command::AT_DropCluster
+            | Command::AT_SetRelOptions
+            | Command::AT_ResetRelOptions
+            | Command::AT_EnableTrig
+            | Command::AT_EnableAlwaysTrig
+            | Command::AT_EnableReplicaTrig
+            | Command::AT_DisableTrig
+            | Command::AT_EnableTrigAll
+            | Command::AT_DisableTrigAll
+            | Command::AT_EnableTrigUser
+            | Command::AT_DisableTrigUser
+            | Command::AT_EnableRule
+            | Command::AT_DisableRule
+            | Command::AT_EnableRowSecurity
+            | Command::AT_DisableRowSecurity
+            | Command::AT_AddIdentity
+            | Command::AT_SetIdentity
+            | Command::AT_DropIdentity
+    )
+}
+
+/// Whether the table may have a replica identity after the command and not before, or the reverse.
+///
+/// # Safety
+/// `command` is from a parse tree.
+unsafe fn may_change_key(command: &pg_sys::AlterTableCmd) -> bool {
+    // SAFETY: the caller's promise; the definition of ADD CONSTRAINT is a constraint.
+    unsafe {
+        match command.subtype {
+            Command::AT_AddConstraint => {
+                (*command.def.cast::<pg_sys::Constraint>()).contype == pg_sys::ConstrType::CONSTR_PRIMARY
+            }
+            Command::AT_SetNotNull | Command::AT_AlterColumnType | Command::AT_ValidateConstraint => false,
+            other => !keeps_rows_valid(other) && !adds_plain_column(command),
+        }
+    }
+}
+
+/// # Safety
+/// `command` is from a parse tree.
+unsafe fn adds_plain_column(command: &pg_sys::AlterTableCmd) -> bool {
+    use pg_sys::ConstrType::{CONSTR_DEFAULT, CONSTR_NOTNULL, CONSTR_NULL};
+    // SAFETY: the definition of ADD COLUMN is a column, with a list of constraints.
+    command.subtype == Command::AT_AddColumn
+        && unsafe {
+            members((*command.def.cast::<pg_sys::ColumnDef>()).constraints).all(|constraint| {
+                matches!(
+                    (*constraint.cast::<pg_sys::Constraint>()).contype,
+                    CONSTR_NULL | CONSTR_NOTNULL | CONSTR_DEFAULT
+                )
+            })
+        }
+}
+
+/// Whether objects of this kind differ between nodes.
+fn is_local_kind(kind: Object::Type) -> bool {
+    matches!(
+        kind,
+        Object::OBJECT_DATABASE
+            | Object::OBJECT_TABLESPACE
+            | Object::OBJECT_LARGEOBJECT
+            | Object::OBJECT_PUBLICATION
+            | Object::OBJECT_SUBSCRIPTION
+    )
+}
+
+/// The relation in an object's name, if it is a relation or a part of one.
+///
+/// # Safety
+/// `name` is the name of an object of this kind in a parse tree.
+unsafe fn relation_of(kind: Object::Type, name: *mut c_void) -> Option<*mut pg_sys::RangeVar> {
+    let own_parts = match kind {
+        Object::OBJECT_TABLE | Object::OBJECT_VIEW | Object::OBJECT_INDEX | Object::OBJECT_SEQUENCE => 0,
+        Object::OBJECT_COLUMN
+        | Object::OBJECT_TABCONSTRAINT
+        | Object::OBJECT_TRIGGER
+        | Object::OBJECT_POLICY
+        | Object::OBJECT_RULE => 1,
+        _ => return None,
+    };
+    let names: *mut pg_sys::List = name.cast();
+    // SAFETY: these kinds are named by lists of strings.
+    unsafe {
+        let length = (*names).length - own_parts;
+        (length > 0).then(|| {
+            pg_sys::makeRangeVarFromNameList(pg_sys::list_truncate(pg_sys::list_copy(names), length))
+        })
+    }
+}
+
+/// # Safety
+/// `node` is a node.
+unsafe fn tag_of(node: *mut c_void) -> NodeTag {
+    // SAFETY: the caller's promise.
+    unsafe { (*node.cast::<pg_sys::Node>()).type_ }
+}
+
+/// # Safety
+/// `options` is a list of DefElem.
+unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*mut pg_sys::DefElem> {
+    // SAFETY: the caller's promise.
+    unsafe {
+        let options = members(options).map(<*mut c_void>::cast::<pg_sys::DefElem>);
+        options
+            .filter(|option| CStr::from_ptr((**option).defname) == name)
+            .last()
+    }
+}
+
+pub(super) fn is_temporary(relation: Oid) -> bool {
+    // SAFETY: catalog lookups, which give no schema for a relation that is gone.
+    unsafe { pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(relation)) }
+}
+
+fn acts_as(role: Oid) -> bool {
+    // SAFETY: catalog lookups.
+    unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), role) }
+}
+
+/// Whether the user owns the relation or its schema, or may create triggers on it. Others must not be able to freeze it.
+fn may_change(relation: Oid) -> bool {
+    use pg_sys::SysCacheIdentifier::{NAMESPACEOID, RELOID};
+    // SAFETY: catalog lookups, released again; the owner is a column of type oid that is never null.
+    let owner = |cache: u32, object: Oid, column: u32| unsafe {
+        let tuple = pg_sys::SearchSysCache1(cache as i32, object.into());
+        (!tuple.is_null()).then(|| {
+            let owner = pg_sys::SysCacheGetAttr(cache as i32, tuple, column as i16, &mut false);
+            pg_sys::ReleaseSysCache(tuple);
+            Oid::from(owner.value() as u32)
+        })
+    };
+    // SAFETY: catalog lookups.
+    unsafe {
+        owner(RELOID, relation, pg_sys::Anum_pg_class_relowner).is_some_and(|role| {
+            let schema = pg_sys::get_rel_namespace(relation);
+            acts_as(role)
+                || owner(NAMESPACEOID, schema, pg_sys::Anum_pg_namespace_nspowner).is_some_and(acts_as)
+                || pg_sys::pg_class_aclcheck(
+                    relation,
+                    pg_sys::GetUserId(),
+                    pg_sys::AclMode::from(pg_sys::ACL_TRIGGER),
+                ) == pg_sys::AclResult::ACLCHECK_OK
+        })
+    }
+}
+
+/// Makes a statement with CONCURRENTLY an ordinary one.
+///
+/// # Safety
+/// `node` is a utility statement that may be changed.
+pub(super) unsafe fn clear_concurrently(node: *mut pg_sys::Node) {
+    // SAFETY: the tag gives the type. DETACH PARTITION is the only command of its statement.
+    unsafe {
+        match (*node).type_ {
+            NodeTag::T_IndexStmt => (*node.cast::<pg_sys::IndexStmt>()).concurrent = false,
+            NodeTag::T_DropStmt => (*node.cast::<pg_sys::DropStmt>()).concurrent = false,
+            NodeTag::T_AlterTableStmt => {
+                for command in members((*node.cast::<pg_sys::AlterTableStmt>()).cmds) {
+                    (*(*command.cast::<pg_sys::AlterTableCmd>())
+                        .def
+                        .cast::<pg_sys::PartitionCmd>())
+                    .concurrent = false;
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The columns to which an ALTER TABLE of `table` gives values by a volatile USING expression.
+///
+/// # Safety
+/// As [`examine`].
+pub(super) unsafe fn volatile_conversions(alter: &pg_sys::AlterTableStmt, table: Oid) -> Vec<String> {
+    let mut columns = Vec::new();
+    // SAFETY: as the server prepares the command, on a copy of the expression.
+    unsafe {
+        for command in members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>()) {
+            if command.subtype != Command::AT_AlterColumnType {
+                continue;
+            }
+            let using = (*command.def.cast::<pg_sys::ColumnDef>()).raw_default;
+            if using.is_null() {
+                continue;
+            }
+            let relation = pg_sys::relation_open(table, pg_sys::AccessExclusiveLock as i32);
+            let state = pg_sys::make_parsestate(std::ptr::null_mut());
+            let lock = pg_sys::AccessShareLock as i32;
+            let item = pg_sys::addRangeTableEntryForRelation(
+                state,
+                relation,
+                lock,
+                std::ptr::null_mut(),
+                false,
+                true,
+            );
+            pg_sys::addNSItemToQuery(state, item, false, true, true);
+            let copy = pg_sys::copyObjectImpl(using.cast_const().cast()).cast();
+            let expression =
+                pg_sys::transformExpr(state, copy, pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM);
+            if pg_sys::contain_volatile_functions(expression) {
+                columns.push(datum::identifier(command.name));
+            }
+            pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        }
+    }
+    columns
+}
+
+/// Whether a column's default could have another value on another node.
+pub(super) fn has_mutable_default(table: Oid, column: i32) -> bool {
+    // SAFETY: the statement has locked the table and added the column.
+    unsafe {
+        let relation = pg_sys::relation_open(table, pg_sys::NoLock as i32);
+        let default = pg_sys::build_column_default(relation, column);
+        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        !default.is_null() && pg_sys::contain_mutable_functions(default)
+    }
+}
+
+/// Whether this transaction has created the table.
+pub(super) fn is_new(table: Oid) -> bool {
+    // SAFETY: the entry is null or open until it is closed. Without a lock it may be outdated, but not in this field.
+    unsafe {
+        let relation = pg_sys::RelationIdGetRelation(table);
+        !relation.is_null() && {
+            let is_new = (*relation).rd_createSubid != 0;
+            pg_sys::RelationClose(relation);
+            is_new
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Heavyweight locks: named locks of pg_ha, and table locks that one process shares with another.
+
+use std::cell::Cell;
+use std::ffi::CString;
+use std::time::Duration;
+
+use pgrx::pg_sys::{self, LOCKMODE, LockAcquireResult, Oid};
+
+use super::{bgworker, server};
+
+/// A lock of this database. `pg_locks` shows it as an object of class `pg_extension`, with `key` as `objid` and `kind`
+/// as `objsubid`. Users cannot take it, and an abort releases it even if it belongs to the session.
+#[derive(Clone, Copy)]
+pub(crate) struct NamedLock {
+    pub(crate) kind: u16,
+    pub(crate) key: u32,
+}
+
+impl NamedLock {
+    fn tag(self) -> pg_sys::LOCKTAG {
+        pg_sys::LOCKTAG {
+            locktag_field1: server::database_oid(),
+            locktag_field2: pg_sys::ExtensionRelationId.to_u32(),
+            locktag_field3: self.key,
+            locktag_field4: self.kind,
+            locktag_type: pg_sys::LockTagType::LOCKTAG_OBJECT as u8,
+            locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
+        }
+    }
+
+    fn acquire(self, for_session: bool, wait: bool) -> LockAcquireResult::Type {
+        // SAFETY: in a transaction.
+        unsafe { pg_sys::LockAcquire(&self.tag(), pg_sys::ExclusiveLock as LOCKMODE, for_session, !wait) }
+    }
+
+    /// Waits for the lock. Returns false if this process held it already.
+    pub(crate) fn lock(self, for_session: bool) -> bool {
+        self.acquire(for_session, true) == LockAcquireResult::LOCKACQUIRE_OK
+    }
+
+    /// Takes the lock for the transaction if that is possible at once.
+    pub(crate) fn try_lock(self) -> bool {
+        self.acquire(false, false) != LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
+    }
+
+    pub(crate) fn unlock(self, for_session: bool) {
+        // SAFETY: warns if the lock is not held.
+        unsafe { pg_sys::LockRelease(&self.tag(), pg_sys::ExclusiveLock as LOCKMODE, for_session) };
+    }
+}
+
+/// A lock that keeps writers out of a table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TableLock {
+    pub(crate) table: Oid,
+    /// ACCESS EXCLUSIVE, which keeps readers out too; otherwise SHARE ROW EXCLUSIVE.
+    pub(crate) exclusive: bool,
+}
+
+impl TableLock {
+    fn mode(self) -> LOCKMODE {
+        match self.exclusive {
+            true => pg_sys::AccessExclusiveLock as LOCKMODE,
+            false => pg_sys::ShareRowExclusiveLock as LOCKMODE,
+        }
+    }
+
+    /// Locks until the end of the transaction. Raises `lock_not_available` after `timeout`.
+    pub(crate) fn lock(self, timeout: Duration) {
+        let timeout = CString::new(timeout.as_millis().max(1).to_string()).unwrap_or_default();
+        // SAFETY: in a transaction; locking an oid that is gone is harmless.
+        server::with_settings(&[(c"lock_timeout", &timeout)], || unsafe {
+            pg_sys::LockRelationOid(self.table, self.mode());
+        });
+    }
+
+    /// Releases a lock that was taken in a subtransaction which has committed.
+    pub(crate) fn unlock(self) {
+        // SAFETY: warns if the lock is not held. It has passed to the transaction, not to the running portal.
+        unsafe {
+            let owner = (&raw mut pg_sys::CurrentResourceOwner).replace(pg_sys::CurTransactionResourceOwner);
+            pg_sys::UnlockRelationOid(self.table, self.mode());
+            pg_sys::CurrentResourceOwner = owner;
+        }
+    }
+}
+
+/// Runs `request`, which asks for locks that `holder` must not be an obstacle to.
+///
+/// The lock manager ignores conflicts within a lock group, as for parallel workers, and lets its members overtake those
+/// who wait for the group. It records the group with each lock, so this process is in the holder's group only while it
+/// asks; its later requests for the same tables pass as well. The holder must not use those tables, and the caller must
+/// exclude others that do the same. Deadlocks are not detected meanwhile, so `request` must not wait without a timeout.
+pub(crate) fn in_group_of<R>(holder: i32, request: impl FnOnce() -> R) -> R {
+    thread_local! {
+        /// While this process is in another's group: the group that it had before.
+        static OWN_GROUP: Cell<Option<*mut pg_sys::PGPROC>> = const { Cell::new(None) };
+        static REGISTERED: Cell<bool> = const { Cell::new(false) };
+    }
+    fn leave(_: usize) {
+        if let Some(own) = OWN_GROUP.take() {
+            // SAFETY: this process's own entry.
+            unsafe { (*pg_sys::MyProc).lockGroupLeader = own };
+        }
+    }
+    struct Leave;
+    impl Drop for Leave {
+        fn drop(&mut self) {
+            leave(0);
+        }
+    }
+    // The holder does not list this process as a member, so it must not exit as one.
+    if !REGISTERED.replace(true) {
+        bgworker::at_exit(leave, 0);
+    }
+    // SAFETY: process entries are never freed, and null means no group.
+    OWN_GROUP.set(Some(unsafe {
+        (&raw mut (*pg_sys::MyProc).lockGroupLeader).replace(pg_sys::BackendPidGetProc(holder))
+    }));
+    let _leave = Leave;
+    request()
+}
+
+/// Locks a table for row changes. Without `wait`, returns false if that is not possible at once.
+pub(crate) fn lock_for_rows(table: Oid, wait: bool) -> bool {
+    let mode = pg_sys::RowExclusiveLock as LOCKMODE;
+    // SAFETY: in a transaction; locking an oid that is gone is harmless.
+    unsafe {
+        if wait {
+            pg_sys::LockRelationOid(table, mode);
+        }
+        wait || pg_sys::ConditionalLockRelationOid(table, mode)
+    }
+}
+
+/// The session's `lock_timeout`, if it has one.
+pub(crate) fn timeout() -> Option<Duration> {
+    // SAFETY: the value of a setting.
+    let milliseconds = unsafe { pg_sys::LockTimeout };
+    (milliseconds > 0).then(|| Duration::from_millis(milliseconds.unsigned_abs().into()))
+}
+
+/// Keeps CREATE INDEX CONCURRENTLY from waiting for this transaction's snapshot, while the transaction waits for the
+/// process that builds the index. Does nothing if later statements would use that snapshot.
+pub(crate) fn exempt_from_index_builds() {
+    /// Its position in lwlocknames.h.
+    const PROC_ARRAY_LOCK: usize = 4;
+    // SAFETY: as set_indexsafe_procflags() does; the end of the transaction clears the flag.
+    unsafe {
+        if pg_sys::XactIsoLevel >= pg_sys::XACT_REPEATABLE_READ as i32 {
+            return;
+        }
+        let (lock, own) = (
+            &raw mut (*pg_sys::MainLWLockArray.add(PROC_ARRAY_LOCK)).lock,
+            pg_sys::MyProc,
+        );
+        pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_EXCLUSIVE);
+        (*own).statusFlags |= pg_sys::PROC_IN_SAFE_IC as u8;
+        *(*pg_sys::ProcGlobal).statusFlags.add((*own).pgxactoff as usize) = (*own).statusFlags;
+        pg_sys::LWLockRelease(lock);
+    }
+}

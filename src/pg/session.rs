@@ -1,0 +1,219 @@
+//! The state of a session that gives a statement its meaning, and running a statement's text under such a state.
+
+use std::ffi::{CStr, c_int};
+
+use pgrx::pg_sys::{self, Oid};
+use pgrx::{PgMemoryContexts, PgSqlErrorCode};
+
+use super::error::{Report, SqlResult};
+use super::{datum, encoding, server};
+
+/// The current user's name, and whether that is a superuser. In a transaction.
+pub(crate) fn current_user() -> (String, bool) {
+    // SAFETY: catalog lookups; the first raises rather than return null.
+    unsafe {
+        let name = pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false);
+        (datum::identifier(name), pg_sys::superuser())
+    }
+}
+
+/// A role's OID, and whether it is a superuser. In a transaction.
+pub(crate) fn find_role(name: &str) -> Option<(Oid, bool)> {
+    let name = encoding::c_string(name).ok()?;
+    // SAFETY: catalog lookups.
+    unsafe {
+        let role = pg_sys::get_role_oid(name.as_ptr(), true);
+        (role != pg_sys::InvalidOid).then(|| (role, pg_sys::superuser_arg(role)))
+    }
+}
+
+/// A relation's OID. Takes no lock and checks no privilege. In a transaction.
+pub(crate) fn find_relation(schema: &str, name: &str) -> Option<Oid> {
+    let (schema, name) = (encoding::c_string(schema).ok()?, encoding::c_string(name).ok()?);
+    // SAFETY: catalog lookups; nothing is found in an invalid schema.
+    let oid =
+        unsafe { pg_sys::get_relname_relid(name.as_ptr(), pg_sys::get_namespace_oid(schema.as_ptr(), true)) };
+    (oid != pg_sys::InvalidOid).then_some(oid)
+}
+
+/// `search_path` with `$user` resolved, and without the schemas that are missing, forbidden or temporary.
+pub(crate) fn resolved_search_path() -> String {
+    // SAFETY: in a transaction; the list holds the OIDs of schemas.
+    let names = unsafe {
+        let path = pg_sys::fetch_search_path(false);
+        (0..path.as_ref().map_or(0, |list| list.length))
+            .map(move |index| pg_sys::list_nth_oid(path, index))
+            .filter(|schema| !pg_sys::isAnyTempNamespace(*schema))
+            .map(|schema| pg_sys::get_namespace_name(schema))
+            .filter(|name| !name.is_null())
+            .map(|name| format!("\"{}\"", datum::identifier(name).replace('"', "\"\"")))
+    };
+    names.collect::<Vec<_>>().join(", ")
+}
+
+/// Whether the transaction is read-only, as on a standby.
+pub(crate) fn is_read_only() -> bool {
+    // SAFETY: a variable of this process.
+    unsafe { pg_sys::XactReadOnly }
+}
+
+/// Makes the transaction's commit flush its WAL, whatever `synchronous_commit` says.
+pub(crate) fn flush_at_commit() {
+    // SAFETY: sets a flag of the transaction.
+    unsafe { pg_sys::ForceSyncCommit() };
+}
+
+/// The start times of the transaction and of the statement.
+pub(crate) fn start_times() -> (i64, i64) {
+    // SAFETY: variables of this process.
+    unsafe {
+        (
+            pg_sys::GetCurrentTransactionStartTimestamp(),
+            pg_sys::GetCurrentStatementStartTimestamp(),
+        )
+    }
+}
+
+/// Runs `work` with other values of `now()` and `statement_timestamp()`. After an error the transaction must abort.
+pub(crate) fn with_start_times<R>(times: (i64, i64), work: impl FnOnce() -> R) -> R {
+    // SAFETY: the function assigns two variables, and asserts only that the process is a parallel worker.
+    let set = |(transaction, statement)| unsafe {
+        let number = (&raw mut pg_sys::ParallelWorkerNumber).replace(0);
+        pg_sys::SetParallelStartTimestamps(transaction, statement);
+        pg_sys::ParallelWorkerNumber = number;
+    };
+    let before = start_times();
+    set(times);
+    let result = work();
+    set(before);
+    result
+}
+
+/// Runs `work` under settings that may need a superuser. Afterwards all settings are as before.
+pub(crate) fn with_any_settings<R>(settings: &[(&str, &str)], work: impl FnOnce() -> R) -> R {
+    server::with_settings_restored(|| {
+        for (name, value) in settings {
+            let (name, value) = (encoding::c_string(name), encoding::c_string(value));
+            // SAFETY: copies both texts; the enclosing nest level takes the change back.
+            unsafe {
+                pg_sys::set_config_option(
+                    name.unwrap_or_default().as_ptr(),
+                    value.unwrap_or_default().as_ptr(),
+                    pg_sys::GucContext::PGC_SUSET,
+                    pg_sys::GucSource::PGC_S_SESSION,
+                    pg_sys::GucAction::GUC_ACTION_SAVE,
+                    true,
+                    0,
+                    false,
+                );
+            }
+        }
+        work()
+    })
+}
+
+/// Runs `work` as a role, which cannot switch back. `restricted`: nor can it leave anything behind in the session.
+pub(crate) fn as_role<R>(role: Oid, restricted: bool, work: impl FnOnce() -> R) -> R {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    let restriction = if restricted {
+        pg_sys::SECURITY_RESTRICTED_OPERATION
+    } else {
+        0
+    };
+    // SAFETY: assignments of this process; an abort puts back what was there.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
+        pg_sys::SetUserIdAndSecContext(
+            role,
+            context | (pg_sys::SECURITY_LOCAL_USERID_CHANGE | restriction) as c_int,
+        );
+    }
+    let result = work();
+    // SAFETY: as above.
+    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
+    result
+}
+
+/// Runs a user's SQL as it is, under the session's settings. Unlike those of [`super::spi`], its statements do not count
+/// as pg_ha's own.
+pub(crate) fn run_sql(sql: &str) -> SqlResult<()> {
+    let sql = encoding::c_string(sql).unwrap_or_default();
+    // SAFETY: in a transaction; an abort closes the connection.
+    let outcome = unsafe {
+        pg_sys::SPI_connect();
+        let outcome = pg_sys::SPI_execute(sql.as_ptr(), false, 0);
+        pg_sys::SPI_finish();
+        outcome
+    };
+    if outcome >= 0 {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot run this command from a function",
+    )
+    .detail("Transaction control and COPY to or from the client are not allowed there.")
+    .hint("Remove those statements."))
+}
+
+/// Runs one utility statement that commits by itself, such as CREATE INDEX CONCURRENTLY. In a worker, outside a
+/// transaction; after an error the caller must abort.
+pub(crate) fn run_at_top_level(sql: &CStr) {
+    // SAFETY: as a backend runs a client's statement. The parse tree lives in a context that outlasts the commits.
+    unsafe {
+        let mut memory = PgMemoryContexts::new("pg_ha statement");
+        pg_sys::SetCurrentStatementStartTimestamp();
+        pg_sys::StartTransactionCommand();
+        pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        pg_sys::MemoryContextSwitchTo(memory.value());
+        let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(pg_sys::pg_parse_query(sql.as_ptr()), 0).cast();
+        let mut planned = pg_sys::PlannedStmt {
+            type_: pg_sys::NodeTag::T_PlannedStmt,
+            commandType: pg_sys::CmdType::CMD_UTILITY,
+            utilityStmt: (*raw).stmt,
+            ..Default::default()
+        };
+        pg_sys::ProcessUtility(
+            &raw mut planned,
+            sql.as_ptr(),
+            false,
+            pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL,
+            std::ptr::null_mut(),
+            std::ptr::null_mut(),
+            pg_sys::None_Receiver,
+            std::ptr::null_mut(),
+        );
+        if pg_sys::ActiveSnapshotSet() {
+            pg_sys::PopActiveSnapshot();
+        }
+        pg_sys::CommitTransactionCommand();
+        pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
+        memory.reset();
+    }
+}
+
+/// Sets the value that a column has in rows that were written before it was added. `value` is an array of one element.
+pub(crate) fn set_missing_value(table: Oid, column: &str, value: &str) {
+    let (column, value) = (encoding::c_string(column), encoding::c_string(value));
+    // SAFETY: in a transaction; reads both texts, and raises if there is no such column.
+    unsafe {
+        pg_sys::SetAttrMissing(
+            table,
+            column.unwrap_or_default().as_ptr().cast_mut(),
+            value.unwrap_or_default().as_ptr().cast_mut(),
+        );
+        pg_sys::CommandCounterIncrement();
+    }
+}
+
+/// Makes the transaction's changes so far visible to itself.
+pub(crate) fn next_command() {
+    // SAFETY: in a transaction.
+    unsafe { pg_sys::CommandCounterIncrement() };
+}
+
+/// Makes lookups see the DDL that other processes have committed.
+pub(crate) fn accept_catalog_changes() {
+    // SAFETY: in a transaction.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+}
