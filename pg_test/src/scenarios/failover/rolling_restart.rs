@@ -2,8 +2,12 @@
 //! without a standby, a member keeps its old settings or library, or one stops and cannot start again.
 
 use std::fs;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::thread;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use postgres::{Client, NoTls};
 
 use super::edited_settings::wait_for_text;
 use super::parameters::set;
@@ -31,6 +35,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_rolling_small",
         "a single server or a pair cannot be restarted, or the pair commits without its standby meanwhile",
         small,
+    )
+    .full_only(),
+    Scenario::new(
+        "group_rolling_routed",
+        "a client of a router gets an error, or loses its connection, during ha.restart()",
+        routed,
     )
     .full_only(),
     Scenario::new(
@@ -193,6 +203,58 @@ fn install_again(node: &Node) -> Result<()> {
     }
     ensure!(replaced_files(node)?.len() == 2, "{:?}", mapped_files(node)?);
     Ok(())
+}
+
+fn routed(stage: &Stage) -> Result<()> {
+    // A loaded machine must not cut the drain short.
+    let plan = group::plan(3)
+        .with("ha.router", "transaction")
+        .with("ha.switchover_drain_timeout", "60s");
+    let cluster = group::start(stage, plan)?;
+    let (one, database) = (cluster.node(1)?, cluster.database.as_str());
+    let (stop, rows) = (AtomicBool::new(false), AtomicI64::new(0));
+    let connect = |port: u16| {
+        let dsn = format!("host=127.0.0.1 port={port} user=postgres dbname={database}");
+        wait::until("the router accepts clients", TIMEOUT, || {
+            Ok(Probe::Ready(Client::connect(&dsn, NoTls)?))
+        })
+    };
+    let work = |mut writer: Client, mut reader: Client| -> Result<()> {
+        let insert = writer.prepare("INSERT INTO acknowledged VALUES ($1)")?;
+        while !stop.load(Ordering::Relaxed) {
+            let mut transaction = writer.transaction().context("BEGIN")?;
+            transaction
+                .execute(&insert, &[&rows.fetch_add(1, Ordering::Relaxed)])
+                .context("INSERT")?;
+            reader
+                .batch_execute("SELECT count(*), pg_sleep(0.01) FROM acknowledged")
+                .context("SELECT")?;
+            transaction.commit().context("COMMIT")?;
+            wait::pause(Duration::from_millis(5));
+        }
+        Ok(())
+    };
+    let mut clients = Vec::new();
+    for node in &cluster.nodes {
+        clients.push((connect(node.router_port())?, connect(node.router_read_port())?));
+    }
+    thread::scope(|scope| {
+        let work = &work;
+        let start = |(writer, reader)| scope.spawn(move || work(writer, reader));
+        let running: Vec<_> = clients.into_iter().map(start).collect();
+        let restarted = set(one, database, "max_connections", "70")
+            .and_then(|()| run_plan(&cluster, one, "ha.restart()", "n2 done, n3 done, n1 done"));
+        stop.store(true, Ordering::Relaxed);
+        for client in running {
+            client.join().map_err(|_| anyhow!("a client panicked"))??;
+        }
+        restarted
+    })?;
+    let rows = rows.into_inner();
+    stage.measured(format!("{rows} transactions through the routers"));
+    ensure!(rows > 0, "the clients did nothing");
+    everywhere(&cluster, "SELECT count(*) FROM acknowledged", &rows.to_string())?;
+    everywhere(&cluster, "SELECT count(*) FROM ha.history", "1")
 }
 
 fn small(stage: &Stage) -> Result<()> {
