@@ -3,6 +3,8 @@
 
 use std::ffi::{CStr, c_char};
 use std::ptr::null_mut;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, Oid};
@@ -70,6 +72,13 @@ unsafe fn by_name<Row, T>(
 /// # Safety
 /// In a transaction.
 pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
+    static WATCHES_MEMBERSHIPS: AtomicBool = AtomicBool::new(false);
+    // The server does this only for a process with a database. Without it, the cached memberships outlive a REVOKE.
+    if !WATCHES_MEMBERSHIPS.load(Relaxed) {
+        // SAFETY: the caller's promise; it registers callbacks for cache invalidation.
+        unsafe { pg_sys::initialize_acl() };
+        WATCHES_MEMBERSHIPS.store(true, Relaxed);
+    }
     let read = |row: &pg_sys::FormData_pg_authid| (row.oid, row.rolsuper, row.rolcanlogin, row.rolconnlimit);
     // SAFETY: the caller's promise; the password is null or a text in the transaction's memory.
     unsafe {
