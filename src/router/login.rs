@@ -100,7 +100,9 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
             "the router could not read the rules of pg_hba.conf".to_owned(),
         )
     })?;
-    let mut verdict = verdict(method(&rule, question)?);
+    // SAFETY: the caller's promise.
+    let own_rule = |tls| unsafe { hba::find(Some(question.own_address), &user, &database, tls) };
+    let mut verdict = verdict(method(&rule, question, own_rule)?);
     if rule.checks_name {
         let name = question
             .certificate
@@ -140,7 +142,12 @@ unsafe fn examine(question: &LoginQuestion) -> Result<LoginVerdict, Refusal> {
     Ok(verdict)
 }
 
-fn method(rule: &Rule, question: &LoginQuestion) -> Result<Method, Refusal> {
+/// `own_rule` gives the rule for the router's own TCP connection, with or without TLS.
+fn method(
+    rule: &Rule,
+    question: &LoginQuestion,
+    own_rule: impl Fn(bool) -> Option<Rule>,
+) -> Result<Method, Refusal> {
     if rule.needs_certificate && question.certificate.is_none() {
         return Err(refusal(
             "28000",
@@ -169,6 +176,23 @@ fn method(rule: &Rule, question: &LoginQuestion) -> Result<Method, Refusal> {
         "password" => Ok(Method::Password),
         "md5" => Ok(Method::Md5),
         "scram-sha-256" => Ok(Method::Scram),
+        // Not PAM, whose modules would judge the router's address in place of the client's.
+        name @ ("ldap" | "radius") => {
+            let is_alike = |own: Rule| {
+                own.method() == name
+                    && own
+                        .method_with_options()
+                        .is_some_and(|own| Some(own) == rule.method_with_options())
+            };
+            let uses_tls = [false, true]
+                .into_iter()
+                .find(|tls| own_rule(*tls).is_some_and(is_alike));
+            uses_tls.map(|uses_tls| Method::Directory { uses_tls }).ok_or_else(|| {
+                let message = format!("the router cannot check a password by \"{name}\"");
+                let hint = format!("The rule of pg_hba.conf for this role from {} must have the same method and options.", question.own_address);
+                with_hint(refusal("28000", message), &hint)
+            })
+        }
         other => {
             let message = format!("the router does not support authentication method \"{other}\"");
             Err(with_hint(refusal("28000", message), DIRECT_HINT))
@@ -230,14 +254,16 @@ unsafe fn local_route(
     database: &CStr,
     verdict: &LoginVerdict,
 ) -> LocalRoute {
+    let has_key = matches!(verdict.method, Method::Password | Method::Md5 | Method::Scram);
     let admits = |address| {
         // SAFETY: the caller's promise.
         unsafe { hba::find(address, user, database, false) }.is_some_and(|rule| match rule.method() {
             "trust" => true,
             "peer" => !rule.has_map() && catalog::is_own_account(user),
             "password" => verdict.method == Method::Password,
-            "md5" => verdict.method != Method::Trust,
-            "scram-sha-256" => verdict.method != Method::Trust && verdict.secret.0.starts_with("SCRAM"),
+            "ldap" | "radius" => matches!(verdict.method, Method::Directory { .. }),
+            "md5" => has_key,
+            "scram-sha-256" => has_key && verdict.secret.0.starts_with("SCRAM"),
             _ => false,
         })
     };

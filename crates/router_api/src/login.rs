@@ -68,6 +68,11 @@ pub enum Method {
     Md5,
     /// `scram-sha-256`.
     Scram,
+    /// `ldap` or `radius`: the server must check the password, on a TCP connection from the router.
+    Directory {
+        /// That connection gets the client's rule only with TLS.
+        uses_tls: bool,
+    },
 }
 
 /// The connection by which the server's own rules admit the router on a client's behalf.

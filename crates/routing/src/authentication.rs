@@ -48,6 +48,7 @@ pub fn put_ok(out: &mut Vec<u8>) {
 }
 
 enum Stage {
+    Directory,
     Password,
     Md5,
     ScramFirst(Verifier),
@@ -76,6 +77,10 @@ impl Challenge {
         let stage = match &verdict.method {
             Method::Reject(refusal) => return Err(refusal.into()),
             Method::Trust => return Ok(None),
+            Method::Directory { .. } => {
+                put_request(out, 3, &[]);
+                Stage::Directory
+            }
             Method::Password => {
                 put_request(out, 3, &[]);
                 Stage::Password
@@ -102,7 +107,8 @@ impl Challenge {
         }))
     }
 
-    /// Takes the client's next message. Gives its credentials once it has passed.
+    /// Takes the client's next message. Gives its credentials once it has passed. With [`Method::Directory`] they
+    /// are only claimed, until a [`PasswordCheck`] has passed too.
     pub fn respond(
         &mut self,
         tag: u8,
@@ -116,6 +122,10 @@ impl Challenge {
         }
         let text = body.strip_suffix(b"\0").unwrap_or_default();
         let proved = match &self.stage {
+            Stage::Directory => (!text.is_empty() && !text.contains(&0)).then(|| Credentials {
+                password: Some(text.to_vec()),
+                ..Credentials::default()
+            }),
             Stage::Password => self.check_password(text)?,
             Stage::Md5 => secrets_match(
                 text,
@@ -243,8 +253,57 @@ impl Responder {
     }
 }
 
+/// A login whose only purpose is that the server checks a password.
+pub struct PasswordCheck {
+    password: Vec<u8>,
+    was_asked: bool,
+}
+
+impl PasswordCheck {
+    /// A check of the password in these credentials.
+    pub fn new(claimed: &Credentials) -> PasswordCheck {
+        PasswordCheck {
+            password: claimed.password.clone().unwrap_or_default(),
+            was_asked: false,
+        }
+    }
+
+    /// Answers the server's next message. True means that it has asked for the password and accepted it.
+    pub fn respond(&mut self, tag: u8, body: &[u8], out: &mut Vec<u8>) -> Result<bool, SqlError> {
+        match (tag, body) {
+            (b'E', _) => return Err(SqlError::parse(body)),
+            (b'N', _) => {}
+            (b'R', [0, 0, 0, 0]) if self.was_asked => return Ok(true),
+            (b'R', [0, 0, 0, 3]) if !self.was_asked => {
+                wire::put(out, b'p', &[&self.password, b"\0"]);
+                self.was_asked = true;
+            }
+            _ => {
+                return Err(SqlError::new(
+                    "28000",
+                    "the server did not check the password for the router",
+                ));
+            }
+        }
+        Ok(false)
+    }
+}
+
 impl From<&pg_ha_router_api::login::Refusal> for SqlError {
     fn from(refusal: &pg_ha_router_api::login::Refusal) -> SqlError {
         SqlError::new(&refusal.code, &refusal.message).hint(&refusal.hint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_trusts_the_router_has_checked_no_password() {
+        let (mut check, mut out) = (PasswordCheck::new(&Credentials::default()), Vec::new());
+        assert!(check.respond(b'R', &[0, 0, 0, 0], &mut out).is_err());
+        assert_eq!(check.respond(b'R', &[0, 0, 0, 3], &mut out), Ok(false));
+        assert_eq!(check.respond(b'R', &[0, 0, 0, 0], &mut out), Ok(true));
     }
 }

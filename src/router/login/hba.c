@@ -19,6 +19,7 @@ typedef struct
 {
 	const char *method;
 	const char *user_map;
+	const char *line;
 	bool		is_implicit;
 	bool		needs_certificate;
 	bool		checks_name;
@@ -54,6 +55,7 @@ pg_ha_find_rule(int family, const uint8 *address, const char *user, const char *
 
 	rule->method = hba_authname(port->hba->auth_method);
 	rule->user_map = port->hba->usermap;
+	rule->line = port->hba->rawline;
 	rule->is_implicit = port->hba->auth_method == uaImplicitReject;
 	rule->needs_certificate = port->hba->clientcert != clientCertOff || port->hba->auth_method == uaCert;
 	rule->checks_name = port->hba->clientcert == clientCertFull || port->hba->auth_method == uaCert;

@@ -23,6 +23,7 @@ static KEPT: AtomicU8 = AtomicU8::new(0);
 pub(super) struct Rule {
     method: *const c_char,
     user_map: *const c_char,
+    line: *const c_char,
     /// No line matches.
     pub(super) is_implicit: bool,
     pub(super) needs_certificate: bool,
@@ -111,6 +112,7 @@ pub(super) unsafe fn find(address: Option<IpAddr>, user: &CStr, database: &CStr,
     let mut rule = Rule {
         method: c"reject".as_ptr(),
         user_map: null(),
+        line: null(),
         is_implicit: true,
         needs_certificate: false,
         checks_name: false,
@@ -131,6 +133,19 @@ impl Rule {
         unsafe { CStr::from_ptr(self.method) }
             .to_str()
             .unwrap_or_default()
+    }
+
+    /// The words of its line from the method on. Two rules with the same words authenticate alike.
+    pub(super) fn method_with_options(&self) -> Option<&[u8]> {
+        // SAFETY: null or part of the loaded rules.
+        let line = unsafe { CStr::from_ptr(self.line.as_ref()?) }.to_bytes();
+        let is_method = |start: &usize| {
+            line[*start..].split(u8::is_ascii_whitespace).next() == Some(self.method().as_bytes())
+        };
+        (1..line.len())
+            .filter(|start| line[start - 1].is_ascii_whitespace())
+            .find(is_method)
+            .map(|start| &line[start..])
     }
 
     pub(super) fn has_map(&self) -> bool {

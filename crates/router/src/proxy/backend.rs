@@ -149,7 +149,7 @@ pub(super) fn resolve(member: &Member, port: u16) -> io::Result<Vec<SockAddr>> {
 
 /// Whether a connection uses TLS.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Encryption {
+pub(super) enum Encryption {
     Off,
     IfOffered,
     Required,
@@ -200,7 +200,7 @@ fn ways(
 }
 
 /// TLS that verifies the server as libpq would with the member's connection string.
-fn client_tls(member: &Member, is_local: bool) -> io::Result<Ssl> {
+pub(super) fn client_tls(member: &Member, is_local: bool) -> io::Result<Ssl> {
     let option = |name: &str| member.options.get(name).map(String::as_str).filter(|_| !is_local);
     let mut context = SslContext::builder(SslMethod::tls_client())?;
     context.set_mode(SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE);
@@ -236,15 +236,15 @@ fn client_tls(member: &Member, is_local: bool) -> io::Result<Ssl> {
     Ok(ssl)
 }
 
-fn unreachable(error: impl std::fmt::Display) -> SqlError {
+pub(super) fn unreachable(error: impl std::fmt::Display) -> SqlError {
     SqlError::new("08001", error.to_string())
 }
 
-fn closed() -> SqlError {
+pub(super) fn closed() -> SqlError {
     unreachable("the server closed the connection or did not answer")
 }
 
-fn encrypt(
+pub(super) fn encrypt(
     mut connection: Connection,
     mode: Encryption,
     tls: impl Fn() -> io::Result<Ssl>,

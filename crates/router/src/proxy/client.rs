@@ -152,7 +152,7 @@ impl Client {
                 }
                 self.check_wait(is_rerouted, context)?;
             }
-            Cause::Letter(Letter::Verdict(_) | Letter::Output(_)) | Cause::Again => {}
+            Cause::Letter(Letter::Verdict(_) | Letter::Checked(_) | Letter::Output(_)) | Cause::Again => {}
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use openssl::ssl::Ssl;
-use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
+use pg_ha_router_api::login::{LoginQuestion, LoginVerdict, Method};
 use pg_ha_router_api::statistics::ClientRow;
 use pg_ha_routing::authentication::{self, Challenge, Credentials};
 use pg_ha_routing::startup::{self, Packet, Startup};
@@ -19,6 +19,7 @@ use pg_ha_routing::{pool::Pool, proxy_header};
 use super::client::Client;
 use super::connection::{Connection, Received};
 use super::console::Console;
+use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::shared::{self, Address, Letter, Mail, PoolData, Shared, State, lossy};
 use super::{cancel, certificate};
@@ -76,6 +77,8 @@ enum Stage {
     Handshake,
     Verdict,
     Password(Box<LoginVerdict>, Box<Challenge>),
+    /// The server checks the password; the way is there until the check has started.
+    Directory(Box<LoginVerdict>, Box<Credentials>, Option<Way>),
 }
 
 /// The result of a step.
@@ -159,6 +162,12 @@ impl Login {
                 Ok(Step::Continue)
             }
             Cause::Letter(Letter::Verdict(verdict)) => self.challenge(verdict, &mut out),
+            Cause::Letter(Letter::Checked(result)) => result.map(|()| match &self.stage {
+                Stage::Directory(verdict, credentials, _) => {
+                    Step::Authenticated(verdict.clone(), (**credentials).clone())
+                }
+                _ => Step::Close,
+            }),
             _ => self.check_time(context),
         };
         loop {
@@ -238,6 +247,7 @@ impl Login {
             )
             .detail("The router needs its own server to check a login.")),
             _ if age >= limit => Err(SqlError::new("57014", "canceling authentication due to timeout")),
+            Stage::Directory(_, _, Some(_)) => Ok(Step::Continue),
             _ => Ok(Step::Wait),
         }
     }
@@ -285,10 +295,26 @@ impl Login {
                     }
                     let (credentials, length) = (challenge.respond(tag, body, out)?, HEADER + body.len());
                     self.connection.consume(length);
-                    return Ok(credentials.map_or(Step::Continue, |proved| {
-                        Step::Authenticated(verdict.clone(), proved)
-                    }));
+                    let Some(credentials) = credentials else {
+                        return Ok(Step::Continue);
+                    };
+                    let verdict = verdict.clone();
+                    let Method::Directory { uses_tls } = verdict.method else {
+                        return Ok(Step::Authenticated(verdict, credentials));
+                    };
+                    let way = Way {
+                        address: self.own_address(context),
+                        uses_tls,
+                    };
+                    self.stage = Stage::Directory(verdict, Box::new(credentials), Some(way));
+                    return Ok(Step::Continue);
                 }
+            }
+            Stage::Directory(_, claimed, way) => {
+                way.take_if(|way| {
+                    directory::start(&context.shared, *way, &self.startup, claimed, self.peer.address)
+                });
+                return Ok(Step::Wait);
             }
             Stage::Verdict if self.connection.input.len() >= MAX_INPUT => return Ok(Step::Wait),
             Stage::Verdict => {}

@@ -10,6 +10,7 @@ mod certificate;
 mod client;
 mod connection;
 mod console;
+mod directory;
 mod event_loop;
 mod login;
 mod shared;

@@ -16,10 +16,10 @@ use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
 use pg_ha_router_api::topology::{Role, Topology};
 use pg_ha_routing::authentication::Credentials;
-use pg_ha_routing::balance;
 use pg_ha_routing::pool::{Action, LaneKey, Limits, PoolId, Pools, Routes};
 use pg_ha_routing::session::Preferences;
 use pg_ha_routing::wire::SqlError;
+use pg_ha_routing::{balance, proxy_header};
 
 use super::backend::{self, Backend};
 use super::cancel::CancelKeys;
@@ -44,6 +44,8 @@ pub(super) struct Address {
 /// A message to one client.
 pub(super) enum Letter {
     Verdict(Box<LoginVerdict>),
+    /// The server has checked its password.
+    Checked(Result<(), SqlError>),
     Backend(LaneKey, Box<Backend>),
     /// Its lane could not open a backend.
     Failed(LaneKey, SqlError),
@@ -290,7 +292,7 @@ impl Shared {
 
     /// Applies the host's present settings and topology.
     pub(super) fn refresh(self: &Arc<Self>) {
-        self.refresh_tls(&self.host.config());
+        self.reload(&self.host.config());
         let is_rerouted = self.with_state(|state| {
             // Read under the lock, so that the later of two callers applies the later topology.
             let (config, topology) = (self.host.config(), self.host.topology());
@@ -319,10 +321,17 @@ impl Shared {
         self.broadcast(|| Mail::Changed(is_rerouted));
     }
 
-    /// Like the server, it keeps the old certificate if the new one cannot be loaded.
-    fn refresh_tls(&self, config: &Config) {
+    /// Follows a reload of the configuration. Like the server, it keeps the old certificate if the new one cannot be loaded.
+    fn reload(&self, config: &Config) {
         if lock(&self.tls).reload.replace(config.reload) == Some(config.reload) {
             return;
+        }
+        for network in &config.proxy_networks {
+            if proxy_header::is_in_network(Ipv4Addr::LOCALHOST.into(), network).is_none() {
+                self.host.log(format!(
+                    "ignoring invalid network {network:?} in \"ha.router_proxy_networks\""
+                ));
+            }
         }
         match config.tls.as_ref().map(crate::tls::server_context).transpose() {
             Ok(context) => lock(&self.tls).context = context,
