@@ -156,7 +156,7 @@ fn replies() -> Vec<u8> {
 
 /// What the server and the client get, if both streams arrive in pieces of this size.
 fn relay(requests: &[u8], replies: &[u8], size: usize) -> Result<(Vec<u8>, Vec<u8>), SqlError> {
-    let (mut session, mut link, mut registry) = (
+    let (mut session, mut link, registry) = (
         Session::new(1, 1, ";".into()),
         Link::default(),
         Registry::default(),
@@ -166,7 +166,7 @@ fn relay(requests: &[u8], replies: &[u8], size: usize) -> Result<(Vec<u8>, Vec<u
     _ = session.read_request(requests);
     for piece in requests.chunks(size) {
         input.extend_from_slice(piece);
-        input.drain(..session.requests(&mut link, &mut registry, &input, 1, &mut to_server)?);
+        input.drain(..session.requests(&mut link, &registry, &input, 1, &mut to_server)?);
     }
     input.clear();
     for piece in replies.chunks(size) {

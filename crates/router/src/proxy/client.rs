@@ -340,7 +340,7 @@ impl Client {
         let link = &mut lease.backend.link;
         let sent = self.session.requests(
             link,
-            &mut context.statements,
+            &context.shared.statements,
             request,
             context.now,
             &mut context.to_server,

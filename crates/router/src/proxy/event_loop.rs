@@ -9,7 +9,6 @@ use mio::{Events, Poll};
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::topology::Topology;
 use pg_ha_routing::pool::{Hold, PoolId, Usage};
-use pg_ha_routing::session::Registry;
 
 use super::client::Client;
 use super::connection::READ_SIZE;
@@ -61,7 +60,6 @@ pub(super) struct EventLoop {
     pub(super) buffer: Vec<u8>,
     pub(super) to_client: Vec<u8>,
     pub(super) to_server: Vec<u8>,
-    pub(super) statements: Registry,
     pub(super) timings: Timings,
     pub(super) avoided: Vec<Avoided>,
     /// Counts the reads that were balanced.
@@ -83,7 +81,6 @@ impl EventLoop {
             buffer: vec![0; READ_SIZE],
             to_client: Vec::new(),
             to_server: Vec::new(),
-            statements: Registry::default(),
             timings: Timings::default(),
             avoided: Vec::new(),
             reads: 0,

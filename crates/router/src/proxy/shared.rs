@@ -17,7 +17,7 @@ use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
 use pg_ha_router_api::topology::{Role, Topology};
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::pool::{Action, LaneKey, Limits, PoolId, Pools, Routes};
-use pg_ha_routing::session::Preferences;
+use pg_ha_routing::session::{self, Preferences};
 use pg_ha_routing::wire::SqlError;
 use pg_ha_routing::{balance, proxy_header};
 
@@ -141,6 +141,7 @@ struct Tls {
 pub(super) struct Shared {
     pub(super) host: Arc<Host>,
     pub(super) cancel_keys: CancelKeys,
+    pub(super) statements: session::Registry,
     /// Connections that have not finished their login.
     pub(super) logging_in: Arc<AtomicUsize>,
     pub(super) logins: AtomicU64,
@@ -168,6 +169,7 @@ impl Shared {
         Ok(Shared {
             host,
             cancel_keys: CancelKeys::default(),
+            statements: session::Registry::default(),
             logging_in: Arc::default(),
             logins: AtomicU64::new(0),
             login_failures: AtomicU64::new(0),

@@ -78,7 +78,7 @@ impl Session {
     pub fn requests(
         &mut self,
         link: &mut Link,
-        registry: &mut Registry,
+        registry: &Registry,
         input: &[u8],
         now: u64,
         to_server: &mut Vec<u8>,
@@ -118,7 +118,7 @@ impl Session {
     fn send(
         &mut self,
         link: &mut Link,
-        registry: &mut Registry,
+        registry: &Registry,
         request: &Request<'_>,
         now: u64,
         out: &mut Vec<u8>,
@@ -234,7 +234,7 @@ impl Session {
     fn send_parse(
         &mut self,
         link: &mut Link,
-        registry: &mut Registry,
+        registry: &Registry,
         request: &Request<'_>,
         now: u64,
         out: &mut Vec<u8>,

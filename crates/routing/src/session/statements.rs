@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pg_ha_router_api::backend::{STATEMENT_PREFIX, SessionState};
 use sha2::{Digest, Sha256};
@@ -99,15 +99,18 @@ impl Unnamed {
     }
 }
 
-/// The statements of all clients of one thread, so that each text is stored once.
+/// The statements of all clients, so that each text is stored once. Only a named Parse takes its lock.
 #[derive(Default)]
-pub struct Registry {
+pub struct Registry(Mutex<Interned>);
+
+#[derive(Default)]
+struct Interned {
     statements: HashMap<StatementId, Weak<Statement>>,
     /// The size at which unused entries are removed.
     prune_at: usize,
 }
 
-impl Registry {
+impl Interned {
     fn intern(&mut self, id: StatementId, definition: &[u8]) -> Arc<Statement> {
         if let Some(known) = self.statements.get(&id).and_then(Weak::upgrade) {
             return known;
@@ -172,7 +175,7 @@ fn cost(name: &[u8], named: &Named) -> usize {
 
 impl Session {
     /// The statement that a definition means in the session's present state.
-    pub(super) fn statement(&self, registry: &mut Registry, definition: &[u8]) -> Arc<Statement> {
+    pub(super) fn statement(&self, registry: &Registry, definition: &[u8]) -> Arc<Statement> {
         let state = SessionState::decode(&self.state).unwrap_or_default();
         let mut hash = Sha256::new().chain_update(self.scope.to_be_bytes());
         for name in PARSE_SETTINGS {
@@ -180,7 +183,8 @@ impl Session {
             hash.update([0]);
         }
         let digest = hash.chain_update(definition).finalize();
-        registry.intern(std::array::from_fn(|index| digest[index]), definition)
+        let mut interned = registry.0.lock().unwrap_or_else(PoisonError::into_inner);
+        interned.intern(std::array::from_fn(|index| digest[index]), definition)
     }
 
     /// Gives a name its meaning, or removes it. Returns the previous meaning.

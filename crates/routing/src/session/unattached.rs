@@ -133,7 +133,7 @@ impl Session {
     /// in open transactions, would otherwise wait for itself.
     pub fn prepare_without_backend(
         &mut self,
-        registry: &mut Registry,
+        registry: &Registry,
         input: &[u8],
         now: u64,
         to_client: &mut Vec<u8>,

@@ -296,7 +296,7 @@ impl Client {
             };
             let is_parse = request.first() == Some(&b'P') && request.get(wire::HEADER) != Some(&0);
             if is_parse && !self.request_backend(lane, false, context) {
-                let (statements, out) = (&mut context.statements, &mut context.to_client);
+                let (statements, out) = (&context.shared.statements, &mut context.to_client);
                 if let Some(length) =
                     self.session
                         .prepare_without_backend(statements, request, context.now, out)?
