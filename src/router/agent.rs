@@ -224,7 +224,9 @@ impl Agent {
         let replayed_at = wal::last_replayed_commit();
         let server = ServerStatus {
             in_recovery,
-            writable: !in_recovery && fence::closed(&self.area.fence).is_none(),
+            writable: !in_recovery
+                && fence::closed(&self.area.fence).is_none()
+                && self.area.closed_database.load(Acquire) == 0,
             lease_ms: fence::lease_remaining_ms(&self.area.fence),
             stopping: server::is_stopping(),
             replay_paused: in_recovery && recovery_settings::is_replay_paused(),
