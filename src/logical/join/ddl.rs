@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use super::member::Member;
+use super::member::{Member, require_running};
 use crate::pg::error::SqlResult;
 use crate::pg::{latch, spi};
+
+/// A statement may rewrite a large table.
+const LONGEST_DDL: Duration = Duration::from_secs(24 * 3600);
 
 /// What a new node inherits: the number of the last DDL, and the schema mode.
 pub(super) struct Position {
@@ -50,7 +53,12 @@ pub(crate) fn even_out(members: &mut [Member]) -> SqlResult<()> {
     let (position, source) = furthest;
     for member in members.iter_mut().filter(|member| member.name() != source) {
         // The DDL of the survivors arrives by itself.
-        while number(member.value("SELECT ha.ddl_catch_up($1)::text", &[&source])?) < position {
+        let catch_up = |member: &mut Member| member.value("SELECT ha.ddl_catch_up($1)::text", &[&source]);
+        while number(member.with_timeout(LONGEST_DDL, catch_up)?) < position {
+            member.refresh()?;
+            if let Some(subscription) = member.about.provider(&source) {
+                require_running(member.name(), subscription)?;
+            }
             latch::pause(Duration::from_millis(100));
         }
     }

@@ -125,12 +125,16 @@ impl Member {
         self.ask(request)
     }
 
-    /// The same for a request that waits for running transactions.
-    pub(crate) fn tell_patiently(&mut self, request: &Request) -> SqlResult<()> {
-        self.peer
-            .set_timeout(guc::slot_timeout() * 2 + request_timeout())?;
-        self.tell(request)?;
-        Ok(self.peer.set_timeout(request_timeout())?)
+    /// Allows each query of `work` more time than usual.
+    pub(super) fn with_timeout<T>(
+        &mut self,
+        more: Duration,
+        work: impl FnOnce(&mut Member) -> SqlResult<T>,
+    ) -> SqlResult<T> {
+        self.peer.set_timeout(request_timeout() + more)?;
+        let result = work(self)?;
+        self.peer.set_timeout(request_timeout())?;
+        Ok(result)
     }
 
     pub(crate) fn refresh(&mut self) -> SqlResult<()> {

@@ -12,9 +12,11 @@ use serde_json::json;
 use super::member::{self, Member, descriptions, require_running};
 use super::worker::{Attempt, transaction};
 use super::{contents, ddl};
+use crate::guc;
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::sequences::SequenceValue;
 use crate::logical::sequence;
+use crate::node::catalog;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, latch, spi};
@@ -194,10 +196,12 @@ pub(super) fn subscribe(attempt: &Attempt) -> SqlResult<()> {
             })?,
             None => {}
         }
-        member.tell_patiently(&Request::Subscribe {
+        let request = Request::Subscribe {
             group: group.to_owned(),
             sets: sets.clone(),
-        })?;
+        };
+        // It may wait for running transactions on both nodes.
+        member.with_timeout(guc::slot_timeout() * 2, |member| member.tell(&request))?;
     }
     attempt.finish(|| Ok(()))
 }
@@ -248,11 +252,12 @@ pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
 pub(super) fn release(attempt: &Attempt) -> SqlResult<()> {
     let name = &attempt.local.node_name;
     let (mut members, unreachable) = reachable(attempt);
-    ddl::resume(&mut members, name)?;
+    // That needs a majority. Without one, the groups must still be free to part those that are lost.
+    let resumed = ddl::resume(&mut members, name);
     for member in &mut members {
         member.tell(&Request::Release { name: name.clone() })?;
     }
-    unreachable?;
+    unreachable.and(resumed)?;
     attempt.finish(|| Ok(()))?;
     let message = format!("node \"{name}\" has joined the cluster and accepts writes");
     events::record(
@@ -273,17 +278,12 @@ pub(super) fn reachable(attempt: &Attempt) -> (Vec<Member>, SqlResult<()>) {
             Err(error) => errors.push((group, error)),
         }
     }
+    let mut parted = transaction(|| Ok(catalog::parted()?)).unwrap_or_default();
+    let elsewhere = members.iter().flat_map(|member| &member.about.parted);
+    parted.extend(elsewhere.map(|known| known.group.node_uid.clone()));
     let has_parted = |group: &String| {
-        let mut nodes = attempt
-            .state
-            .nodes
-            .iter()
-            .filter(|node| node.group_name == *group);
-        nodes.any(|node| {
-            members
-                .iter()
-                .any(|member| member.about.parted(&node.node_uid).is_some())
-        })
+        let mut nodes = attempt.state.nodes.iter();
+        nodes.any(|node| node.group_name == *group && parted.contains(&node.node_uid))
     };
     let error = errors.into_iter().find(|(group, _)| !has_parted(group));
     (members, error.map_or(Ok(()), |(_, error)| Err(error)))

@@ -1,5 +1,6 @@
 //! Joining and parting: adding a group to a cluster in one call, and removing one.
 
+pub(crate) mod automatic;
 pub(crate) mod contents;
 pub(crate) mod interrupted;
 pub(crate) mod load;
@@ -12,6 +13,7 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     interrupted::SCENARIOS,
     load::SCENARIOS,
+    automatic::SCENARIOS,
     part::SCENARIOS,
     contents::SCENARIOS,
 ];
