@@ -1,4 +1,4 @@
-//! The demo's three-node cluster: creation, subscriptions, load and comparison.
+//! The demo's three-node cluster: creation, joins, load and comparison.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -20,7 +20,10 @@ pub(super) const FIRST_PORT: u16 = 5501;
 /// Transactions per second and node: enough to see, and bearable where all three share two cores.
 const RATE: usize = 250;
 
-/// TPC-B, on all branches from every node: the same rows at once.
+/// The longest that a join may take.
+const JOIN_SECONDS: f64 = 600.0;
+
+/// TPC-B, on all branches from every node: the same rows at once. The history's filler is the node's number.
 const SCRIPT: &str = "\
 \\set bid random(1, :branches)
 \\set tid (:bid - 1) * 10 + random(1, 10)
@@ -31,7 +34,7 @@ UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :aid;
 SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 UPDATE pgbench_tellers SET tbalance = tbalance + :delta WHERE tid = :tid;
 UPDATE pgbench_branches SET bbalance = bbalance + :delta WHERE bid = :bid;
-INSERT INTO pgbench_history (tid, bid, aid, delta, mtime) VALUES (:tid, :bid, :aid, :delta, CURRENT_TIMESTAMP);
+INSERT INTO pgbench_history (tid, bid, aid, delta, mtime, filler) VALUES (:tid, :bid, :aid, :delta, CURRENT_TIMESTAMP, :node);
 END;
 ";
 
@@ -81,76 +84,106 @@ impl Cluster {
         &self.nodes
     }
 
-    pub(super) fn create_nodes(&self) -> Result<()> {
-        let step = Step::begin("creating the nodes");
+    fn first(&self) -> Result<&Instance> {
+        self.nodes.first().context("there is at least one node")
+    }
+
+    /// The first server gets the data, as an existing database would have it.
+    pub(super) fn load(&self) -> Result<()> {
+        let step = Step::begin("loading a million accounts on n1");
         for node in &self.nodes {
             node.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
             node.sql(DATABASE, "CREATE EXTENSION pg_ha")?;
-            node.sql(
-                DATABASE,
-                &format!("SELECT ha.node_create('{}', '{}')", node.name, node.dsn(DATABASE)),
-            )?;
         }
-        step.done("CREATE EXTENSION pg_ha; SELECT ha.node_create('n1', 'host=… dbname=demo')");
+        let mut command = self.first()?.client("pgbench");
+        process::trimmed_output(command.args(["-i", "-q", "-s", &SCALE.to_string(), DATABASE]))?;
+        step.done(&format!("pgbench -i -s {SCALE}"));
         Ok(())
     }
 
-    pub(super) fn load(&self) -> Result<()> {
-        let mut step = Step::begin(&format!(
-            "loading a million accounts on each (pgbench -i -s {SCALE})"
-        ));
-        let loaders: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| {
-                let mut command = node.client("pgbench");
-                command.args(["-i", "-q", "-s", &SCALE.to_string(), DATABASE]);
-                thread::spawn(move || process::trimmed_output(&mut command))
-            })
-            .collect();
-        while loaders.iter().any(|loader| !loader.is_finished()) {
-            let loaded = loaders.iter().filter(|loader| loader.is_finished()).count();
-            step.progress(&format!("{loaded} of {NODES}, {:.0} s", step.seconds()));
-            thread::sleep(Duration::from_millis(100));
-        }
-        for loader in loaders {
-            loader
-                .join()
-                .map_err(|_| anyhow::anyhow!("a loading thread panicked"))??;
-        }
-        step.done("");
-        Ok(())
-    }
-
-    pub(super) fn replicate_tables(&self) -> Result<()> {
-        let step = Step::begin("choosing what to replicate");
-        let mut answer = String::new();
-        for node in &self.nodes {
-            answer = node.sql(
-                DATABASE,
-                "SELECT relation || ' -> ' || set_name || coalesce(' (' || nullif(reason, '') || ')', '') \
-                 FROM ha.repset_add_tables('default', 'pgbench_*')",
-            )?;
-        }
-        step.done("SELECT * FROM ha.repset_add_tables('default', 'pgbench_*')");
-        for line in answer.lines() {
-            say!("  {line}");
-        }
+    pub(super) fn create(&self) -> Result<()> {
+        let (step, first) = (Step::begin("making n1 a cluster"), self.first()?);
+        let call = format!(
+            "SELECT ha.cluster_create('{}', '{}')",
+            first.name,
+            first.dsn(DATABASE)
+        );
+        first.sql(DATABASE, &call)?;
+        step.done("SELECT ha.cluster_create('n1', 'host=… dbname=demo')");
         Ok(())
     }
 
     /// Balances are counters: what nodes add at the same time is added up.
     pub(super) fn merge_balances(&self) -> Result<()> {
         let step = Step::begin("making the balances counters");
-        for node in &self.nodes {
-            for (table, column) in BALANCES {
-                node.sql(
-                    DATABASE,
-                    &format!("ALTER TABLE {table} ALTER COLUMN {column} SET (LOG_OLD_VALUE = true)"),
-                )?;
-            }
+        for (table, column) in BALANCES {
+            let call = format!("SELECT ha.column_set_merge('{table}', '{column}', 'delta')");
+            self.first()?.sql(DATABASE, &call)?;
         }
-        step.done("ALTER TABLE pgbench_accounts ALTER COLUMN abalance SET (LOG_OLD_VALUE = true)");
+        step.done("SELECT ha.column_set_merge('pgbench_accounts', 'abalance', 'delta')");
+        Ok(())
+    }
+
+    pub(super) fn join_others(&self) -> Result<()> {
+        let existing = self.first()?.dsn(DATABASE);
+        for node in self.nodes.iter().skip(1) {
+            let (name, own) = (&node.name, node.dsn(DATABASE));
+            let mut step = Step::begin(&format!("joining {name}"));
+            node.sql(
+                DATABASE,
+                &format!("SELECT ha.node_join('{existing}', '{name}', '{own}')"),
+            )?;
+            while node.sql(DATABASE, "SELECT ha.wait_for_join('300 ms')")? != "t" {
+                let progress = node.sql(
+                    DATABASE,
+                    "SELECT concat_ws(', ', step, percent || '%', last_error) FROM ha.status_join",
+                )?;
+                if step.seconds() > JOIN_SECONDS {
+                    bail!("{name} had not joined after {JOIN_SECONDS} s: {progress}");
+                }
+                step.progress(&progress);
+            }
+            step.done(&format!(
+                "SELECT ha.node_join('host=… dbname=demo', '{name}', 'host=… dbname=demo')"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Creates a table on the last node, and inserts into it on all.
+    pub(super) fn create_table(&self) -> Result<()> {
+        const CREATE: &str = "CREATE TABLE notes (id serial PRIMARY KEY, written_on text)";
+        const PATIENCE: Duration = Duration::from_secs(60);
+        let last = self.nodes.last().context("there is at least one node")?;
+        let step = Step::begin(&format!("creating a table on {} alone", last.name));
+        last.sql(DATABASE, CREATE)?;
+        for node in &self.nodes {
+            node.wait_for(
+                DATABASE,
+                "the table",
+                "SELECT to_regclass('notes') IS NOT NULL",
+                PATIENCE,
+            )?;
+        }
+        step.done(CREATE);
+
+        let step = Step::begin("inserting into it on every node");
+        for node in &self.nodes {
+            node.sql(
+                DATABASE,
+                &format!("INSERT INTO notes (written_on) VALUES ('{}')", node.name),
+            )?;
+        }
+        for node in &self.nodes {
+            node.wait_for(
+                DATABASE,
+                "all rows",
+                &format!("SELECT count(*) = {NODES} FROM notes"),
+                PATIENCE,
+            )?;
+        }
+        let rows = "SELECT string_agg(format('id %s from %s', id, written_on), ', ' ORDER BY id) FROM notes";
+        step.done(&format!("each has {}", last.sql(DATABASE, rows)?));
         Ok(())
     }
 
@@ -181,33 +214,6 @@ impl Cluster {
         Ok(format!(
             "accounts, branches, tellers and histories add up to {sum}, on each"
         ))
-    }
-
-    pub(super) fn subscribe(&self) -> Result<()> {
-        let mut step = Step::begin("subscribing each node to the two others");
-        for (subscriber, provider) in self.pairs() {
-            step.progress(&format!("{} from {}", subscriber.name, provider.name));
-            subscriber.sql(
-                DATABASE,
-                &format!(
-                    "SELECT ha.sub_create('{}_from_{}', '{}')",
-                    subscriber.name,
-                    provider.name,
-                    provider.dsn(DATABASE)
-                ),
-            )?;
-        }
-        for node in &self.nodes {
-            step.progress(&format!("waiting for {}", node.name));
-            node.wait_for(
-                DATABASE,
-                "both subscriptions to replicate",
-                "SELECT count(*) = 2 FROM ha.sub_show_status() WHERE status = 'replicating'",
-                Duration::from_secs(60),
-            )?;
-        }
-        step.done("six subscriptions, SELECT ha.sub_create('n1_from_n2', 'host=… dbname=demo')");
-        Ok(())
     }
 
     /// Every (subscriber, provider).
@@ -241,7 +247,12 @@ impl Cluster {
                         &(index + 1).to_string(),
                     ])
                     .args(["-T", &length.as_secs().to_string(), "-R", &RATE.to_string()])
-                    .args(["-D", &format!("branches={SCALE}")])
+                    .args([
+                        "-D",
+                        &format!("branches={SCALE}"),
+                        "-D",
+                        &format!("node={}", index + 1),
+                    ])
                     .arg("-f")
                     .arg(&script)
                     .arg(DATABASE)

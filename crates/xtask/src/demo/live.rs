@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::cluster::{Cluster, DATABASE};
 use crate::console;
 
-/// One sample of a node's state. The branch of a history row identifies the node that wrote it.
+/// One sample of a node's state. The filler of a history row identifies the node that wrote it.
 struct NodeSample {
     at: Instant,
     state: String,
@@ -105,8 +105,8 @@ fn samples(cluster: &Cluster) -> Result<Vec<NodeSample>> {
                 &format!(
                     "SELECT json_build_object(\
                        'state', (SELECT concat_ws(', ', role, state) FROM ha.status WHERE is_local), \
-                       'written', count(*) FILTER (WHERE (bid - 1) % 3 = {index}), \
-                       'received', count(*) FILTER (WHERE (bid - 1) % 3 <> {index}), \
+                       'written', count(*) FILTER (WHERE filler::integer = {index} + 1), \
+                       'received', count(*) FILTER (WHERE filler::integer <> {index} + 1), \
                        'waiting', (SELECT coalesce(sum(lag_bytes), 0)::bigint FROM ha.status_subscriptions)) \
                      FROM pgbench_history"
                 ),

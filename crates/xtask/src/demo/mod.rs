@@ -98,11 +98,11 @@ fn with_logs(error: Error, nodes: &[Instance]) -> Error {
 }
 
 fn tour(cluster: &Cluster, length: Duration) -> Result<()> {
-    cluster.create_nodes()?;
     cluster.load()?;
+    cluster.create()?;
     cluster.merge_balances()?;
-    cluster.replicate_tables()?;
-    cluster.subscribe()?;
+    cluster.join_others()?;
+    cluster.create_table()?;
 
     say!(
         "\n{}",
