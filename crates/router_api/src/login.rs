@@ -1,7 +1,7 @@
 //! A login: the router's question about a client, and the agent's verdict.
 
+use core::net::IpAddr;
 use std::fmt;
-use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 

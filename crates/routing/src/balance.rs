@@ -19,12 +19,12 @@ pub fn takes_reads(member: &Member) -> bool {
 }
 
 /// The standby for the read with this running number; None means the primary.
-pub fn choose<'a>(
-    topology: &'a Topology,
+pub fn choose(
+    topology: &Topology,
     demand: Demand,
     number: u64,
     is_usable: impl Fn(&Member) -> bool,
-) -> Option<&'a Member> {
+) -> Option<&Member> {
     let region = topology.local_member().map_or("", |member| &member.region);
     // The lag is unknown while there is no primary, and reads should go on then.
     let is_current = |member: &Member| {

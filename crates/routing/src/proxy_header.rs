@@ -1,6 +1,6 @@
 //! The PROXY protocol, versions 1 and 2, by which a load balancer passes on its client's address.
 
-use std::net::{IpAddr, SocketAddr};
+use core::net::{IpAddr, SocketAddr};
 
 use crate::wire::SqlError;
 

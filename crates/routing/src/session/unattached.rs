@@ -52,10 +52,8 @@ impl Session {
                         break Need::Backend;
                     };
                     match self.text(&request, None).map(lexer::kind_of_query) {
-                        Some(Kind::Rollback) if self.status == FAILED => {
-                            if error.code == "40001" {
-                                break Need::Backend;
-                            }
+                        Some(Kind::Rollback) if self.status == FAILED && error.code == "40001" => {
+                            break Need::Backend;
                         }
                         Some(Kind::Commit) => self.status = IDLE,
                         _ => {}

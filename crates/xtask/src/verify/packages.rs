@@ -21,6 +21,12 @@ const PURE_MAY_USE: &[&str] = &[
     "slog",
     "postgres-protocol",
     "smallvec",
+    "pg_ha_router_api",
+    "base64",
+    "hmac",
+    "md-5",
+    "sha2",
+    "stringprep",
 ];
 
 /// The crates that run programs and servers. They know the extension only from outside.

@@ -100,13 +100,13 @@ impl Client {
     fn request_backend(&mut self, lane: LaneKey, queues: bool, context: &mut EventLoop) -> bool {
         let (thread, address, now) = (Some(context.index), self.peer.address, context.now);
         // A backend of another event loop costs two system calls, and another client's session a statement.
-        let score = |backend: &Box<Backend>| {
+        let score = |backend: &Backend| {
             self.session
                 .affinity(&backend.link)
                 .saturating_sub(u8::from(backend.thread != thread))
         };
         let backend = context.with_state(|state| {
-            let backend = state.pools.take(lane, score);
+            let backend = state.pools.take(lane, |backend| score(backend));
             if backend.is_none() && queues {
                 state.pools.wait(lane, address, now);
             }
