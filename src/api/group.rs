@@ -23,6 +23,7 @@ use crate::node::events::{self, Severity};
 use crate::node::peer::connection::parse_dsn;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, server, spi, xact};
+use crate::router::session;
 use crate::shmem::mailbox::request::{
     self, FROM_PEER, LOCAL_TIMEOUT, MemberFault, NewMember, Request, unreadable,
 };
@@ -287,6 +288,7 @@ pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> SqlResu
             .hint("Name a standby: SELECT ha.promote('<name>').")
         })?),
     };
+    session::exempt_from_drain();
     text(request::call_controller(
         &Request::Promote { node_name, force },
         PRIMARY_CHANGE_TIMEOUT,
@@ -295,6 +297,7 @@ pub(crate) fn promote(node_name: Option<String>, force: Option<bool>) -> SqlResu
 
 /// Performs or schedules a switchover.
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
+    session::exempt_from_drain();
     text(request::call_controller(
         &Request::Switchover {
             target,

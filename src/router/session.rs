@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use pg_ha_router_api::backend::{
     BackendReport, COMMAND_PREFIX, Command, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
 };
+use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
 use pgrx::{pg_guard, pg_sys};
 
 use crate::guc;
@@ -140,6 +141,29 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
     }
 }
 
+fn send(methods: &CommMethods, report: &BackendReport<'_>) {
+    let body = format!("{REPORT}\0{}\0", report.encode());
+    // SAFETY: the server's own function, which copies the bytes and reports a failure by its result.
+    unsafe { (methods.put_message)(b'S' as c_char, body.as_ptr().cast(), body.len()) };
+}
+
+/// Tells the router that this statement waits for a switchover. The drain would otherwise wait for the statement.
+pub(crate) fn exempt_from_drain() {
+    if let Some(methods) = SERVERS_METHODS.get()
+        && let Some(lasting) = REPORTED.with_borrow(|reported| reported.lasting)
+    {
+        send(
+            methods,
+            &BackendReport {
+                awaits_switchover: true,
+                ..lasting
+            },
+        );
+        // SAFETY: the server's own function, as after a notice.
+        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| (methods.flush)()) };
+    }
+}
+
 /// Sends the report, if there is anything new.
 #[pg_guard]
 extern "C-unwind" fn report(methods: &CommMethods) {
@@ -171,9 +195,7 @@ extern "C-unwind" fn report(methods: &CommMethods) {
         ..lasting
     };
     if reported.lasting != Some(report) {
-        let body = format!("{REPORT}\0{}\0", report.encode());
-        // SAFETY: the server's own function, which copies the bytes and reports a failure by its result.
-        unsafe { (methods.put_message)(b'S' as c_char, body.as_ptr().cast(), body.len()) };
+        send(methods, &report);
     }
     reported = Reported {
         lasting: Some(lasting),
@@ -283,13 +305,23 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 
 /// Runs the router's command, if the statement carries one. A client gains nothing by sending one itself.
 fn run_command() {
-    match Command::decode(client_statement()) {
-        Some(Command::Adopt(state)) => {
+    const STATEMENT_TIMEOUT: c_int = 3;
+    unsafe extern "C-unwind" {
+        fn disable_timeout(id: c_int, keep_indicator: bool);
+    }
+    let Some(command) = Command::decode(client_statement()) else {
+        return;
+    };
+    // The limit is the previous client's, and is meant for its own statements.
+    // SAFETY: removes a timer if it is set; it cannot raise.
+    unsafe { disable_timeout(STATEMENT_TIMEOUT, false) };
+    match command {
+        Command::Adopt(state) => {
             note(SETTINGS);
             // SAFETY: within a utility statement.
             unsafe { settings::adopt(state) };
         }
-        Some(Command::Await(position)) => {
+        Command::Await(position) => {
             let began = Instant::now();
             let replayed = || match server::in_recovery() {
                 // SAFETY: reads shared memory under its spinlock.
@@ -301,23 +333,31 @@ fn run_command() {
             }
             POSITION.store(replayed(), Relaxed);
         }
-        None => {}
     }
 }
 
 /// This module's part of the object access hook: a function is about to be used.
 pub(crate) fn function_called(function: pg_sys::Oid) {
+    const C_LANGUAGE: pg_sys::Oid = pg_sys::Oid::from_u32(13);
     // All functions for session-level advisory locks have consecutive numbers.
     const ADVISORY: std::ops::RangeInclusive<u32> =
         pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL;
     match function.to_u32() {
         _ if !is_active() => {}
         pg_sys::F_SET_CONFIG => note(SETTINGS),
-        pg_sys::F_SETSEED => IS_ALTERED.store(true, Relaxed),
+        pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => IS_ALTERED.store(true, Relaxed),
         pg_sys::F_NEXTVAL | pg_sys::F_SETVAL_REGCLASS_INT8 | pg_sys::F_SETVAL_REGCLASS_INT8_BOOL => {
             USED_SEQUENCES.store(true, Relaxed);
         }
         other if ADVISORY.contains(&other) => note(LOCKS),
+        // Such as set_limit() of pg_trgm, which changes a setting without any statement.
+        pg_sys::FirstNormalObjectId..
+            if PgProc::new(function).is_some_and(|function| {
+                function.prolang() == C_LANGUAGE && matches!(function.provolatile(), ProVolatile::Volatile)
+            }) =>
+        {
+            note(SETTINGS)
+        }
         _ => {}
     }
 }

@@ -203,6 +203,8 @@ pub struct BackendReport<'a> {
     pub needs_primary: bool,
     /// The router's prepared statements may be gone.
     pub dropped_statements: bool,
+    /// The running statement waits for a switchover, whose drain must therefore not wait for it.
+    pub awaits_switchover: bool,
     /// The end of the last commit, or after [`Command::Await`] the replay position; 0 if there is no new one.
     pub position: u64,
     /// The encoded [`SessionState`], if it may have changed.
@@ -218,6 +220,7 @@ impl<'a> BackendReport<'a> {
             self.read_your_writes,
             self.needs_primary,
             self.dropped_statements,
+            self.awaits_switchover,
         ];
         let flags = flags.iter().rfold(0u8, |bits, flag| bits << 1 | u8::from(*flag));
         format!(
@@ -240,6 +243,7 @@ impl<'a> BackendReport<'a> {
             read_your_writes: flags & 4 != 0,
             needs_primary: flags & 8 != 0,
             dropped_statements: flags & 16 != 0,
+            awaits_switchover: flags & 32 != 0,
             position,
             state: Some(fields.next()?).filter(|state| !state.is_empty()),
         })

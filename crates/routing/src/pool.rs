@@ -45,7 +45,7 @@ pub struct LaneKey {
 /// How a client holds a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Hold {
-    /// It is between two transactions.
+    /// A drain does not wait for it: it is between two transactions, or has asked for the switchover.
     pub is_parked: bool,
     /// Its session cannot move.
     pub is_pinned: bool,

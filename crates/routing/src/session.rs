@@ -186,6 +186,8 @@ pub struct Progress {
     pub failed: bool,
     /// A standby has refused a statement.
     pub needs_primary: bool,
+    /// The running statement has asked for a switchover.
+    pub awaits_switchover: bool,
 }
 
 /// The circumstances in which a backend was lost.

@@ -62,6 +62,11 @@ unsafe fn value(name: &CStr) -> Option<CString> {
 /// # Safety
 /// In a transaction.
 unsafe fn set(name: &CStr, value: Option<&CStr>, context: GucContext::Type, source: GucSource::Type) {
+    // It only tunes, and cannot change once an earlier client has used a temporary table.
+    // SAFETY: a plain global of this process.
+    if unsafe { pg_sys::NLocBuffer } > 0 && name.to_bytes().eq_ignore_ascii_case(b"temp_buffers") {
+        return;
+    }
     let (value, action) = (
         value.map_or(null(), CStr::as_ptr),
         pg_sys::GucAction::GUC_ACTION_SET,

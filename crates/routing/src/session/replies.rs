@@ -147,6 +147,7 @@ impl Session {
         }
         self.preferences = link.preferences;
         self.progress.needs_primary |= report.needs_primary;
+        self.progress.awaits_switchover |= report.awaits_switchover;
         Ok(false)
     }
 

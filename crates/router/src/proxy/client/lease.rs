@@ -84,10 +84,11 @@ impl Client {
     /// Takes a backend that the pools count as held.
     pub(super) fn take_backend(&mut self, lane: LaneKey, mut backend: Box<Backend>, context: &mut EventLoop) {
         let mut is_usable = true;
-        if let home = backend.thread.replace(context.index)
-            && home != Some(context.index)
-        {
-            home.inspect(|home| backend.connection.deregister(context.shared.registry(*home)));
+        let home = backend.thread.replace(context.index);
+        if home != Some(context.index) {
+            if let Some(home) = home {
+                backend.connection.deregister(context.shared.registry(home));
+            }
             is_usable = backend.connection.register(context.registry()).is_ok();
         }
         context.set_slot(backend.connection.fd(), Slot::Backend(self.peer.address.fd));
@@ -157,6 +158,11 @@ impl Client {
             context.to_client.splice(..0, trial.answer.drain(..));
             self.connection.consume(trial.request.length);
             lease.stage = Stage::Running;
+        }
+        if progress.awaits_switchover {
+            let (lane, from, now) = (lease.lane, lease.hold, context.now);
+            lease.hold.is_parked = true;
+            context.with_state(|state| state.pools.change(lane, from, lease.hold, Usage::default(), now));
         }
         let (usage, now) = (&mut lease.usage, context.now);
         usage.sent += context.to_client.len() as u64;
