@@ -20,8 +20,22 @@ const SCENARIOS: &[&str] = &["iproute2", "iptables", "nftables", "openssl", "loc
 /// The clients of the HTTP server, for the scenarios of the full tier.
 pub(crate) const HTTP_TOOLS: &[&str] = &["curl", "prometheus", "haproxy", "chromium"];
 
+/// The clients of the router, for the scenarios of the full tier.
+pub(crate) const DRIVERS: &[&str] = &[
+    "python3-psycopg",
+    "default-jdk-headless",
+    "libpostgresql-jdbc-java",
+    "prometheus-pgbouncer-exporter",
+];
+
 /// Packages that would start a service of the same name. The tests run their programs themselves.
-const SERVICES: &[&str] = &["prometheus", "haproxy", "pgbouncer", "pgpool2"];
+const SERVICES: &[&str] = &[
+    "prometheus",
+    "haproxy",
+    "pgbouncer",
+    "pgpool2",
+    "prometheus-pgbouncer-exporter",
+];
 
 /// To run servers of another Debian release with that release's own C library.
 pub(crate) const OTHER_RELEASE: &[&str] = &["patchelf"];

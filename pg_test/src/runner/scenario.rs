@@ -13,6 +13,7 @@ use crate::runner::report;
 
 /// Not on every user's PATH.
 pub(crate) const HAPROXY: &str = "/usr/sbin/haproxy";
+pub(crate) const JDBC_DRIVER: &str = "/usr/share/java/postgresql.jar";
 
 /// A prerequisite of a scenario. If it is missing, the scenario is skipped with the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub(crate) enum Need {
     Openssl,
     /// Clients of the HTTP server.
     HttpTools,
+    /// Clients of the router: psycopg, the JDBC driver, and the exporter for PgBouncer.
+    Drivers,
     /// pg_repack, installed for this server.
     Repack,
     /// The sources of locales.
@@ -52,6 +55,13 @@ impl Need {
                     .all(|tool| answers(tool, "--version"))
                     && Path::new(HAPROXY).exists()
             }
+            Need::Drivers => {
+                answers("java", "--version")
+                    && answers("prometheus-pgbouncer-exporter", "--version")
+                    && [JDBC_DRIVER, "/usr/lib/python3/dist-packages/psycopg"]
+                        .iter()
+                        .all(|path| Path::new(path).exists())
+            }
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
@@ -65,6 +75,9 @@ impl Need {
             Need::Openssl => "needs the openssl command to make certificates",
             Need::HttpTools => {
                 "needs curl, promtool, Chromium and HAProxy (Debian packages: curl, prometheus, chromium, haproxy)"
+            }
+            Need::Drivers => {
+                "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",

@@ -12,6 +12,7 @@ pub(crate) mod membership;
 mod quarantine;
 mod replication;
 mod resilience;
+mod router;
 mod support;
 mod tablesync;
 
@@ -30,6 +31,7 @@ const SUBJECTS: &[&[&[Scenario]]] = &[
     quarantine::FAMILIES,
     replication::FAMILIES,
     resilience::FAMILIES,
+    router::FAMILIES,
     tablesync::FAMILIES,
 ];
 

@@ -30,6 +30,11 @@ impl Run {
         {
             prerequisites::install(prerequisites::HTTP_TOOLS)?;
         }
+        if selection == Selection::All
+            || matches!(selection, Selection::Named(name) if name.starts_with("router_d"))
+        {
+            prerequisites::install(prerequisites::DRIVERS)?;
+        }
         let prefix = self.installed(major)?;
         let mut command = pg_ha_test("run");
         match selection {

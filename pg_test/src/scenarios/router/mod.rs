@@ -1,0 +1,96 @@
+//! The router: logins, pooled sessions, changes of primary, and reads on standbys.
+
+mod drivers;
+mod failover;
+mod login;
+mod pooling;
+mod reads;
+mod session;
+mod wire;
+
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+
+use self::wire::Wire;
+use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::node::Node;
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{group, sql};
+use crate::runner::scenario::{Scenario, Stage};
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    failover::SCENARIOS,
+    pooling::SCENARIOS,
+    reads::SCENARIOS,
+    drivers::SCENARIOS,
+    session::SCENARIOS,
+    login::SCENARIOS,
+];
+
+/// A client that waits for itself must fail before the scenario's own time is over.
+fn routed(plan: Plan) -> Plan {
+    plan.with("ha.router", "transaction")
+        .with("ha.router_wait_timeout", "30s")
+}
+
+/// One server with a router in transaction mode, and the extension in the cluster's database.
+fn single(stage: &Stage, plan: Plan) -> Result<Arc<Cluster>> {
+    let cluster = stage.cluster(routed(plan))?;
+    cluster.create_database()?;
+    cluster.everywhere("CREATE EXTENSION pg_ha")?;
+    await_router(cluster.node(1)?)?;
+    Ok(cluster)
+}
+
+/// A group of three, with a router on each member.
+fn trio(stage: &Stage, plan: impl FnOnce(Plan) -> Plan) -> Result<Arc<Cluster>> {
+    let cluster = group::start(stage, plan(routed(group::plan(3))))?;
+    cluster.on_all(await_router)?;
+    Ok(cluster)
+}
+
+fn await_router(node: &Node) -> Result<()> {
+    wait::until("the router listens", TIMEOUT, || {
+        Wire::open(node.router_read_port()).map(|_| Probe::Ready(()))
+    })
+}
+
+/// A superuser's connection to a node's read-write port.
+fn connect(cluster: &Cluster, node: &Node) -> Result<Wire> {
+    Wire::connect(node.router_port(), "postgres", &cluster.database, &[])
+}
+
+/// A client program that connects to a node's read-write port.
+fn program(cluster: &Cluster, node: &Node, name: &str) -> Command {
+    let mut command = node.client(name);
+    command
+        .env("PGHOST", "127.0.0.1")
+        .env("PGPORT", node.router_port().to_string())
+        .env("PGDATABASE", &cluster.database);
+    command
+}
+
+/// The output of a program that must succeed.
+fn output(command: &mut Command) -> Result<String> {
+    let output = command.output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.success(), "{command:?} failed: {text}");
+    Ok(text)
+}
+
+/// Waits until a query on the server itself gives this text.
+fn await_value(cluster: &Cluster, node: &Node, query: &str, wanted: &str) -> Result<()> {
+    wait::until(&format!("{query} gives {wanted}"), TIMEOUT, || {
+        let seen = sql::show(&node.rows(&cluster.database, query)?);
+        Ok(Probe::when(seen == wanted, seen))
+    })
+}
+
+/// Changes settings. The router gets them a moment later.
+fn reconfigure(cluster: &Cluster, node: &Node, settings: &[(&str, &str)]) -> Result<()> {
+    node.configure(settings)?;
+    node.exec(&cluster.database, "SELECT pg_reload_conf()")
+}

@@ -1,0 +1,195 @@
+//! A client of the wire protocol, for the message sequences that drivers hide. It logs in without a password.
+
+use std::io::{BufReader, Read, Write};
+use std::net::TcpStream;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::harness::wait::TIMEOUT;
+
+pub(super) const SYNC: &[u8] = b"S\0\0\0\x04";
+
+pub(super) fn message(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let body = parts.concat();
+    [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), &body].concat()
+}
+
+pub(super) fn query(sql: &str) -> Vec<u8> {
+    message(b'Q', &[sql.as_bytes(), b"\0"])
+}
+
+pub(super) fn parse(name: &str, sql: &str) -> Vec<u8> {
+    message(b'P', &[name.as_bytes(), b"\0", sql.as_bytes(), &[0; 3]])
+}
+
+/// Bind and Execute.
+pub(super) fn execute(name: &str) -> Vec<u8> {
+    [
+        message(b'B', &[b"\0", name.as_bytes(), &[0; 7]]),
+        message(b'E', &[&[0; 5]]),
+    ]
+    .concat()
+}
+
+pub(super) fn startup(minor: u16, parameters: &[(&str, &str)]) -> Vec<u8> {
+    let text: String = parameters
+        .iter()
+        .map(|(name, value)| format!("{name}\0{value}\0"))
+        .collect();
+    message(0, &[&[0, 3], &minor.to_be_bytes(), text.as_bytes(), b"\0"])[1..].to_vec()
+}
+
+/// The messages up to ReadyForQuery, or up to the end of the connection.
+#[derive(Debug, Default)]
+pub(super) struct Answer {
+    /// Their tags, without notices.
+    pub(super) tags: String,
+    /// The rows with `|` between columns, and each error as `ERROR code`.
+    pub(super) lines: Vec<String>,
+    /// None if the connection has ended.
+    pub(super) status: Option<char>,
+    message: String,
+}
+
+pub(super) struct Wire {
+    stream: BufReader<TcpStream>,
+    /// The body of BackendKeyData.
+    pub(super) key: Vec<u8>,
+    pub(super) notifications: Vec<String>,
+}
+
+impl Wire {
+    pub(super) fn open(port: u16) -> Result<Wire> {
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_nodelay(true)?;
+        Ok(Wire {
+            stream: BufReader::new(stream),
+            key: Vec::new(),
+            notifications: Vec::new(),
+        })
+    }
+
+    pub(super) fn connect(port: u16, user: &str, database: &str, more: &[(&str, &str)]) -> Result<Wire> {
+        let mut wire = Wire::open(port)?;
+        let answer = wire.ask(&[&startup(
+            0,
+            &[&[("user", user), ("database", database)], more].concat(),
+        )])?;
+        ensure!(answer.status == Some('I'), "login of {user} failed: {answer:?}");
+        Ok(wire)
+    }
+
+    pub(super) fn send(&mut self, messages: &[&[u8]]) -> Result<()> {
+        Ok(self.stream.get_mut().write_all(&messages.concat())?)
+    }
+
+    /// The next message; None at the end of the connection.
+    pub(super) fn receive(&mut self) -> Result<Option<(u8, Vec<u8>)>> {
+        use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+        let mut header = [0; 5];
+        match self.stream.read_exact(&mut header) {
+            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset) => return Ok(None),
+            result => result.context("waiting for the router")?,
+        }
+        let [tag, length @ ..] = header;
+        let mut body = vec![0; u32::from_be_bytes(length) as usize - 4];
+        self.stream.read_exact(&mut body)?;
+        Ok(Some((tag, body)))
+    }
+
+    pub(super) fn answer(&mut self) -> Result<Answer> {
+        let mut answer = Answer::default();
+        while let Some((tag, body)) = self.receive()? {
+            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+            let field = |kind| {
+                body.split(|byte| *byte == 0)
+                    .find_map(|field| field.strip_prefix(&[kind]))
+                    .map(text)
+            };
+            match tag {
+                b'N' => continue,
+                b'A' => self
+                    .notifications
+                    .extend(body[4..].split(|byte| *byte == 0).nth(1).map(text)),
+                b'K' => self.key = body,
+                b'E' => {
+                    answer
+                        .lines
+                        .push(format!("ERROR {}", field(b'C').unwrap_or_default()));
+                    answer.message = field(b'M').unwrap_or_default();
+                }
+                b'D' => {
+                    let (mut rest, mut columns) = (&body[2..], Vec::new());
+                    while let Some((length, more)) = rest.split_first_chunk() {
+                        let value;
+                        (value, rest) = more.split_at(i32::from_be_bytes(*length).max(0) as usize);
+                        columns.push(text(value));
+                    }
+                    answer.lines.push(columns.join("|"));
+                }
+                b'Z' => answer.status = body.first().map(|status| char::from(*status)),
+                _ => {}
+            }
+            answer.tags.push(char::from(tag));
+            if tag == b'Z' {
+                break;
+            }
+        }
+        Ok(answer)
+    }
+
+    pub(super) fn ask(&mut self, messages: &[&[u8]]) -> Result<Answer> {
+        self.send(messages)?;
+        self.answer()
+    }
+
+    /// The lines of the next answer must be these.
+    pub(super) fn expect(&mut self, wanted: &str) -> Result<Answer> {
+        let answer = self.answer()?;
+        ensure!(
+            answer.lines.join("\n") == wanted,
+            "expected {wanted:?}, got {:?} in {answer:?}",
+            answer.message
+        );
+        Ok(answer)
+    }
+
+    /// A simple query must give these lines.
+    pub(super) fn check(&mut self, sql: &str, wanted: &str) -> Result<Answer> {
+        self.send(&[&query(sql)])?;
+        self.expect(wanted)
+            .with_context(|| sql.chars().take(200).collect::<String>())
+    }
+
+    /// Messages and a Sync must give these tags and lines.
+    pub(super) fn check_batch(&mut self, messages: &[&[u8]], tags: &str, wanted: &str) -> Result<()> {
+        self.send(&[&messages.concat(), SYNC])?;
+        let seen = self
+            .expect(wanted)
+            .with_context(|| format!("the batch for {tags}"))?
+            .tags;
+        ensure!(seen == tags, "expected the messages {tags}, got {seen}");
+        Ok(())
+    }
+
+    /// The lines of a simple query that must succeed.
+    pub(super) fn run(&mut self, sql: &str) -> Result<String> {
+        let answer = self.ask(&[&query(sql)])?;
+        ensure!(
+            answer.status.is_some() && !answer.tags.contains('E'),
+            "{sql}: {answer:?}"
+        );
+        Ok(answer.lines.join("\n"))
+    }
+}
+
+/// Sends a cancel request and waits until it has been handled.
+pub(super) fn cancel(port: u16, key: &[u8]) -> Result<()> {
+    let answer = Wire::open(port)?.ask(&[&message(0, &[&80_877_102u32.to_be_bytes(), key])[1..]])?;
+    ensure!(
+        answer.tags.is_empty(),
+        "a cancel request was answered: {answer:?}"
+    );
+    Ok(())
+}
