@@ -1059,17 +1059,23 @@ COMMENT ON FUNCTION ha.table_repair(regclass, name, boolean) IS
     'win. Without one, the newer of two rows wins and missing rows are skipped. A concurrent write is never replaced. '
     'action is insert, update, delete, or begins with skip. The repair commits on each node; a rollback does not undo it';
 
-CREATE FUNCTION ha.repair_rows(relation regclass, changes text) RETURNS text
+CREATE FUNCTION ha.compare_rows(relation text, request text) RETURNS SETOF text[]
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'compare_rows_wrapper';
+COMMENT ON FUNCTION ha.compare_rows(text, text) IS
+    'internal, called by ha.table_diff() on any node: returns hashes or rows of a table, which it reads as its owner';
+
+CREATE FUNCTION ha.repair_rows(relation text, changes text) RETURNS text
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET session_replication_role = replica
     AS 'MODULE_PATHNAME', 'repair_rows_wrapper';
-COMMENT ON FUNCTION ha.repair_rows(regclass, text) IS
+COMMENT ON FUNCTION ha.repair_rows(text, text) IS
     'internal, called by ha.table_repair() on any node: writes rows with their true versions, and sends them to no node';
 
 REVOKE ALL ON FUNCTION ha.compare_tables(regclass, name), ha.table_diff(regclass, name),
-    ha.repair_table(regclass, name, boolean), ha.table_repair(regclass, name, boolean), ha.repair_rows(regclass, text)
-    FROM PUBLIC;
+    ha.repair_table(regclass, name, boolean), ha.table_repair(regclass, name, boolean), ha.repair_rows(text, text),
+    ha.compare_rows(text, text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.table_diff(regclass, name) TO pg_monitor;
-GRANT EXECUTE ON FUNCTION ha.sync_event(), ha.repair_rows(regclass, text) TO ha_replication;
+GRANT EXECUTE ON FUNCTION ha.sync_event(), ha.compare_rows(text, text), ha.repair_rows(text, text) TO ha_replication;
 
 -- Reference comments ------------------------------------------------------------------------------------------
 

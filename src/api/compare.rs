@@ -3,6 +3,7 @@
 
 mod cluster;
 mod comparison;
+pub(crate) mod read_rows;
 pub(crate) mod repair;
 pub(crate) mod repair_rows;
 mod shape;

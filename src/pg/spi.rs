@@ -133,6 +133,38 @@ pub(crate) fn read_one<T>(
     Ok(read(sql, arguments, each)?.into_iter().next())
 }
 
+/// A cursor that can be read across calls of a function. It is closed with the transaction.
+pub(crate) struct Cursor(String);
+
+impl Cursor {
+    /// Opens it for a query that changes nothing.
+    pub(crate) fn open(sql: &str) -> Result<Cursor, Error> {
+        with_standard_syntax(|| {
+            Spi::connect(|client| {
+                Ok(Cursor(
+                    client
+                        .try_open_cursor(statement(sql)?.as_c_str(), &[])?
+                        .detach_into_name(),
+                ))
+            })
+        })
+    }
+
+    /// The next rows; none at the end.
+    pub(crate) fn fetch<T>(
+        &self,
+        count: i64,
+        each: impl Fn(&Row<'_>) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        Spi::connect(|client| {
+            let mut cursor = client.find_cursor(&self.0)?;
+            let rows = cursor.fetch(count)?.map(|row| each(&Row(row))).collect();
+            cursor.detach_into_name();
+            rows
+        })
+    }
+}
+
 /// Runs a statement that changes something; returns what it returns.
 pub(crate) fn write<T>(
     sql: &str,

@@ -8,6 +8,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::cluster::{Cluster, single_value};
+use super::read_rows::Request;
 use super::shape::{Column, Shape};
 use crate::pg::error::{Report, SqlResult};
 
@@ -96,7 +97,7 @@ impl Comparison {
                 .hint("See ha.schema_diff(), and give the table the same definition on both nodes.")
         };
         let mut load = |group| {
-            let json = single_value(cluster.query(group, &Shape::query(table))?);
+            let json = single_value(cluster.query(group, &Request::Shape.query(table, 1))?);
             let missing = || format!("It does not exist on \"{}\".", cluster.name(group));
             Shape::parse(&json.ok_or_else(|| refuse(Code::ERRCODE_UNDEFINED_TABLE, missing()))?)
         };
@@ -137,6 +138,14 @@ impl Comparison {
         Oid::from(self.shapes[0].oid)
     }
 
+    fn columns(&self) -> Vec<String> {
+        self.shapes[0]
+            .columns
+            .iter()
+            .map(|column| column.name.clone())
+            .collect()
+    }
+
     pub(super) fn reject_filtered(&self) -> SqlResult<()> {
         if !self.shapes.iter().any(|shape| shape.has_row_filter) {
             return Ok(());
@@ -151,7 +160,8 @@ impl Comparison {
     fn open(&self, cluster: &mut Cluster) -> SqlResult<[Listing; 2]> {
         let mut sums = [BTreeMap::new(), BTreeMap::new()];
         for (side, sums) in sums.iter_mut().enumerate() {
-            for row in cluster.query(self.groups[side], &self.shapes[side].sums())? {
+            let query = Request::Sums(self.columns()).query(&self.shapes[side].name, 2);
+            for row in cluster.query(self.groups[side], &query)? {
                 let mut values = row.into_iter();
                 sums.insert(
                     number::<u32>(values.next()).ok_or_else(unreadable)?,
@@ -163,11 +173,11 @@ impl Comparison {
         let differing: BTreeSet<&u32> = all
             .filter(|bucket| sums[0].get(*bucket) != sums[1].get(*bucket))
             .collect();
-        let buckets: Vec<String> = differing.iter().map(ToString::to_string).collect();
+        let buckets: Vec<u32> = differing.into_iter().copied().collect();
         let mut listings: [Listing; 2] = Default::default();
         for (side, listing) in listings.iter_mut().enumerate().filter(|_| !buckets.is_empty()) {
             // A held cursor keeps neither a snapshot nor a lock.
-            let query = self.shapes[side].listing(&buckets.join(","));
+            let query = Request::Listing(self.columns(), buckets.clone()).query(&self.shapes[side].name, 4);
             cluster.query(
                 self.groups[side],
                 &format!("DECLARE listing NO SCROLL CURSOR WITH HOLD FOR {query}"),
@@ -255,7 +265,12 @@ impl Comparison {
         keys: &[&str],
     ) -> SqlResult<Vec<Option<Row>>> {
         let group = self.groups[side];
-        let query = self.shapes[side].read(keys, self.for_repair.then(|| cluster.origin(group)));
+        let shape = &self.shapes[side];
+        let request = Request::Read(self.columns(), format!("[{}]", keys.join(",")), self.for_repair);
+        let query = match self.for_repair {
+            true => shape.with_versions(&request.call(&shape.name), cluster.origin(group)),
+            false => request.query(&shape.name, 5),
+        };
         let mut rows = vec![None; keys.len()];
         for found in cluster.query(group, &query)? {
             let mut values = found.into_iter();

@@ -2,15 +2,15 @@
 //! table's owner, without ordinary triggers, with each row's true version, and for no subscriber.
 
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
 use serde::{Deserialize, Serialize};
 
+use super::read_rows::{as_owner, invalid, permitted_shape};
 use super::shape::{Column, Shape, value_from};
 use crate::api::arguments::required;
 use crate::logical::apply::conflict::tombstones;
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::run_as::{self, Operation};
+use crate::pg::error::SqlResult;
+use crate::pg::run_as::Operation;
 use crate::pg::{origin, server, spi};
 
 /// One row to repair. Key and values are JSON objects of texts.
@@ -25,39 +25,22 @@ pub(super) struct Change {
     pub(super) version: Option<(i64, u16)>,
 }
 
-/// A connecting role may repair what other nodes write anyway, and what it may write itself.
-const PERMITTED: &str = "SELECT $1::regclass::text, \
-        EXISTS (SELECT FROM ha.replication_set_tables WHERE relation IN ($1, pg_partition_root($1))) \
-            AND EXISTS (SELECT FROM ha.subscriptions) \
-        OR (SELECT bool_and(has_table_privilege(session_user, $1, p)) FROM unnest('{INSERT,UPDATE,DELETE}'::text[]) p)";
-
 /// Makes the changes, and returns `t` or `f` for each: whether the row was as expected.
-pub(crate) fn repair_rows(relation: Option<Oid>, changes: Option<String>) -> SqlResult<String> {
-    let relation = required("relation", relation)?;
-    let invalid = |detail: String| {
-        Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid repair request").detail(detail)
-    };
+pub(crate) fn repair_rows(table: Option<String>, changes: Option<String>) -> SqlResult<String> {
+    let table = required("relation", table)?;
     let changes: Vec<Change> =
         serde_json::from_str(&required("changes", changes)?).map_err(|error| invalid(error.to_string()))?;
-    let permitted = spi::read_one(PERMITTED, &[relation.into()], |row| {
-        Ok((row.get::<String>(1)?, row.maybe::<bool>(2)?))
-    })?;
-    let Some((name, Some(true))) = permitted else {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            "permission denied to repair this table",
-        )
-        .detail("The node does not both send and receive it, and the connection's role cannot write it.")
-        .hint("Grant INSERT, UPDATE and DELETE on it to the role of the node's DSN."));
-    };
-    let json = spi::read_one(&Shape::query(&name), &[], |row| row.get::<String>(1))?;
-    let shape = json.as_deref().map(Shape::parse).transpose()?;
-    let shape = shape.filter(|shape| !shape.key.is_empty() && !shape.has_merge_rules);
-    let shape = shape.ok_or_else(|| {
-        invalid(format!(
-            "{name} is no table with a key and without merge columns."
-        ))
-    })?;
+    // A connecting role may repair what other nodes write anyway, and what it may write itself.
+    let shape = permitted_shape(
+        &table,
+        "INSERT, UPDATE, DELETE",
+        "EXISTS (SELECT FROM ha.subscriptions)",
+    )?;
+    if shape.key.is_empty() || shape.has_merge_rules {
+        return Err(invalid(format!(
+            "Table {table} has no key, or has merge columns."
+        )));
+    }
     let [insert, update, delete] = statements(&shape);
     let mut flags = String::new();
     for change in changes {
@@ -77,12 +60,7 @@ pub(crate) fn repair_rows(relation: Option<Oid>, changes: Option<String>) -> Sql
                 Ok((row.get::<Oid>(1)?, row.get::<Vec<u8>>(2)?))
             })
         };
-        let written = origin::unsent(|| run_as::as_owner_of(relation, &name, operation, write)).map_err(
-            |error| {
-                Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
-                    .detail(error.detail().unwrap_or_default())
-            },
-        )??;
+        let written = origin::unsent(|| as_owner(&shape, operation, write))?;
         for (table, digest) in written.iter().filter(|_| change.values.is_some()) {
             // A row of unknown version is older than any change that can still arrive.
             let (time, node) = change

@@ -184,10 +184,10 @@ impl Shape {
         format!("substr(sha256(convert_to({text}, getdatabaseencoding())), 1, 16)")
     }
 
-    /// Returns each bucket with the sum of its rows' hashes.
+    /// Returns each bucket with the sum of its rows' hashes. Like the next two, it returns each row as an array of texts.
     pub(super) fn sums(&self) -> String {
         format!(
-            "SELECT {}, sum({}) FROM {} GROUP BY 1",
+            "SELECT ARRAY[bucket::text, total::text] FROM (SELECT {}, sum({}) FROM {} GROUP BY 1) s (bucket, total)",
             self.bucket(),
             self.row_hash(),
             self.only()
@@ -195,56 +195,72 @@ impl Shape {
     }
 
     /// Returns the rows of these buckets in order: both hashes, the key for [`Shape::read`], and the size.
-    pub(super) fn listing(&self, buckets: &str) -> String {
+    pub(super) fn listing(&self, buckets: &[u32]) -> String {
         let key = match self.key.is_empty() {
-            true => format!("to_jsonb({})", self.row_hash()),
+            true => self.row_hash(),
             false => texts_of(&self.key_names()),
         };
+        let buckets: Vec<String> = buckets.iter().map(ToString::to_string).collect();
         format!(
-            "SELECT {}, {}, {key}, octet_length(ROW({})::text) FROM {} WHERE {} = ANY ('{{{buckets}}}'::bigint[]) ORDER BY 1, 2",
+            "SELECT ARRAY[key_hash::text, row_hash::text, key::text, bytes::text] \
+               FROM (SELECT {}, {}, {key}, octet_length(ROW({})::text) FROM {} WHERE {} = ANY ('{{{}}}'::bigint[]) OFFSET 0) \
+                    l (key_hash, row_hash, key, bytes) \
+              ORDER BY key_hash, row_hash",
             self.key_hash(),
             self.row_hash(),
             listed(&self.names()),
             self.only(),
-            self.bucket()
+            self.bucket(),
+            buckets.join(",")
         )
     }
 
-    /// Returns the rows with these keys: the key's position from 1, the writer, the content, the row and the key as
-    /// shown. With the group's `origin` also the texts of the values, and the true version as far as it is known.
-    pub(super) fn read(&self, keys: &[&str], origin: Option<i32>) -> String {
-        let keys = literal(&format!("[{}]", keys.join(",")));
+    /// Returns the rows with the keys of this JSON array: the key's position from 1, the writer, the content, and the row
+    /// and the key as shown. For a repair also the texts of the values, the partition, and the digest.
+    pub(super) fn read(&self, keys: &str, for_repair: bool) -> String {
         let from = format!(
-            "jsonb_array_elements({keys}::jsonb) WITH ORDINALITY k (key, n) JOIN {}",
+            "jsonb_array_elements({}::jsonb) WITH ORDINALITY k (key, n) JOIN {}",
+            literal(keys),
             self.only()
         );
         let (row, hash) = (shown(&self.names()), self.row_hash());
         if self.key.is_empty() {
             return format!(
-                "SELECT k.n, sum(t.xmin::text::bigint), count(*), min({row}) FROM {from} ON {hash} = k.key::bigint GROUP BY 1"
+                "SELECT ARRAY[k.n::text, sum(t.xmin::text::bigint)::text, count(*)::text, min({row})] \
+                   FROM {from} ON {hash} = k.key::bigint GROUP BY k.n"
             );
         }
-        let (columns, on) = (
-            format!("k.n, t.xmin, {hash}, {row}, {}", shown(&self.key_names())),
-            self.has_key("k.key"),
-        );
-        let Some(origin) = origin else {
-            return format!("SELECT {columns} FROM {from} ON {on}");
+        let more = match for_repair {
+            true => format!(
+                ", {}::text, t.tableoid::text, encode({}, 'hex')",
+                texts_of(&self.names()),
+                self.digest()
+            ),
+            false => String::new(),
         };
+        format!(
+            "SELECT ARRAY[k.n::text, t.xmin::text, {hash}::text, {row}, {}{more}] FROM {from} ON {}",
+            shown(&self.key_names()),
+            self.has_key("k.key")
+        )
+    }
+
+    /// Wraps a `call` of [`Shape::read`] for a repair. It returns the texts up to the values as columns, then the true
+    /// version as far as it is known. `origin` is that of the node's own changes.
+    pub(super) fn with_versions(&self, call: &str, origin: i32) -> String {
         // An entry without a key stands for all rows that a rewrite left; like one without an origin, it is only a bound.
         format!(
-            "SELECT {columns}, {}, \
+            "SELECT r[1], r[2], r[3], r[4], r[5], r[6], \
                     (extract(epoch FROM coalesce(v.committed_at, c.timestamp)) * 1000000)::bigint - 946684800000000, \
                     CASE WHEN v.committed_at IS NOT NULL THEN v.origin WHEN c.roident = 0 THEN {origin} \
                          ELSE (SELECT o.node_id FROM ha.origin_ids o WHERE o.roident = c.roident) END \
-               FROM {from} ON {on} \
-              CROSS JOIN LATERAL pg_xact_commit_timestamp_origin(t.xmin) c \
+               FROM {call} \
+              CROSS JOIN LATERAL pg_xact_commit_timestamp_origin(r[2]::xid) c \
                LEFT JOIN LATERAL (SELECT v.committed_at, v.origin FROM ha.row_versions v \
-                                   WHERE v.relation IN ({}, t.tableoid) AND v.key IN ({}, '') AND v.holds_for = t.xmin \
+                                   WHERE v.relation IN ({}, r[7]::oid) AND v.key IN (decode(r[8], 'hex'), '') \
+                                     AND v.holds_for = r[2]::xid \
                                    ORDER BY v.key DESC, v.committed_at DESC LIMIT 1) v ON true",
-            texts_of(&self.names()),
-            self.root,
-            self.digest()
+            self.root
         )
     }
 }

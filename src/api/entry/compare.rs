@@ -5,14 +5,14 @@
     reason = "pg_extern reads the columns from the signature itself"
 )]
 
-use pgrx::iter::TableIterator;
+use pgrx::iter::{SetOfIterator, TableIterator};
 use pgrx::pg_sys::Oid;
 use pgrx::{name, pg_extern};
 
 use super::text;
 use crate::api::compare;
 use crate::pg::error::or_raise;
-use crate::pg::text::{Name, Text};
+use crate::pg::text::{Name, Text, TextArray};
 
 #[pg_extern(sql = false)]
 fn compare_tables(
@@ -69,9 +69,15 @@ fn repair_table(
 }
 
 #[pg_extern(sql = false)]
-fn repair_rows(relation: Option<Oid>, changes: Option<Text>) -> Text {
+fn repair_rows(relation: Option<Text>, changes: Option<Text>) -> Text {
     Text(or_raise(compare::repair_rows::repair_rows(
-        relation,
+        text(relation),
         text(changes),
     )))
+}
+
+#[pg_extern(sql = false)]
+fn compare_rows(relation: Option<Text>, request: Option<Text>) -> SetOfIterator<'static, TextArray> {
+    let batches = or_raise(compare::read_rows::compare_rows(text(relation), text(request)));
+    SetOfIterator::new(batches.flat_map(or_raise).map(TextArray))
 }

@@ -169,9 +169,32 @@ fn planted(stage: &Stage) -> Result<()> {
         &["42804"],
         &["integer"],
     )?;
+    runs_as_owner(&cluster)?;
     orphans(&cluster)?;
     two.kill_server()?;
     refused(one, database, "SELECT ha.table_diff()", &["08006"], &["n2"]).map(drop)
+}
+
+/// Looking a row up by its key runs the check of the key's domain, which must not get the link role's privileges.
+fn runs_as_owner(cluster: &Cluster) -> Result<()> {
+    cluster.everywhere(
+        "CREATE ROLE app;
+         CREATE FUNCTION is_app() RETURNS boolean LANGUAGE sql AS $$ SELECT current_user = 'app' $$;
+         CREATE DOMAIN guarded AS int CHECK (public.is_app());
+         CREATE TABLE owned (id guarded PRIMARY KEY); ALTER TABLE owned OWNER TO app",
+    )?;
+    let one = cluster.node(1)?;
+    one.exec(
+        &cluster.database,
+        "SET LOCAL ROLE app; INSERT INTO owned VALUES (1)",
+    )?;
+    expect(
+        cluster,
+        one,
+        "SELECT action FROM ha.table_repair('owned', 'n1', false)",
+        "insert",
+    )?;
+    expect(cluster, one, "SELECT count(*) FROM ha.table_diff('owned')", "0")
 }
 
 fn orphans(cluster: &Cluster) -> Result<()> {

@@ -1,0 +1,135 @@
+//! `ha.compare_rows`: the part of a comparison that runs on each node.
+//!
+//! A table is read as its owner, because planning a query and converting its values can run the owner's functions. The
+//! connecting role sends a request and never SQL, or it would gain the owner's privileges.
+
+use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
+
+use super::shape::Shape;
+use crate::api::arguments::required;
+use crate::node::peer::connection::literal;
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::run_as::{self, Operation};
+use crate::pg::spi;
+
+const FETCH_ROWS: i64 = 1000;
+
+/// A row of the answer.
+type Texts = Vec<Option<String>>;
+
+/// What a node is asked. Each but the first names the columns to compare.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// [`Shape::query`]
+    Shape,
+    /// [`Shape::sums`]
+    Sums(Vec<String>),
+    /// [`Shape::listing`] of these buckets.
+    Listing(Vec<String>, Vec<u32>),
+    /// [`Shape::read`] of this JSON array of keys, and whether it is for a repair.
+    Read(Vec<String>, String, bool),
+}
+
+impl Request {
+    /// The query that makes this request, and returns the first `width` texts of each row `r` as columns.
+    pub(super) fn query(&self, table: &str, width: usize) -> String {
+        let columns: Vec<String> = (1..=width).map(|position| format!("r[{position}]")).collect();
+        format!("SELECT {} FROM {}", columns.join(", "), self.call(table))
+    }
+
+    /// The FROM item that makes this request.
+    pub(super) fn call(&self, table: &str) -> String {
+        let request = serde_json::to_string(self).unwrap_or_default();
+        format!("ha.compare_rows({}, {}) r", literal(table), literal(&request))
+    }
+}
+
+pub(super) fn invalid(detail: String) -> Report {
+    Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        "invalid request of a comparison",
+    )
+    .detail(detail)
+}
+
+/// The shape of a local table as JSON, if there is such a table.
+fn shape_json(table: &str) -> SqlResult<Option<String>> {
+    Ok(spi::read_one(&Shape::query(table), &[], |row| {
+        row.get::<String>(1)
+    })?)
+}
+
+/// The shape of a local table. The connecting role must have all of `privileges` on it, unless the table is in a
+/// replication set and `trusted`, an SQL condition, holds.
+pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> SqlResult<Shape> {
+    let json = shape_json(table)?.ok_or_else(|| invalid(format!("Table {table} does not exist.")))?;
+    let shape = Shape::parse(&json)?;
+    let query = format!(
+        "SELECT EXISTS (SELECT FROM ha.replication_set_tables \
+                         WHERE relation = $1 OR relation IN (SELECT relid FROM pg_partition_ancestors($1)) AND include_partitions) \
+                AND {trusted} \
+             OR (SELECT bool_and(has_table_privilege(session_user, $1, p)) FROM unnest(string_to_array($2, ', ')) p)"
+    );
+    let arguments = [Oid::from(shape.oid).into(), privileges.into()];
+    if spi::read_one(&query, &arguments, |row| row.get::<bool>(1))? != Some(true) {
+        return Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, format!("permission denied for table {table}"))
+            .detail("This node does not replicate the table in that direction, and the connection's role lacks privileges.")
+            .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
+    }
+    Ok(shape)
+}
+
+/// Runs `work` as the table's owner.
+pub(super) fn as_owner<T>(
+    shape: &Shape,
+    operation: Operation,
+    work: impl FnOnce() -> Result<T, spi::Error>,
+) -> SqlResult<T> {
+    let outcome =
+        run_as::as_owner_of(Oid::from(shape.oid), &shape.name, operation, work).map_err(|error| {
+            Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
+                .detail(error.detail().unwrap_or_default())
+                .hint("Tables are compared and repaired as their owners, who must have access to all rows.")
+        })?;
+    Ok(outcome?)
+}
+
+/// Answers a request, in batches of rows.
+pub(crate) fn compare_rows(
+    table: Option<String>,
+    request: Option<String>,
+) -> SqlResult<Box<dyn Iterator<Item = SqlResult<Vec<Texts>>>>> {
+    let table = required("relation", table)?;
+    let request: Request =
+        serde_json::from_str(&required("request", request)?).map_err(|error| invalid(error.to_string()))?;
+    let shape_with = |columns: Vec<String>| -> SqlResult<Shape> {
+        let mut shape = permitted_shape(&table, "SELECT", "true")?;
+        shape.columns.retain(|column| columns.contains(&column.name));
+        Ok(shape)
+    };
+    let (query, shape) = match request {
+        Request::Shape => {
+            let rows = shape_json(&table)?
+                .into_iter()
+                .map(|json| vec![Some(json)])
+                .collect();
+            return Ok(Box::new(std::iter::once(Ok(rows))));
+        }
+        Request::Sums(columns) => shape_with(columns).map(|shape| (shape.sums(), shape))?,
+        Request::Listing(columns, buckets) => {
+            shape_with(columns).map(|shape| (shape.listing(&buckets), shape))?
+        }
+        Request::Read(columns, keys, for_repair) => {
+            shape_with(columns).map(|shape| (shape.read(&keys, for_repair), shape))?
+        }
+    };
+    let cursor = as_owner(&shape, Operation::Read, || spi::Cursor::open(&query))?;
+    Ok(Box::new(std::iter::from_fn(move || {
+        let rows = as_owner(&shape, Operation::Read, || {
+            cursor.fetch(FETCH_ROWS, |row| row.get::<Texts>(1))
+        });
+        Some(rows).filter(|rows| !rows.as_ref().is_ok_and(Vec::is_empty))
+    })))
+}
