@@ -20,7 +20,7 @@ use crate::listeners::Listeners;
 use crate::postmaster::Postmaster;
 use crate::proxy::Proxy;
 use crate::watch::Watch;
-use crate::{control, http};
+use crate::{control, drain, http};
 
 const TICK: Duration = Duration::from_millis(50);
 
@@ -85,6 +85,7 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
     }
     control::listen(&app, directory)?;
     let mut listeners = Listeners::default();
+    let mut last_topology = app.host.topology();
     while app.postmaster.is_alive() && !app.stopping.load(Acquire) {
         // The agent sends the settings first, and then the status.
         if !app.host.topology().members.is_empty() {
@@ -97,6 +98,8 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
             listeners.reconcile(&app, &config);
             lock(&app.observed).sample();
         }
+        drain::report_if_only_callers_remain(&app, &last_topology);
+        last_topology = app.host.topology();
         app.host.expire_logins();
         thread::park_timeout(TICK);
     }
@@ -106,6 +109,8 @@ pub(crate) fn run(directory: &Path, postmaster: Postmaster, last_failure: Option
 
 fn prepare_process() -> io::Result<()> {
     SigSet::empty().thread_set_mask()?;
+    // It was started as /proc/self/exe, so top would show "exe".
+    nix::sys::prctl::set_name(c"pg_ha_router")?;
     // Without its keeper's lock, a second router could start.
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;

@@ -8,6 +8,7 @@
 
 mod app;
 mod control;
+mod drain;
 mod host;
 mod http;
 mod keeper;

@@ -2,6 +2,7 @@
 
 pub(crate) mod copies;
 pub(crate) mod delayed_standby;
+pub(crate) mod drain;
 pub(crate) mod edited_settings;
 pub(crate) mod fence;
 pub(crate) mod health;
@@ -40,6 +41,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     fence::SCENARIOS,
     copies::SCENARIOS,
     edited_settings::SCENARIOS,
+    drain::SCENARIOS,
     membership::SCENARIOS,
     stale_data::SCENARIOS,
     region_preference::SCENARIOS,
