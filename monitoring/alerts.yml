@@ -86,3 +86,26 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Clients of {{ $labels.database }} wait for a backend on {{ $labels.name }}. See ha.status_router."
+      - alert: PgHaArchiveFailing
+        expr: max by (scope) (pg_ha_archive_failing) == 1
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.scope }} cannot archive its WAL. See ha.status_archive."
+      - alert: PgHaArchiveGap
+        expr: max by (scope) (pg_ha_archive_gaps) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The WAL archive of group {{ $labels.scope }} has a gap. Take a new backup."
+      - alert: PgHaBackupOverdue
+        expr: max by (scope) (pg_ha_backup_overdue) == 1
+        for: 1h
+        labels: { severity: critical }
+        annotations:
+          summary: "The last backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
+      - alert: PgHaBackupNotVerified
+        expr: max by (scope) (pg_ha_backup_verification_overdue) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The last verification of a backup of group {{ $labels.scope }} has failed or is late. See ha.backups."

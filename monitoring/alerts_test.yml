@@ -23,6 +23,10 @@ tests:
       - { series: 'pg_ha_monitor_up{scope="g",name="n1"}', values: 1x9 0x120 }
       - { series: 'patroni_postgres_running{scope="g",name="n1"}', values: 1x9 1x120 }
       - { series: 'pg_ha_pool_max_wait_seconds{scope="g",name="n1",database="d"}', values: 0x9 9x120 }
+      - { series: 'pg_ha_archive_failing{scope="g",name="n1"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_archive_gaps{scope="g",name="n1"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_backup_overdue{scope="g",name="n1"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_backup_verification_overdue{scope="g",name="n1"}', values: 0x9 1x120 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 9m, exp_samples: [] }
     alert_rule_test:
@@ -96,3 +100,23 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, database: d }
             exp_annotations: { summary: "Clients of d wait for a backend on n1. See ha.status_router." }
+      - alertname: PgHaArchiveFailing
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g }
+            exp_annotations: { summary: "Group g cannot archive its WAL. See ha.status_archive." }
+      - alertname: PgHaArchiveGap
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g }
+            exp_annotations: { summary: "The WAL archive of group g has a gap. Take a new backup." }
+      - alertname: PgHaBackupOverdue
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g }
+            exp_annotations: { summary: "The last backup of group g has failed or is late. See ha.backups." }
+      - alertname: PgHaBackupNotVerified
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g }
+            exp_annotations: { summary: "The last verification of a backup of group g has failed or is late. See ha.backups." }

@@ -47,6 +47,19 @@ const VIEWS: &[Section] = &[
         "events",
         "SELECT extract(epoch FROM at) AS at, kind, severity, message FROM ha.events ORDER BY at DESC LIMIT 12",
     ),
+    // Without the location, which may hold credentials.
+    (
+        "archive",
+        "SELECT segments_waiting, gaps, last_error IS NOT NULL AS failing, backup_overdue, verification_overdue, \
+                extract(epoch FROM last_backup_at) AS last_backup_at, \
+                extract(epoch FROM last_verified_at) AS last_verified_at \
+           FROM ha.status_archive",
+    ),
+    (
+        "backups",
+        "SELECT extract(epoch FROM started_at) AS at, backup_id, kind, state, bytes, verification, error \
+           FROM ha.backups WHERE state <> 'expired' ORDER BY backup_id DESC LIMIT 5",
+    ),
     // Without the rows' values and the error's DETAIL, which quotes them.
     (
         "exceptions",

@@ -72,7 +72,9 @@ pub(crate) fn server_checks(load: ReplicationLoad) -> Vec<Check> {
         checks.push(here.at_least("max_active_replication_origins", wanted));
     }
     // The controller, the supervisor and PostgreSQL's own launcher, then a receiver and an applier for each subscription.
-    checks.push(here.at_least("max_worker_processes", 3 + 2 * load.subscriptions.max(1)));
+    // The router adds its agent.
+    let fixed = 3 + usize::from(crate::guc::router_is_wanted());
+    checks.push(here.at_least("max_worker_processes", fixed + 2 * load.subscriptions.max(1)));
     checks.push(state_directory());
     checks
 }

@@ -33,6 +33,17 @@ const SLOT: &[Column] = &[
     ("retained_bytes", "retained_bytes", "The WAL that the slot retains."),
 ];
 
+#[rustfmt::skip]
+const ARCHIVE: &[Column] = &[
+    ("archive_segments_waiting", "segments_waiting", "WAL segments that are not archived yet."),
+    ("archive_gaps", "gaps", "Ranges that are missing from the WAL archive."),
+    ("archive_failing", "failing", "1 if this server's archiver fails."),
+    ("backup_overdue", "backup_overdue", "1 if there is no backup, or the last one has failed or is late."),
+    ("backup_verification_overdue", "verification_overdue", "The same for the verification of backups."),
+    ("backup_last_success_timestamp_seconds", "last_backup_at", "The Unix time of the last completed backup."),
+    ("backup_last_verified_timestamp_seconds", "last_verified_at", "The Unix time of the last passed verification."),
+];
+
 /// Metric families in the order of their first sample. Every sample has the labels `scope` and `name`.
 struct Exposition {
     common_labels: String,
@@ -126,6 +137,9 @@ pub(super) fn render(snapshot: &Snapshot, router: Option<&Statistics>) -> String
         add_member(&mut out, member, snapshot);
     }
     add_replication(&mut out, snapshot);
+    for row in snapshot.rows("archive") {
+        out.add_columns("pg_ha", ARCHIVE, &[], row);
+    }
     if let Some(statistics) = router {
         add_router(&mut out, statistics);
     }

@@ -156,6 +156,25 @@ fn roles(stage: &Stage) -> Result<()> {
             .body
             .contains("<strong>n3</strong>")
     );
+
+    // A router that has lost its own server learns of the next primary from the other members.
+    group::wait_complete(&cluster)?;
+    let agent = three.number(
+        db,
+        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha router agent'",
+    )?;
+    process::signal(three.pid()?, Signal::SIGSTOP);
+    process::signal(u32::try_from(agent)?, Signal::SIGTERM);
+    http::wait_status(three, "/health", 503)?;
+    group::switch_over(db, two, one)?;
+    http::wait_for(three, "/cluster", |response| {
+        response
+            .json()
+            .is_ok_and(|cluster| cluster["members"][0]["role"] == "leader")
+    })?;
+    ensure!(http::get(three, "/liveness")?.status == 200);
+    process::signal(three.pid()?, Signal::SIGCONT);
+    http::wait_status(three, "/health", 200)?;
     Ok(())
 }
 

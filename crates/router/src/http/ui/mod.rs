@@ -25,6 +25,7 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
         tables::subscriptions(snapshot),
         tables::exceptions(snapshot),
         tables::pools(router),
+        tables::backups(snapshot),
         tables::events(snapshot),
     ]
     .into_iter()

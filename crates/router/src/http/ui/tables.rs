@@ -1,4 +1,4 @@
-//! The page's lists: findings, subscriptions, exceptions, pools and events. An empty one is left out.
+//! The page's lists: findings, subscriptions, exceptions, pools, backups and events. An empty one is left out.
 
 use pg_ha_router_api::statistics::Statistics;
 use serde_json::Value;
@@ -141,6 +141,24 @@ pub(super) fn pools(router: Option<&Statistics>) -> Html {
         "Transactions",
     ];
     table("Router pools", headings, rows)
+}
+
+pub(super) fn backups(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("backups").iter().map(|row| {
+        [
+            cell(&row["backup_id"]),
+            ago(&row["at"], snapshot),
+            cell(&row["kind"]),
+            with_note(state(&row["state"]), &row["error"]),
+            quantity(&row["bytes"], format::bytes),
+            state(&row["verification"]),
+        ]
+    });
+    table(
+        "Recent backups",
+        ["Id", "Started", "Kind", "State", "Size", "Verification"],
+        rows,
+    )
 }
 
 pub(super) fn events(snapshot: &Snapshot) -> Html {
