@@ -3,7 +3,7 @@
 //!
 //! Like an application's pool, it abandons a connection that does not respond for half a second and opens others
 //! meanwhile, since libpq itself waits two seconds for a silent host. An abandoned connection stays open, and its late
-//! acknowledgements count.
+//! acknowledgements count. A client of the router waits instead, since the router finds the primary.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -36,6 +36,10 @@ struct WriteLog {
 
 #[derive(Debug, Default)]
 struct Shared {
+    /// It keeps one connection, however long that takes to respond.
+    patient: bool,
+    /// Statements that failed, and connections that were lost.
+    errors: AtomicUsize,
     stop: AtomicBool,
     next: AtomicI64,
     /// The connection that writes; 0: none does.
@@ -93,7 +97,22 @@ impl Writer {
     /// `psql` makes a psql without arguments, as the user and in the network of the client. Rows are numbered from
     /// `first` on.
     pub(crate) fn start(psql: impl Fn() -> Command + Send + 'static, conninfo: String, first: i64) -> Self {
+        Self::start_with(psql, conninfo, first, false)
+    }
+
+    /// The same for a client of the router.
+    pub(crate) fn start_patient(psql: impl Fn() -> Command + Send + 'static, conninfo: String) -> Self {
+        Self::start_with(psql, conninfo, 1, true)
+    }
+
+    fn start_with(
+        psql: impl Fn() -> Command + Send + 'static,
+        conninfo: String,
+        first: i64,
+        patient: bool,
+    ) -> Self {
         let shared = Arc::new(Shared {
+            patient,
             next: AtomicI64::new(first),
             ..Shared::default()
         });
@@ -109,6 +128,11 @@ impl Writer {
 
     pub(crate) fn acknowledged(&self) -> usize {
         locked(&self.shared.seen).acknowledged.len()
+    }
+
+    /// The failed statements and lost connections since the last call.
+    pub(crate) fn take_errors(&self) -> usize {
+        self.shared.errors.swap(0, Ordering::SeqCst)
     }
 
     /// For how long nothing has been acknowledged.
@@ -171,7 +195,9 @@ fn keep_connected(shared: &Arc<Shared>, psql: &dyn Fn() -> Command, conninfo: &s
         let attempts = shared.attempts.load(Ordering::SeqCst);
         let least = if attempts == 0 { RETRY } else { PARALLEL_RETRY };
         let pause = pause_after(silent.unwrap_or_default(), least);
-        if writes || attempts >= MAX_ATTEMPTS || last_attempt.is_some_and(|at| at.elapsed() < pause) {
+        let waits = shared.patient && !locked(&shared.clients).is_empty();
+        if writes || waits || attempts >= MAX_ATTEMPTS || last_attempt.is_some_and(|at| at.elapsed() < pause)
+        {
             continue;
         }
         last_attempt = Some(Instant::now());
@@ -204,6 +230,9 @@ fn session(shared: &Shared, mut child: Child, number: usize) {
     let mut connecting = true;
     // Any end is fine: the server rejected the write, the connection was lost, or the writer was stopped.
     let _ = write_rows(shared, &mut child, number, &mut connecting);
+    if shared.patient && !shared.stop.load(Ordering::SeqCst) {
+        shared.errors.fetch_add(1, Ordering::SeqCst);
+    }
     if connecting {
         shared.attempts.fetch_sub(1, Ordering::SeqCst);
     }

@@ -58,6 +58,9 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {
     say!("");
     if let Some(cluster) = kept {
         look_around(&prefix, cluster.nodes(), &group.members);
+        if let Some(member) = group.members.first() {
+            say!("The group's status page: {}", bold(&takeover::page(member)?));
+        }
         let servers = cluster.nodes().iter().chain(&group.members);
         let state = state::record(&directory.path, servers)?;
         cluster.keep();

@@ -1,5 +1,5 @@
-//! The failover demo: a primary with two standbys under load. The primary is killed, a standby is promoted, and the old
-//! primary rejoins.
+//! The failover demo: a primary with two standbys under load, through one member's router. The primary is killed, a
+//! standby is promoted, the old primary rejoins, and a switchover gives it its role back.
 
 use std::path::Path;
 use std::thread::sleep;
@@ -11,6 +11,7 @@ use super::cluster::{DATABASE, FIRST_PORT, NODES};
 use super::live;
 use crate::console::{self, Drawing, Step, bold, dim, green, yellow};
 use crate::group::{Group, MemberLocation};
+use crate::instance::{Instance, free_port};
 use crate::process::ServerUser;
 use crate::server::Prefix;
 use crate::writer::{self, Writer};
@@ -37,6 +38,8 @@ pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Res
     )?;
     let first = group.members.first().context("a group has members")?;
     first.sql(DATABASE, writer::TABLE)?;
+    step.progress("routers");
+    start_routers(&group)?;
     let ports: Vec<String> = group
         .members
         .iter()
@@ -50,6 +53,22 @@ pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Res
     Ok(group)
 }
 
+/// The members' ports are consecutive, so the routers' default ports would overlap.
+fn start_routers(group: &Group) -> Result<()> {
+    let mut port = FIRST_PORT + 1000;
+    for member in &group.members {
+        for setting in ["router_port", "router_read_port", "http_port"] {
+            port = free_port(port + 1)?;
+            member.configure(&format!("ha.{setting} = {port}\n"))?;
+        }
+        member.configure("ha.router = transaction\nha.http = on\n")?;
+        member.sql(DATABASE, "SELECT pg_reload_conf()")?;
+    }
+    let listening = "SELECT count(*) = 3 FROM ha.doctor() WHERE ok AND check_name LIKE 'ha.%\\_port'";
+    let mut members = group.members.iter();
+    members.try_for_each(|member| member.wait_for(DATABASE, "its router", listening, LIMIT))
+}
+
 /// The phases of the demo, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -58,22 +77,37 @@ enum Phase {
     TakenOver,
     Restarted,
     Back,
+    Switching,
+    Switched,
+}
+
+/// The address of a member's status page.
+pub(super) fn page(member: &Instance) -> Result<String> {
+    Ok(format!(
+        "http://localhost:{}/ui",
+        member.sql(DATABASE, "SHOW ha.http_port")?
+    ))
 }
 
 pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<()> {
+    let entry = group.members.last().context("a group has members")?;
+    let port = entry.sql(DATABASE, "SHOW ha.router_port")?;
     say!(
         "\n{}",
         bold("A client writes a row every 5 ms; then the primary is killed")
     );
     say!(
         "{}",
-        dim("it knows all three: psql 'host=…,…,… port=…,…,… target_session_attrs=read-write'")
+        dim(&format!(
+            "it knows only the router of {}, a standby: psql -h 127.0.0.1 -p {port}",
+            entry.name
+        ))
     );
+    say!("Watch it at {}", bold(&page(entry)?));
     let (psql, user) = (prefix.program("psql"), user.clone());
-    let client = Writer::start(
+    let client = Writer::start_patient(
         move || user.command(&psql),
-        writer::conninfo(&group.hosts(), DATABASE),
-        1,
+        format!("host=127.0.0.1 port={port} dbname={DATABASE} user=postgres application_name=writer"),
     );
     let old = group.primary().context("the group has no primary")?;
     let name = |member: usize| {
@@ -94,8 +128,9 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
     let mut gap = Duration::ZERO;
     let mut restarted = started;
     let mut back = Duration::ZERO;
+    let mut pause = Duration::ZERO;
     loop {
-        let shown = if phase == Phase::Killed {
+        let shown = if matches!(phase, Phase::Killed | Phase::Switching) {
             group.primary()
         } else {
             Some(new)
@@ -143,7 +178,27 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
                 announce(&mut drawing, &green(&text));
                 Some(Phase::Back)
             }
-            Phase::Back if since.elapsed() >= DISPLAY_TIME / 2 => break,
+            Phase::Back if since.elapsed() >= DISPLAY_TIME / 2 => {
+                client.take_longest_gap();
+                client.take_errors();
+                announce(
+                    &mut drawing,
+                    &yellow(&format!("switchover back to {}", name(old))),
+                );
+                let target = group.members.get(old).context("the old primary is a member")?;
+                target.sql(DATABASE, &format!("SELECT ha.switchover('{}')", target.name))?;
+                Some(Phase::Switching)
+            }
+            Phase::Switching if shown == Some(old) && client.silent_for() < Duration::from_millis(100) => {
+                (new, pause) = (old, client.longest_gap());
+                let text = format!(
+                    "{} is the primary again; the router held the client meanwhile",
+                    name(old)
+                );
+                announce(&mut drawing, &green(&text));
+                Some(Phase::Switched)
+            }
+            Phase::Switched if since.elapsed() >= DISPLAY_TIME / 2 && group.is_complete() => break,
             _ => None,
         };
         if let Some(next) = next {
@@ -157,6 +212,10 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
             );
         }
         sleep(Duration::from_millis(100));
+    }
+    let errors = client.take_errors();
+    if errors > 0 {
+        bail!("the switchover gave the client {errors} errors");
     }
     let acknowledged = client.stop();
     let step = Step::begin("looking for every acknowledged row on each member");
@@ -175,6 +234,13 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
     say!(
         "It followed the new one {:.1} s after it was started again.",
         back.as_secs_f64()
+    );
+    say!(
+        "{}",
+        green(&bold(&format!(
+            "The switchover: the client waited {:.2} s, with {errors} errors and no reconnect.",
+            pause.as_secs_f64()
+        )))
     );
     Ok(())
 }
