@@ -4,9 +4,10 @@
 //! `--parts drain,inserts,…` selects workloads, `--only native,pg_ha` selects kinds, `--rounds N` sets the number of
 //! rounds, and `--write` puts the tables into docs/benchmarks.md.
 //!
-//! Three more parts run only when they are named: `failover` (against Patroni and pg_auto_failover), `overhead` (the
-//! extension's cost for a server's own sessions) and `idle` (CPU use of its idle processes). `--jobs N` runs N groups
-//! of Patroni and pg_auto_failover in parallel, since they mostly wait for timeouts.
+//! More parts run only when they are named: `failover` (against Patroni and pg_auto_failover), `overhead` (the
+//! extension's cost for a server's own sessions), `idle` (CPU use of its idle processes) and `router` (against
+//! PgBouncer and Pgpool-II). `--jobs N` runs N groups of Patroni and pg_auto_failover in parallel,
+//! since they mostly wait for timeouts.
 
 mod copy;
 mod cpu;
@@ -20,6 +21,7 @@ mod memory;
 mod overhead;
 mod pair;
 mod report;
+mod router;
 mod session;
 
 use std::time::Duration;
@@ -221,13 +223,15 @@ enum StandaloneBench {
     Failover,
     Overhead,
     Idle,
+    Router,
 }
 
 impl StandaloneBench {
-    const ALL: [(&'static str, StandaloneBench); 3] = [
+    const ALL: [(&'static str, StandaloneBench); 4] = [
         ("failover", StandaloneBench::Failover),
         ("overhead", StandaloneBench::Overhead),
         ("idle", StandaloneBench::Idle),
+        ("router", StandaloneBench::Router),
     ];
 }
 
@@ -253,6 +257,12 @@ fn measure_standalone(arguments: &BenchArguments, parts: &[StandaloneBench]) -> 
                 let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
                 overhead::run(&prefix, &user, &directory.path, rounds)?
             }
+            StandaloneBench::Router => router::run(
+                &prefix,
+                &user,
+                &directory.path,
+                arguments.rounds.unwrap_or(ROUNDS),
+            )?,
             StandaloneBench::Idle => idle::run(&prefix, &user, &directory.path)?,
         };
         say!("\n{machine}");
