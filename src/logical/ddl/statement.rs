@@ -242,6 +242,10 @@ impl Facts {
             if address.objectId != pg_sys::InvalidOid {
                 // Earlier DDL of another node may still have to change it.
                 pg_sys::UnlockDatabaseObject(address.classId, address.objectId, 0, lock);
+                // Nobody freezes tables with a statement that is going to fail.
+                if !owns_schema(pg_sys::get_object_namespace(&address)) {
+                    pg_sys::check_object_ownership(pg_sys::GetUserId(), kind, address, name, relation);
+                }
                 self.scope.objects.push((address.classId, address.objectId));
                 self.scope.needs_freeze = true;
             }
@@ -274,7 +278,8 @@ impl Facts {
                     members(constraints).for_each(|constraint| self.defines(constraint));
                 }
                 NodeTag::T_Constraint => {
-                    if let Some(table) = find_table((*element.cast::<pg_sys::Constraint>()).pktable) {
+                    let table = find_table((*element.cast::<pg_sys::Constraint>()).pktable);
+                    if let Some(table) = table.filter(|table| may_reference(*table)) {
                         self.lock(table, false);
                     }
                 }
@@ -532,31 +537,60 @@ fn acts_as(role: Oid) -> bool {
     unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), role) }
 }
 
-/// Whether the user owns the relation or its schema, or may create triggers on it. Others must not be able to freeze it.
-fn may_change(relation: Oid) -> bool {
-    use pg_sys::SysCacheIdentifier::{NAMESPACEOID, RELOID};
-    // SAFETY: catalog lookups, released again; the owner is a column of type oid that is never null.
-    let owner = |cache: u32, object: Oid, column: u32| unsafe {
+/// An object's owner, from this column of its catalog row. None if there is no such object.
+fn owner(cache: pg_sys::SysCacheIdentifier::Type, object: Oid, column: u32) -> Option<Oid> {
+    // SAFETY: a catalog lookup, released again; the owner is a column of type oid that is never null.
+    unsafe {
         let tuple = pg_sys::SearchSysCache1(cache as i32, object.into());
         (!tuple.is_null()).then(|| {
             let owner = pg_sys::SysCacheGetAttr(cache as i32, tuple, column as i16, &mut false);
             pg_sys::ReleaseSysCache(tuple);
             Oid::from(owner.value() as u32)
         })
-    };
+    }
+}
+
+fn owns_schema(schema: Oid) -> bool {
+    owner(
+        pg_sys::SysCacheIdentifier::NAMESPACEOID,
+        schema,
+        pg_sys::Anum_pg_namespace_nspowner,
+    )
+    .is_some_and(acts_as)
+}
+
+fn has_privilege(relation: Oid, privilege: u32) -> bool {
     // SAFETY: catalog lookups.
     unsafe {
-        owner(RELOID, relation, pg_sys::Anum_pg_class_relowner).is_some_and(|role| {
-            let schema = pg_sys::get_rel_namespace(relation);
-            acts_as(role)
-                || owner(NAMESPACEOID, schema, pg_sys::Anum_pg_namespace_nspowner).is_some_and(acts_as)
-                || pg_sys::pg_class_aclcheck(
-                    relation,
-                    pg_sys::GetUserId(),
-                    pg_sys::AclMode::from(pg_sys::ACL_TRIGGER),
-                ) == pg_sys::AclResult::ACLCHECK_OK
-        })
+        pg_sys::pg_class_aclcheck(relation, pg_sys::GetUserId(), pg_sys::AclMode::from(privilege))
+            == pg_sys::AclResult::ACLCHECK_OK
     }
+}
+
+/// Whether the user owns the relation or its schema, or may create triggers on it. Others must not be able to freeze it.
+fn may_change(relation: Oid) -> bool {
+    owner(
+        pg_sys::SysCacheIdentifier::RELOID,
+        relation,
+        pg_sys::Anum_pg_class_relowner,
+    )
+    .is_some_and(|role| {
+        // SAFETY: a catalog lookup.
+        acts_as(role)
+            || owns_schema(unsafe { pg_sys::get_rel_namespace(relation) })
+            || has_privilege(relation, pg_sys::ACL_TRIGGER)
+    })
+}
+
+/// Whether the user may create a foreign key to some column of the table.
+fn may_reference(table: Oid) -> bool {
+    let (privilege, any) = (
+        pg_sys::AclMode::from(pg_sys::ACL_REFERENCES),
+        pg_sys::AclMaskHow::ACLMASK_ANY,
+    );
+    has_privilege(table, pg_sys::ACL_REFERENCES)
+        // SAFETY: catalog lookups.
+        || unsafe { pg_sys::pg_attribute_aclcheck_all(table, pg_sys::GetUserId(), privilege, any) } == pg_sys::AclResult::ACLCHECK_OK
 }
 
 /// Makes a statement with CONCURRENTLY an ordinary one.
