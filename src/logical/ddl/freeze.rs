@@ -179,7 +179,7 @@ fn step(
     while let Some(busy) = waits::lock_tables(locks, REQUEST_WAIT.min(deadline.left()))? {
         deadline.check(false, || {
             format!(
-                "This node is waiting for transactions that use table \"{}\".",
+                "This node is waiting for transactions or copies that use table \"{}\".",
                 relation::label(busy.table)
             )
         })?;

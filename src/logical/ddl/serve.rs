@@ -94,7 +94,10 @@ fn freeze(attempt: &str, tables: &[FrozenTable]) -> SqlResult<Reply> {
             marker: waits::write_marker(),
         },
         Some(busy) => Reply::Pending {
-            reason: format!("transactions that use table \"{}\"", relation::label(busy.table)),
+            reason: format!(
+                "transactions or copies that use table \"{}\"",
+                relation::label(busy.table)
+            ),
             progress: false,
         },
     })
@@ -159,11 +162,11 @@ fn hold(attempt: &str, position: i64, timeout: Duration) -> SqlResult<Reply> {
     let has_vote = || ddl_log::vote().holder.is_some_and(|holder| holder.id == attempt);
     let had_vote = has_vote();
     let is_over = || ddl_log::position() >= position || had_vote && ddl_log::vote().holder.is_none();
-    let mut deadline = Deadline::after(timeout);
+    // A replay that takes longer has the locks itself by then.
+    let deadline = Deadline::after(timeout);
     while !waits::poll(BLOCKER_CHECK_INTERVAL, is_over) {
         cancel_statements(waits::blocked_ahead_of_appliers(None)?)?;
-        let progress = ddl_locks::replay_is_running()? == Some(true);
-        if deadline.check(progress, String::new).is_err() {
+        if deadline.left().is_zero() {
             pgrx::log!(
                 "pg_ha ends the freeze for DDL {position}, which was not applied within ha.ddl_lock_timeout"
             );

@@ -4,17 +4,19 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use pgrx::PgSqlErrorCode as Code;
+use pgrx::pg_sys::Oid;
 
 use crate::guc;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::{self, TableLock};
-use crate::pg::{latch, origin, server, spi, subxact};
+use crate::pg::{bgworker, latch, origin, server, spi, subxact};
 use crate::shmem::{self, subscription};
 
 /// The time left for a statement's waits.
 pub(super) struct Deadline {
     limit: Duration,
     since: Instant,
+    had_progress: bool,
 }
 
 impl Deadline {
@@ -27,6 +29,7 @@ impl Deadline {
         Deadline {
             limit,
             since: Instant::now(),
+            had_progress: false,
         }
     }
 
@@ -36,7 +39,8 @@ impl Deadline {
 
     /// Fails if the time is over. It starts again while there is `progress`.
     pub(super) fn check(&mut self, progress: bool, detail: impl FnOnce() -> String) -> SqlResult<()> {
-        if progress {
+        // Seen once, it may be a statement that fails again and again.
+        if std::mem::replace(&mut self.had_progress, progress) && progress {
             self.since = Instant::now();
         }
         if !self.left().is_zero() {
@@ -110,6 +114,19 @@ pub(super) fn require_not_blocking(only: Option<i32>) -> SqlResult<()> {
 /// Only the first lock is waited for long. If another is busy, all are released and that one goes first. So the order
 /// becomes that of the application's transactions, and none of them fails in a deadlock.
 pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResult<Option<TableLock>> {
+    // A copy knows its table by name, and its columns as they were when it began.
+    let copied: Vec<Oid> = bgworker::with_latest_snapshot(|| {
+        spi::read(
+            "SELECT to_regclass(format('%I.%I', nspname, relname))::oid FROM ha.subscription_tables \
+              WHERE state <> 'ready' AND NOT failed AND subscription_id IS NOT NULL",
+            &[],
+            |row| Ok(row.maybe(1)?.unwrap_or_default()),
+        )
+    })?;
+    if let Some(busy) = tables.iter().find(|lock| copied.contains(&lock.table)) {
+        latch::pause(BLOCKER_CHECK_INTERVAL);
+        return Ok(Some(*busy));
+    }
     let deadline = Deadline::after(limit);
     let mut patience = Duration::from_millis(20);
     loop {

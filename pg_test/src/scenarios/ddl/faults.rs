@@ -24,6 +24,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         origin_parted,
     )
     .full_only(),
+    Scenario::new(
+        "ddl_replay_fails",
+        "a replay that keeps failing keeps its table frozen",
+        replay_fails,
+    )
+    .full_only(),
     Scenario::new("ddl_race", "conflicting DDL succeeds on two nodes", race).full_only(),
     Scenario::new(
         "ddl_holder_cut_off",
@@ -145,6 +151,41 @@ fn origin_parted(stage: &Stage) -> Result<()> {
         await_value(node, &cluster, "SELECT sum(n) FROM last", "3")?;
     }
     Ok(())
+}
+
+fn replay_fails(stage: &Stage) -> Result<()> {
+    let cluster = three(stage, Plan::nodes(3), SCHEMA)?;
+    let (db, two) = (&cluster.database, cluster.node(2)?);
+    run(
+        &cluster,
+        2,
+        "SET ha.replicate_ddl = off; ALTER TABLE t ADD CONSTRAINT taken CHECK (true)",
+    )?;
+    run(
+        &cluster,
+        1,
+        "SET ha.ddl_lock_timeout = '3s'; ALTER TABLE t ADD CONSTRAINT taken CHECK (v > 0)",
+    )?;
+    two.exec(db, "INSERT INTO t VALUES (3, 3)")?;
+    let next = "SET LOCAL ha.ddl_lock_timeout = '1s'; DROP TABLE t";
+    refused(cluster.node(1)?, db, next, &["55P03"], &["n2", "to be applied"])?;
+    run(
+        &cluster,
+        2,
+        "SET ha.replicate_ddl = off; ALTER TABLE t DROP CONSTRAINT taken",
+    )?;
+    await_value(
+        two,
+        &cluster,
+        "SELECT state FROM ha.ddl_history WHERE command_tag = 'ALTER TABLE'",
+        "unfrozen",
+    )?;
+    await_value(
+        two,
+        &cluster,
+        "SELECT severity FROM ha.events WHERE kind = 'ddl'",
+        "warning",
+    )
 }
 
 fn race(stage: &Stage) -> Result<()> {
