@@ -236,7 +236,9 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
     }
     let sets = match EXPLICIT_SETS.with_borrow(Clone::clone) {
         Some(sets) => sets,
-        None if guc::replicate_ddl() && schema_mode::is_automatic() => vec![DEFAULT_SET.to_owned()],
+        None if guc::replicate_ddl() && schema_mode::is_automatic() && !is_repack() => {
+            vec![DEFAULT_SET.to_owned()]
+        }
         None => return Ok(None),
     };
     match class {
@@ -250,6 +252,11 @@ fn select(statement: &Statement) -> SqlResult<Option<(&'static str, Vec<String>)
         )),
         _ => Err(refusal(tag, "Its result may differ between nodes.", ON_EACH_NODE)),
     }
+}
+
+/// Whether this is a session of pg_repack, whose tables and triggers serve the rewrite on this node alone.
+fn is_repack() -> bool {
+    server::setting("application_name").as_deref() == Some("pg_repack") && session::current_user().1
 }
 
 /// Whether the text shows that the statement stays local. Fails if it shows that it cannot be replicated.
@@ -366,7 +373,14 @@ fn complete(
         }
         ("CREATE INDEX", Some(index)) if facts.builds_concurrently => {
             run.concurrent_index = effects::concurrent_index(index)?;
+            // A failed build leaves an index on this node only, so other nodes could choose another name.
+            if let Some(index) = &run.concurrent_index {
+                entry.command = format!("CREATE INDEX {}", index.definition);
+                // Its constants are in canonical form, which other nodes' workers use by default.
+                run.settings.clear();
+            }
         }
+        ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
         ("CREATE ROLE" | "ALTER ROLE", _) => {
             entry.command = effects::hide_password(&entry.command, &entry.tag, created.role, &mut run)?;
         }

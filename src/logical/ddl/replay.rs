@@ -32,6 +32,9 @@ pub(super) fn is_running() -> bool {
 
 /// Applies an entry unless this node has it. `subscribed`: its statement is meant for this node. Returns its new state.
 pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>> {
+    if !ddl_log::exists() && !subscribed {
+        return Ok(None);
+    }
     if !ddl_log::exists() {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -60,9 +63,8 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
         }
         // A build that was interrupted, or has not begun yet.
         if let Some((id, index)) = ddl_log::building()? {
-            for statement in build_statements(&index, "") {
-                spi::run_script(&statement)?;
-            }
+            drop_unfinished(&index)?;
+            spi::run_script(&format!("CREATE INDEX {}", index.definition))?;
             ddl_log::set_applied(id)?;
         }
         let state = match &entry.action {
@@ -270,12 +272,9 @@ pub(crate) fn announce_position() {
 }
 
 /// An interrupted build leaves an invalid index behind.
-fn build_statements(index: &ConcurrentIndex, concurrently: &str) -> [String; 2] {
+fn drop_unfinished(index: &ConcurrentIndex) -> Result<(), spi::Error> {
     let name = quote_qualified_identifier(&index.table.0, &index.name);
-    [
-        format!("DROP INDEX {concurrently} IF EXISTS {name}"),
-        format!("CREATE INDEX {concurrently} {}", index.definition),
-    ]
+    spi::run_script(&format!("DROP INDEX IF EXISTS {name}"))
 }
 
 /// Builds the index of an entry in state [`State::Building`], without blocking writers. Between transactions.
@@ -303,13 +302,13 @@ pub(crate) fn build_index() -> SqlResult<()> {
     }
     // An error releases the lock.
     if let Some((id, index)) = pending()? {
+        bgworker::read(|| drop_unfinished(&index))?;
         // The server runs the index's expressions as the table's owner.
-        for statement in build_statements(&index, "CONCURRENTLY") {
-            let statement = encoding::c_string(&statement).unwrap_or_default();
-            bgworker::catch(|| session::run_at_top_level(&statement)).map_err(|caught| {
-                Report::from(caught).prefixed(&format!("could not build index \"{}\"", index.name))
-            })?;
-        }
+        let statement = encoding::c_string(&format!("CREATE INDEX CONCURRENTLY {}", index.definition))
+            .unwrap_or_default();
+        bgworker::catch(|| session::run_at_top_level(&statement)).map_err(|caught| {
+            Report::from(caught).prefixed(&format!("could not build index \"{}\"", index.name))
+        })?;
         bgworker::read(|| ddl_log::set_applied(id))?;
     }
     REPLAY.unlock(true);

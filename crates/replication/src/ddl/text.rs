@@ -42,6 +42,17 @@ pub fn without_concurrently(text: &str) -> String {
     found.map_or_else(|| text.to_owned(), |(range, _)| replace(text, range, ""))
 }
 
+/// DROP INDEX, without CONCURRENTLY, with IF EXISTS.
+#[must_use]
+pub fn drop_index_if_exists(text: &str) -> String {
+    let is = |token: &str, word| token.eq_ignore_ascii_case(word);
+    match tokens(text).as_slice() {
+        [_, _, (_, first), (_, second), ..] if is(first, "if") && is(second, "exists") => text.to_owned(),
+        [_, (index, _), ..] => replace(text, index.end..index.end, " IF EXISTS"),
+        _ => text.to_owned(),
+    }
+}
+
 /// CREATE or ALTER ROLE with `new` in the place of its password. None if it has no password.
 #[must_use]
 pub fn replace_password(text: &str, new: &str) -> Option<String> {
@@ -108,6 +119,19 @@ mod tests {
         assert_eq!(
             without_concurrently("/* concurrently */ DROP INDEX CONCURRENTLY \"concurrently\""),
             "/* concurrently */ DROP INDEX  \"concurrently\""
+        );
+    }
+
+    #[test]
+    fn if_exists_is_added_once() {
+        assert_eq!(
+            drop_index_if_exists("drop index\"i\""),
+            "drop index IF EXISTS\"i\""
+        );
+        assert_eq!(drop_index_if_exists("DROP INDEX if"), "DROP INDEX IF EXISTS if");
+        assert_eq!(
+            drop_index_if_exists("DROP INDEX If Exists i"),
+            "DROP INDEX If Exists i"
         );
     }
 

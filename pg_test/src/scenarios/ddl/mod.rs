@@ -1,10 +1,11 @@
 //! Replicated DDL: statements of every kind, under load, and with nodes that fail.
 
 mod faults;
+mod load;
 mod statements;
 mod support;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[faults::SCENARIOS, statements::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[faults::SCENARIOS, load::SCENARIOS, statements::SCENARIOS];

@@ -29,6 +29,11 @@ fn statements(stage: &Stage) -> Result<()> {
     for paragraph in include_str!("statements.sql").split("\n\n") {
         session.exec(paragraph)?;
     }
+    // The invalid index that this leaves exists on one node only.
+    let failed = session.exec("CREATE INDEX CONCURRENTLY ON zeros ((1 / v))");
+    ensure!(failed.is_err(), "the index was built");
+    session.exec("CREATE INDEX CONCURRENTLY ON zeros ((v + 1))")?;
+    session.exec("DROP INDEX zeros_expr_idx")?;
     refusals(&cluster)?;
     all_equal(&cluster)?;
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'";
@@ -81,6 +86,21 @@ fn refusals(cluster: &Cluster) -> Result<()> {
             &[word],
         )?;
     }
+    // A statement that the role may not run freezes nothing.
+    let mut session = cluster.node(1)?.session(&cluster.database)?;
+    session.exec("SET ROLE app; BEGIN; CREATE TABLE unprivileged (); SAVEPOINT s")?;
+    for statement in [
+        "ALTER TYPE mood RENAME TO taken",
+        "DROP TABLE a",
+        "CREATE TABLE r (id int REFERENCES a)",
+    ] {
+        ensure!(session.exec(statement).is_err(), "{statement} succeeded");
+        session.exec("ROLLBACK TO s")?;
+    }
+    let locks =
+        "SELECT count(*) FROM pg_locks WHERE classid = 'pg_extension'::regclass AND objsubid = 4 AND granted";
+    await_value(cluster.node(2)?, cluster, locks, "0")?;
+    session.exec("ROLLBACK")?;
     let keyless = "DELETE FROM selected";
     refused(
         cluster.node(1)?,
