@@ -13,7 +13,6 @@ use crate::node::state_dir;
 use crate::pg::error::SqlResult;
 use crate::pg::wal::files::{self, archiver};
 use crate::pg::{server, spi, wal};
-use crate::shmem;
 
 /// How many newly archived segments are searched for a commit at one time.
 const SEARCHED: usize = 4;
@@ -34,7 +33,7 @@ pub(crate) fn position() -> Position {
         timeline: end.timeline.0,
         past: past.iter().map(|end| (end.timeline.0, end.lsn.0)).collect(),
     };
-    let state = ArchiveState::load().filter(|_| shmem::is_group_of_several());
+    let state = ArchiveState::load();
     let next = match &state {
         Some(state) => state.report.watermark().and_then(|mark| match mark.timeline.0 {
             timeline if timeline == history.timeline => Some(mark.next),
@@ -54,7 +53,7 @@ pub(crate) fn position() -> Position {
     }
 }
 
-/// The first segment that is not archived, on a primary without standbys.
+/// The first segment that is not archived, on a primary that never had a standby.
 fn next_in_queue() -> Option<u64> {
     let files = archiver::files().ok()?;
     let numbers = |wanted: FileStatus| {
