@@ -59,6 +59,18 @@ fn no_backup(reason: NoBackup) -> Error {
     }
 }
 
+/// Where a recovered server's new timeline begins. The server itself forgets that position when it restarts.
+fn end_of_replay(data: &Path) -> Result<u64> {
+    let directory = data.join("pg_wal");
+    let newest = files::names(&directory)?
+        .into_iter()
+        .rfind(|name| name.ends_with(".history"));
+    let text = fs::read(directory.join(newest.unwrap_or_default()))?;
+    let history = History::parse(0, &String::from_utf8_lossy(&text));
+    let fork = history.past.last().map(|(_, lsn)| *lsn);
+    fork.ok_or_else(|| Error::new("the recovery did not begin a new timeline"))
+}
+
 impl Recovery<'_> {
     /// `timeline` defaults to the newest, and `label` to the last backup before the goal.
     pub(crate) fn run(&self, goal: &Goal, timeline: Option<u32>, label: Option<&str>) -> Result<Recovered> {
@@ -276,11 +288,7 @@ impl Recovery<'_> {
             Ok(server) => server,
             Err(error) => return Err(self.explain(error, &journal, newest)),
         };
-        let lsn = server
-            .query("template1", "SELECT pg_last_wal_replay_lsn()")?
-            .trim()
-            .parse::<Lsn>()?
-            .0;
+        let lsn = end_of_replay(data)?;
         // With a target the server fails by itself if it ends early. Without one it takes any gap for the end.
         if target == Target::End {
             self.require_no_gap(&journal, newest)?;
