@@ -125,7 +125,9 @@ impl PgBackRest {
 
     /// The stanza's entry in the output of `info`.
     fn info(&self) -> Result<Value> {
-        let all: Value = serde_json::from_str(&process::run(self.command("info").arg("--output=json"))?)?;
+        let text = process::run(self.command("info").arg("--output=json"))?;
+        // With a wrong key, the status quotes what was decrypted, and does not escape its control characters.
+        let all: Value = serde_json::from_str(&text.replace(char::is_control, " ")).unwrap_or_default();
         let info = all[0].clone();
         // 2 means that there is no backup yet.
         if matches!(info["status"]["code"].as_u64(), Some(0 | 2)) {
@@ -134,12 +136,16 @@ impl PgBackRest {
         let status = info["repo"][0]["status"]["message"]
             .as_str()
             .or(info["status"]["message"].as_str());
-        let status: Vec<&str> = status.unwrap_or("no status").lines().map(str::trim).collect();
+        let status = status
+            .unwrap_or("its output is not valid")
+            .lines()
+            .next()
+            .unwrap_or_default();
         Err(Error::new(format!(
             "pgbackrest could not read stanza \"{}\": {}",
-            self.stanza,
-            status.join("; ")
-        )))
+            self.stanza, status
+        ))
+        .hint("Check the repository's settings, including repo1-cipher-pass."))
     }
 }
 
@@ -187,7 +193,13 @@ impl Store for PgBackRest {
     }
 
     fn push(&self, path: &Path) -> Result<()> {
-        let data = format!("--pg1-path={}", std::env::current_dir()?.display());
+        // It reads the control file. An administrator may push a file from outside its data directory.
+        let data = path
+            .ancestors()
+            .nth(2)
+            .filter(|data| data.join("PG_VERSION").exists());
+        let data = data.map_or_else(std::env::current_dir, |data| Ok(data.to_owned()))?;
+        let data = format!("--pg1-path={}", data.display());
         process::run(self.command("archive-push").arg(data).arg(path)).map(drop)
     }
 
