@@ -81,8 +81,8 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
         &columns,
         "There are no backups.",
     );
-    let span = "SELECT date_trunc('second', recoverable_from + '0.999999 s') || ' to ' || \
-                       date_trunc('second', recoverable_to) FROM ha.status_archive";
+    let span = "SELECT date_trunc('millisecond', recoverable_from + '0.000999 s') || ' to ' || \
+                       date_trunc('millisecond', recoverable_to) FROM ha.status_archive";
     if let Some(span) = connection.value(span, &[])?.filter(|_| !json) {
         say!("\nAny time from {span} can be restored.");
     }
