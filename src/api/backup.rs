@@ -43,9 +43,9 @@ fn not_ready(message: impl Into<String>) -> Report {
 fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
     let Some(text) = text else { return Ok(()) };
     if text.len() > MAX_SCHEDULE_BYTES {
-        return Err(invalid(format!(
-            "{argument} is longer than {MAX_SCHEDULE_BYTES} bytes"
-        )));
+        return Err(invalid(format!("{argument} is too long"))
+            .detail(format!("The limit is {MAX_SCHEDULE_BYTES} bytes."))
+            .hint("Use ranges and steps instead of lists."));
     }
     text.parse::<Schedule>().map(drop).map_err(|error| {
         invalid(format!("invalid {argument} \"{text}\""))
@@ -60,7 +60,9 @@ fn validate_repository(driver: Option<String>, location: Option<String>) -> SqlR
         arguments::required("location", location)?,
     );
     let driver = Driver::parse(&name).ok_or_else(|| {
-        invalid(format!("unknown backup driver \"{name}\"")).hint("Use directory, pgbackrest or command.")
+        invalid(format!("unknown backup driver \"{name}\""))
+            .detail("The drivers are directory, pgbackrest and command.")
+            .hint("Use directory for storage that all members mount, and pgbackrest for S3.")
     })?;
     // The text is not repeated: a URL may contain a secret.
     let fault = match &location {
@@ -93,6 +95,7 @@ fn initialize(repository: &Repository) -> SqlResult<bool> {
                 return Err(report
                     .hint(hint.unwrap_or_else(|| "Correct the location, or its permissions.".to_owned())));
             }
+            Some(Message::Done(Outcome::Prevented(message))) => return Err(not_ready(message)),
             Some(Message::Done(other)) => return Err(not_ready(format!("unexpected result {other:?}"))),
             _ => latch::wait(POLL_INTERVAL),
         }
@@ -149,9 +152,9 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
     validate_schedule("verify_schedule", new.verify_schedule.as_deref())?;
     let retention = arguments::required("retention", new.retention)?;
     if retention.is_zero() {
-        return Err(
-            invalid("retention must be positive").hint("Pass how far back restores must be able to go.")
-        );
+        return Err(invalid("retention must be positive")
+            .detail("The value given is zero or negative.")
+            .hint("Pass how far back restores must be able to go."));
     }
     reject_in_recovery("configure backups")?;
     require_local_node()?;
@@ -209,7 +212,9 @@ pub(crate) fn disable() -> SqlResult<bool> {
 fn require_configured(ledger: &Ledger) -> SqlResult<()> {
     match ledger.config {
         Some(_) => Ok(()),
-        None => Err(not_ready("backups are not configured").hint("Call ha.backup_configure() first.")),
+        None => Err(not_ready("backups are not configured")
+            .detail("This server's group has no backup location.")
+            .hint("Call ha.backup_configure() first.")),
     }
 }
 
@@ -227,6 +232,7 @@ fn unknown(id: i64) -> Report {
         Code::ERRCODE_UNDEFINED_OBJECT,
         format!("backup {id} does not exist"),
     )
+    .detail("The group has no record of a backup with this id.")
     .hint("See ha.backups.")
 }
 
@@ -248,6 +254,7 @@ pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
             .rfind(|record| record.state == State::Completed);
         let id = backup_id.or(newest.map(|record| record.id)).ok_or_else(|| {
             not_ready("there is no completed backup to verify")
+                .detail("No row of ha.backups is in the state completed.")
                 .hint("Take one: SELECT ha.backup_wait(ha.backup_start())")
         })?;
         match ledger.record(id).map(|record| record.state) {
@@ -256,7 +263,9 @@ pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
             None => return Err(unknown(id)),
             Some(_) => {
                 let message = format!("cannot verify backup {id} because it has failed or expired");
-                return Err(not_ready(message).hint("See ha.backups."));
+                return Err(not_ready(message)
+                    .detail("Only a completed backup can be restored.")
+                    .hint("See ha.backups."));
             }
         }
         queue
@@ -282,9 +291,13 @@ pub(crate) fn wait(backup_id: Option<i64>, timeout: Option<Duration>) -> SqlResu
             } else {
                 "failed verification"
             };
+            let hint = match record.is_untested {
+                true => "Remove the cause, and run ha.backup_verify() again.",
+                false => "Remove the cause, and take a new backup with ha.backup_start().",
+            };
             return Err(not_ready(format!("backup {id} {what}"))
                 .detail(sentence(error))
-                .hint("Remove the cause, and take a new backup with ha.backup_start()."));
+                .hint(hint));
         }
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             return Ok(false);

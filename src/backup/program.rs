@@ -141,14 +141,15 @@ impl Run {
         };
         let mut message = match (ended, self.last_message()) {
             (Some(_), Some(done @ Message::Done(_))) => done,
-            (Some(status), _) => Message::Done(Outcome::Failed {
-                message: format!("{PROGRAM} ended without a result ({status})"),
-                hint: Some("See the server log.".to_owned()),
-            }),
+            (Some(status), _) => Message::Done(Outcome::Prevented(format!(
+                "{PROGRAM} ended without a result ({status}); see the server log"
+            ))),
             (None, Some(progress @ Message::Progress(_))) => progress,
             (None, _) => return None,
         };
-        if let Message::Progress(text) | Message::Done(Outcome::Failed { message: text, .. }) = &mut message {
+        if let Message::Progress(text)
+        | Message::Done(Outcome::Failed { message: text, .. } | Outcome::Prevented(text)) = &mut message
+        {
             shorten(text);
         }
         Some(message)

@@ -200,10 +200,10 @@ fn start(config: &Config, ledger: &Ledger, job: &Job) -> Active {
         bgworker::read(LocalNode::read).and_then(|node| Run::start(&config.repository, &node, action));
     Active {
         job: job.clone(),
-        outcome: started.as_ref().err().map(|report| Outcome::Failed {
-            message: report.message().to_owned(),
-            hint: report.hint_text().map(str::to_owned),
-        }),
+        outcome: started
+            .as_ref()
+            .err()
+            .map(|report| Outcome::Prevented(report.message().to_owned())),
         run: started.ok(),
         reported: Instant::now(),
     }

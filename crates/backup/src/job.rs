@@ -72,8 +72,6 @@ fn perform(request: &Request) -> Result<Outcome> {
             label,
             target,
             scratch,
-        } => Ok(Outcome::Verified {
-            restore_time: verify::run(request, label, *target, scratch.as_ref(), &progress)?,
-        }),
+        } => verify::run(request, label, *target, scratch.as_ref(), &progress),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pg_ha_backup_policy::job::Request;
+use pg_ha_backup_policy::job::{Outcome, Request};
 use pg_ha_backup_policy::plan::Target;
 
 use crate::driver::Destination;
@@ -12,17 +12,22 @@ use crate::progress::{Progress, megabytes};
 use crate::recovery::{Goal, Recovery};
 use crate::{driver, process};
 
-/// Returns the microseconds that the restore and the replay took. Without a target it replays to the backup's end.
+/// Without a target it replays to the backup's end.
 pub(crate) fn run(
     request: &Request,
     label: &str,
     target: Option<(u32, u64)>,
     scratch: &Path,
     progress: &Progress,
-) -> Result<i64> {
-    files::remove(scratch)?;
-    let scratch = Temporary::at(scratch.to_owned())?;
-    require_space(scratch.path(), Path::new(&request.member.data_directory))?;
+) -> Result<Outcome> {
+    let scratch = match prepare(scratch, Path::new(&request.member.data_directory)) {
+        Ok(scratch) => scratch,
+        Err(Error { message, .. }) => {
+            return Ok(Outcome::Prevented(format!(
+                "{message}; check ha.backup_verify_directory"
+            )));
+        }
+    };
     let destination = Destination {
         data: scratch.path().join("data"),
         tablespaces: scratch.path().join("tablespaces"),
@@ -54,11 +59,13 @@ pub(crate) fn run(
     output
         .success()
         .context(|| "the restored server did not pass its check".to_owned())?;
-    Ok(restore_time)
+    Ok(Outcome::Verified { restore_time })
 }
 
-/// The scratch directory is often on the member's own disk, which must not fill up.
-fn require_space(scratch: &Path, data: &Path) -> Result<()> {
+/// Creates the scratch directory. It is often on the member's own disk, which must not fill up.
+fn prepare(scratch: &Path, data: &Path) -> Result<Temporary> {
+    files::remove(scratch)?;
+    let directory = Temporary::at(scratch.to_owned())?;
     let size: u64 = ["base", "global", "pg_tblspc"]
         .iter()
         .map(|name| files::size(&data.join(name)))
@@ -68,11 +75,10 @@ fn require_space(scratch: &Path, data: &Path) -> Result<()> {
     #[allow(clippy::useless_conversion, reason = "the types differ between platforms")]
     let free = u64::from(disk.blocks_available()) * u64::from(disk.fragment_size());
     if free >= needed {
-        return Ok(());
+        return Ok(directory);
     }
     let (path, free, needed) = (scratch.display(), megabytes(free), megabytes(needed));
     Err(Error::new(format!(
         "scratch directory \"{path}\" has {free} free, but a restore needs {needed}"
-    ))
-    .hint("Set ha.backup_verify_directory to a larger disk."))
+    )))
 }

@@ -73,6 +73,8 @@ pub enum Outcome {
         message: String,
         hint: Option<String>,
     },
+    /// It could not be carried out, for a reason that says nothing about a backup.
+    Prevented(String),
 }
 
 /// A line of the program's output.

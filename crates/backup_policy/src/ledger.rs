@@ -156,20 +156,25 @@ pub struct Record {
     /// Why it failed; if it is completed, why it failed verification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The verification could not be carried out, so its error says nothing against the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_untested: bool,
 }
 
 impl Record {
-    /// Whether it is completed and has not failed verification.
+    /// Whether it is completed, and no verification has found a fault.
     #[must_use]
     pub fn is_good(&self) -> bool {
-        self.state == State::Completed && self.error.is_none()
+        self.state == State::Completed && (self.error.is_none() || self.is_untested)
     }
 }
 
 /// The labels of the backups that retention must not rely on.
 #[must_use]
 pub fn unusable(records: &[Record]) -> Vec<String> {
-    let failed = records.iter().filter(|record| record.error.is_some());
+    let failed = records
+        .iter()
+        .filter(|record| record.error.is_some() && !record.is_untested);
     failed
         .filter_map(|record| Some(record.backup.as_ref()?.label.clone()))
         .collect()

@@ -156,14 +156,14 @@ mod tests {
         let mut wal = Vec::new();
         for record in records {
             for (index, byte) in record.iter().enumerate() {
-                if wal.len() % PAGE == 0 {
+                if wal.len().is_multiple_of(PAGE) {
                     let position = wal.len();
                     let continued = if index == 0 { 0 } else { record.len() - index };
                     wal.extend([0; 8]);
                     wal.extend(((SEGMENT + position) as u64).to_ne_bytes());
                     wal.extend((continued as u32).to_ne_bytes());
                     wal.extend([0; 4]);
-                    if position % SEGMENT == 0 {
+                    if position.is_multiple_of(SEGMENT) {
                         wal.extend([0; 12]);
                         wal.extend((PAGE as u32).to_ne_bytes());
                     }

@@ -89,8 +89,10 @@ fn schedule(config: &Config, queue: &mut Queue, records: &[Record], facts: &Fact
     } else if !queue.has_gap && queue.request_backup().is_some() {
         (queue.has_gap, queue.gap_at) = (true, Some(facts.now));
     }
-    // If both schedules name the same time, the new backup is verified.
-    if is_due(&config.verify_schedule, queue.verify_scheduled_at)
+    // The first scheduled backup is verified at once, and so is one whose time both schedules name.
+    let is_first =
+        config.schedule.is_some() && config.verify_schedule.is_some() && queue.verify_scheduled_at.is_none();
+    if (is_first || is_due(&config.verify_schedule, queue.verify_scheduled_at))
         && let Some(id) = to_verify(queue, records)
         && queue.request_verification(id).is_some()
     {
@@ -129,25 +131,24 @@ fn advance(config: &Config, job: &mut Job, records: &[Record], facts: &Facts, st
     if job.task == Task::Verify && known.is_none_or(|record| record.state != State::Completed) {
         // Whoever waits for the verification must not take it for passed.
         let expired = known.filter(|record| record.state == State::Expired);
-        let message = "it expired before it was verified".to_owned();
-        return file_verification(expired, Outcome::Failed { message, hint: None }, facts, step);
+        let outcome = Outcome::Prevented("it expired before it was verified".to_owned());
+        return file_verification(expired, outcome, facts, step);
     }
     match (job.outcome.clone(), &job.runner) {
         (Some(outcome), _) if job.task == Task::Backup => file_backup(job, outcome, facts, step),
         (Some(outcome), _) if job.task == Task::Verify => file_verification(known, outcome, facts, step),
         (Some(outcome), _) => file_expiry(records, outcome, step),
         (None, Some((name, since))) if job.progress.is_none() && facts.now - since > START_TIMEOUT => {
-            job.outcome = Some(Outcome::Failed {
-                message: format!("the backup worker of \"{name}\" did not start the job"),
-                hint: Some("Check max_worker_processes and the server log there.".to_owned()),
-            });
+            job.outcome = Some(Outcome::Prevented(format!(
+                "the backup worker of \"{name}\" did not start the job; check max_worker_processes there"
+            )));
         }
         (None, Some((name, _))) if *name == facts.primary || facts.reachable.contains(name) => {}
         (None, Some(_)) => restart(job),
         (None, None) if job.task == Task::Verify => match is_archived(job, facts, step) {
             Ok(true) => assign(config, job, facts),
             Ok(false) => {}
-            Err(message) => job.outcome = Some(Outcome::Failed { message, hint: None }),
+            Err(message) => job.outcome = Some(Outcome::Prevented(message)),
         },
         (None, None)
             if job
@@ -209,11 +210,13 @@ fn file_backup(job: &mut Job, outcome: Outcome, facts: &Facts, step: &mut Step) 
         backup,
         verified: None,
         error,
+        is_untested: false,
     });
     step.ended = Some(Task::Backup);
 }
 
 fn file_verification(known: Option<&Record>, outcome: Outcome, facts: &Facts, step: &mut Step) {
+    let is_untested = matches!(outcome, Outcome::Prevented(_)) && known.is_some_and(Record::is_good);
     let (verified, error) = match outcome {
         Outcome::Verified { restore_time } => (Some((facts.now, restore_time)), None),
         failed => (None, Some(describe(failed))),
@@ -221,6 +224,7 @@ fn file_verification(known: Option<&Record>, outcome: Outcome, facts: &Facts, st
     step.records.extend(known.cloned().map(|record| Record {
         verified,
         error,
+        is_untested,
         ..record
     }));
     step.ended = Some(Task::Verify);
@@ -250,7 +254,7 @@ fn describe(outcome: Outcome) -> String {
             message,
             hint: Some(hint),
         } => format!("{}. {hint}", message.trim_end_matches('.')),
-        Outcome::Failed { message, hint: None } => message,
+        Outcome::Failed { message, hint: None } | Outcome::Prevented(message) => message,
         other => format!("unexpected result {other:?}"),
     }
 }
@@ -403,10 +407,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_scheduled_verification_waits_for_the_backup_of_the_same_time() {
+    fn the_first_scheduled_backup_is_verified() {
         let mut group = Group::new(Some("@daily"));
         group.config.verify_schedule = Some("@daily".to_owned());
-        group.facts.now = crate::time::DAY;
         group.facts.archived = 100;
         group.run(1);
         group.finish(Outcome::Copied(backup(1, 50, None)));
@@ -419,5 +422,21 @@ pub(super) mod tests {
         group.finish(Outcome::Verified { restore_time: 7 });
         assert_eq!(group.run(1), None);
         assert_eq!(group.records[0].verified, Some((group.facts.now, 7)));
+        // A full scratch disk neither condemns a backup nor clears a damaged one.
+        let prevented = Outcome::Prevented("no space".to_owned());
+        let damaged = Outcome::Failed {
+            message: "checksum".to_owned(),
+            hint: None,
+        };
+        for (outcome, is_good) in [(prevented.clone(), true), (damaged, false), (prevented, false)] {
+            group.queue.request_verification(1);
+            group.run(2);
+            group.finish(outcome);
+            group.run(1);
+            assert_eq!(
+                (group.records[0].is_good(), group.records[0].error.is_some()),
+                (is_good, true)
+            );
+        }
     }
 }

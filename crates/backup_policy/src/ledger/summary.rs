@@ -1,6 +1,6 @@
 //! The summary of a ledger: the recoverable window, and whether a backup or a verification is overdue.
 
-use super::{Queue, Record, State};
+use super::{Queue, Record, State, Task};
 use crate::config::{Config, next_run};
 use crate::time::DAY;
 
@@ -54,7 +54,8 @@ pub fn summarize(
         None => {
             let last = records.iter().filter_map(|record| Some(record.verified?.0)).max();
             let late = last.and_then(|last| is_late(&config.verify_schedule, last));
-            completed().next().is_some() && late.unwrap_or(true)
+            completed().next().is_some()
+                && late.unwrap_or(queue.jobs.iter().all(|job| job.task != Task::Verify))
         }
     };
     let since = queue.backup_scheduled_at.unwrap_or(0).max(config.configured_at);
@@ -85,6 +86,7 @@ mod tests {
             backup: Some(backup(1, 10, None)),
             verified: None,
             error: None,
+            is_untested: false,
         }
     }
 
