@@ -5,10 +5,11 @@
 //! rounds, and `--write` puts the tables into docs/benchmarks.md.
 //!
 //! More parts run only when they are named: `failover` (against Patroni and pg_auto_failover), `overhead` (the
-//! extension's cost for a server's own sessions), `idle` (CPU use of its idle processes) and `router` (against
-//! PgBouncer and Pgpool-II). `--jobs N` runs N groups of Patroni and pg_auto_failover in parallel,
-//! since they mostly wait for timeouts.
+//! extension's cost for a server's own sessions), `idle` (CPU use of its idle processes), `router` (against
+//! PgBouncer and Pgpool-II) and `backup` (against pgBackRest). `--jobs N` runs N groups of Patroni and pg_auto_failover
+//! in parallel, since they mostly wait for timeouts.
 
+mod backup;
 mod copy;
 mod cpu;
 mod drain;
@@ -224,14 +225,16 @@ enum StandaloneBench {
     Overhead,
     Idle,
     Router,
+    Backup,
 }
 
 impl StandaloneBench {
-    const ALL: [(&'static str, StandaloneBench); 4] = [
+    const ALL: [(&'static str, StandaloneBench); 5] = [
         ("failover", StandaloneBench::Failover),
         ("overhead", StandaloneBench::Overhead),
         ("idle", StandaloneBench::Idle),
         ("router", StandaloneBench::Router),
+        ("backup", StandaloneBench::Backup),
     ];
 }
 
@@ -258,6 +261,12 @@ fn measure_standalone(arguments: &BenchArguments, parts: &[StandaloneBench]) -> 
                 overhead::run(&prefix, &user, &directory.path, rounds)?
             }
             StandaloneBench::Router => router::run(
+                &prefix,
+                &user,
+                &directory.path,
+                arguments.rounds.unwrap_or(ROUNDS),
+            )?,
+            StandaloneBench::Backup => backup::run(
                 &prefix,
                 &user,
                 &directory.path,
