@@ -78,7 +78,8 @@ fn run(arguments: &RunArguments) -> Result<bool> {
     let install = Arc::new(Install::find(arguments.keep)?);
     if !install.is_packaged() && arguments.only.is_empty() {
         // There is nothing of that kind to be tested with this version.
-        chosen.retain(|scenario| !scenario.needs.contains(&Need::Debian));
+        let is_of_host = |need: &Need| matches!(need, Need::Debian | Need::BackupTools);
+        chosen.retain(|scenario| !scenario.needs.iter().any(is_of_host));
     }
     let options = runner::Options {
         seed: arguments.seed.unwrap_or_else(|| fastrand::u64(1..1_000_000_000)),

@@ -1,6 +1,7 @@
 //! Prerequisites beyond git, a C compiler and Rust. Missing Debian packages are installed if we have the privilege;
 //! otherwise the command to install them is printed.
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -78,6 +79,28 @@ fn packages_for(major: Major) -> Vec<String> {
 
 pub(crate) fn ensure_for_scenarios() -> Result<()> {
     install(SCENARIOS)
+}
+
+/// The program of SeaweedFS, an S3 server that Debian does not have: from the path, or else from conda-forge.
+pub(crate) fn s3_server() -> Result<PathBuf> {
+    if process::succeeds(Command::new("weed").arg("version")) {
+        return Ok("weed".into());
+    }
+    let prefix = layout::cache()?.join("seaweedfs");
+    let program = prefix.join("bin/weed");
+    let mut create = Command::new("micromamba");
+    create.args([
+        "create",
+        "--yes",
+        "--channel=conda-forge",
+        "seaweedfs",
+        "--prefix",
+    ]);
+    if !program.exists() && !process::succeeds(create.arg(&prefix)) {
+        // The scenario is then skipped, with the reason.
+        say!("could not install seaweedfs from conda-forge; install micromamba, or put weed into the path");
+    }
+    Ok(program)
 }
 
 /// Whether the host's own package archive has this version of the server.

@@ -39,6 +39,15 @@ pub(crate) enum Need {
     Release,
     /// Debian's way of starting its servers.
     Debian,
+    /// pgBackRest and Barman. Those of the host know only the host's versions of PostgreSQL.
+    BackupTools,
+    /// SeaweedFS, see [`weed`].
+    S3Server,
+}
+
+/// The program of SeaweedFS: the one that `PG_HA_WEED` names, or else the one in the path.
+pub(crate) fn weed() -> std::ffi::OsString {
+    std::env::var_os("PG_HA_WEED").unwrap_or_else(|| "weed".into())
 }
 
 impl Need {
@@ -67,6 +76,10 @@ impl Need {
             Need::OtherVersion => install.other.is_some(),
             Need::Release => private_copy::release_files().is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
+            Need::BackupTools => {
+                install.is_packaged() && answers("pgbackrest", "version") && answers("barman", "--version")
+            }
+            Need::S3Server => std::process::Command::new(weed()).arg("version").output().is_ok(),
         };
         let reason = match self {
             Need::Root => "needs root (network namespaces or mounts)",
@@ -84,6 +97,8 @@ impl Need {
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::Release => "needs the files of the previous release in PG_HA_RELEASE",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
+            Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
+            Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",
         };
         (!there).then_some(reason)
     }

@@ -61,6 +61,12 @@ impl Run {
         {
             command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
         }
+        if full_only_need(selection, "backuptools")? {
+            prerequisites::install(&["pgbackrest", "barman"])?;
+        }
+        if full_only_need(selection, "s3server")? {
+            command.env("PG_HA_WEED", prerequisites::s3_server()?);
+        }
         if full_only_need(selection, "release")? {
             let server = self.server(major).map_err(anyhow::Error::msg)?;
             command.env("PG_HA_RELEASE", release::files(&server)?);

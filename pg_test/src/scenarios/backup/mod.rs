@@ -1,8 +1,17 @@
-//! Backup: the WAL archive of a group, and restores from it.
+//! Backup: the WAL archive of a group, its backups, and restores from them.
 
 pub(crate) mod archive;
+mod failover;
+mod fixture;
+mod restore;
+mod tools;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[archive::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    failover::SCENARIOS,
+    restore::SCENARIOS,
+    tools::SCENARIOS,
+    archive::SCENARIOS,
+];

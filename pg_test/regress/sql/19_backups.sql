@@ -1,0 +1,23 @@
+-- Arguments and privileges of the backup functions. Backups themselves need archive_mode and are scenarios.
+CREATE EXTENSION pg_ha;
+SELECT ha.backup_configure('tape', '/backups');
+SELECT ha.backup_configure(NULL, '/backups');
+SELECT ha.backup_configure('directory', 's3://key:secret@bucket');
+SELECT ha.backup_configure('directory', E'/back\nups');
+SELECT ha.backup_configure('command', '/' || repeat('x', 600));
+SELECT ha.backup_configure('directory', '/backups', 'nightly');
+SELECT ha.backup_configure('directory', '/backups', '0 25 * * *');
+SELECT ha.backup_configure('directory', '/backups', verify_schedule => '0 0 31 feb *');
+SELECT ha.backup_configure('directory', '/backups', '@daily', '-1 day');
+SELECT ha.node_create('n1', :'dsn');
+SELECT ha.backup_configure('directory', '/backups', '@daily');
+SELECT ha.backup_start();
+SELECT ha.backup_verify();
+SELECT ha.backup_wait(1);
+SELECT ha.backup_disable();
+SET ROLE pg_monitor;
+SELECT (SELECT count(*) FROM ha.backups) AS backups, (SELECT count(*) FROM ha.status_archive) AS archives;
+SELECT ha.backup_configure('command', '/bin/true');
+SELECT ha.backup_start();
+RESET ROLE;
+SELECT ha.node_drop('n1');
