@@ -165,6 +165,9 @@ fn canceled(stage: &Stage) -> Result<()> {
 
 fn killed(stage: &Stage, victim: usize) -> Result<()> {
     let cluster = pair(stage)?;
+    cluster
+        .node(1)?
+        .exec(&cluster.database, "SELECT ha.set_schema_mode('automatic')")?;
     let (new, victim) = (cluster.node(3)?, cluster.node(victim)?);
     let (one, two) = (
         writer(stage, &cluster, 1, Some(3000))?,
@@ -187,6 +190,8 @@ fn killed(stage: &Stage, victim: usize) -> Result<()> {
         &[1, 2, 3],
         &[(1, &one.stop()?), (2, &two.stop()?), (3, &own)],
     )?;
+    new.exec(&cluster.database, "CREATE TABLE later ()")?;
+    cluster.on_all(|node| await_value(node, &cluster, "SELECT to_regclass('later')", "later"))?;
     cluster.on_all(|node| has_peers(&cluster, node, 2))
 }
 
