@@ -237,7 +237,8 @@ impl Server {
     pub(crate) fn client(&self, program: &str) -> Command {
         let mut command = process::postgres(program);
         let options = "-c default_transaction_read_only=off -c statement_timeout=0 -c search_path=pg_catalog \
-                       -c session_replication_role=replica -c client_min_messages=error -c role=none";
+                       -c session_replication_role=replica -c client_min_messages=error -c role=none \
+                       -c ha.replicate_ddl=off";
         clear_environment(&mut command)
             .env("PGHOST", self.private.path())
             .envs([
