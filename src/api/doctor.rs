@@ -68,7 +68,13 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         checks.push(server::can_prepare());
     }
     checks.extend(archive::all()?);
-    checks.extend(backup::all());
+    // A witness has the group's entries, but no data to back up, and it is a member without being a node.
+    let is_witness = super::status::nodes()
+        .iter()
+        .any(|row| row.is_local && row.role == "witness");
+    if !is_witness {
+        checks.extend(backup::all());
+    }
     checks.push(runtime::library());
     checks.extend(router::checks());
     let local = match local_node() {
@@ -89,6 +95,7 @@ fn checks(scope: Scope) -> SqlResult<Vec<Check>> {
         None if pg_server::in_recovery() => {
             Check::new("local node", true, "a server in recovery", "a node", "")
         }
+        None if is_witness => Check::new("local node", true, "a witness", "a node", ""),
         None => no_node()?,
     });
     let Some(local) = local else {
