@@ -7,7 +7,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use crate::error::{Context, Result};
 use crate::hba::Network;
 use crate::session::Target;
-use crate::{backup, restore, setup, status};
+use crate::{backup, compare, restore, setup, status};
 
 const EXAMPLES: &str = "Examples:
   pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
@@ -168,6 +168,20 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Compare tables with the other groups while they are in use
+    Diff {
+        #[command(flatten)]
+        options: compare::DiffOptions,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Make tables equal in all groups
+    Repair {
+        #[command(flatten)]
+        options: compare::RepairOptions,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Take a backup now, or list or verify backups
     Backup {
         #[command(subcommand)]
@@ -197,6 +211,8 @@ impl ClientCommand {
             | Restart { target, .. }
             | Reinit { target, .. }
             | Part { target, .. }
+            | Diff { target, .. }
+            | Repair { target, .. }
             | Allow { target, .. } => vec![target],
         }
     }

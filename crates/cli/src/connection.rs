@@ -1,4 +1,5 @@
 //! A connection through the system's libpq. Parameters and results are text.
+#![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::net::{IpAddr, TcpStream};
@@ -353,7 +354,11 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
     report.detail = field(b'D');
     report.hint = field(b'H');
     // An undefined function or table in the command's own statements.
-    if matches!(field(b'C').as_deref(), Some("42883" | "42P01")) && report.message.contains("ha.") {
+    if matches!(field(b'C').as_deref(), Some("42883" | "42P01"))
+        && [" ha.", "\"ha."]
+            .iter()
+            .any(|schema| report.message.contains(schema))
+    {
         report.hint = Some(
             "The extension in this database is older than this command. Once all members run the new library, \
              run: ALTER EXTENSION pg_ha UPDATE"

@@ -5,11 +5,11 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use pg_ha_model::raw_text;
 
 use crate::error::{Context, Error, Result};
@@ -102,8 +102,7 @@ impl NewDirectory {
             std::thread::sleep(Duration::from_millis(50));
         }
         // Children inherit the lock, so it lasts as long as any of them could write, even if this process is killed.
-        // SAFETY: the descriptor is open.
-        unsafe { libc::fcntl(lock.as_raw_fd(), libc::F_SETFD, 0) };
+        fcntl(&lock, FcntlArg::F_SETFD(FdFlag::empty())).context(failed)?;
         if inspect(path)? != Contents::Nothing {
             return Err(not_empty(path));
         }

@@ -159,9 +159,15 @@ pub(crate) fn part(session: Session, name: &str, force: bool, yes: bool) -> Resu
         .filter(|other| other.group == node.group)
         .count()
         == 1;
-    let primary = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary'";
-    if !alone && !(force && node.group != session.group) && !session.connection.exists(primary, &[&name])? {
-        let session = session.into_group(&node.group)?.into_primary()?;
+    // Only the node's own group knows for sure who its primary is.
+    let whole_group = alone || (force && node.group != session.group);
+    let session = if whole_group {
+        session
+    } else {
+        session.into_group(&node.group)?
+    }
+    .into_primary()?;
+    if !whole_group && session.name != name {
         output::confirm(
             &format!("Node \"{name}\" will be removed from group \"{}\".", node.group),
             yes,
@@ -187,11 +193,10 @@ pub(crate) fn part(session: Session, name: &str, force: bool, yes: bool) -> Resu
         ),
         yes,
     )?;
-    let session = session.into_primary()?;
     let sql = "SELECT ha.node_part($1, $2)";
     session
         .connection
-        .cancelable(|connection| connection.execute(sql, &[&name, &force.to_string()]))?;
+        .cancelable(|connection| connection.execute(sql, &[&node.group, &force.to_string()]))?;
     say!(
         "Group \"{}\" has left the cluster. Its files are still there.",
         node.group

@@ -2,9 +2,13 @@
 //!
 //! Nothing is rolled back here. Every step is written so that the same command can continue after it, as it must
 //! after a power failure too.
+#![allow(unsafe_code)]
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr};
+
+use nix::libc;
+use nix::sys::signal::{SigSet, Signal};
 
 /// The process group of the running child, or 0.
 pub(crate) static CHILD: AtomicI32 = AtomicI32::new(0);
@@ -24,17 +28,10 @@ pub(crate) fn install() {
 
 /// Runs a short step that could not be continued. A signal takes effect afterwards.
 pub(crate) fn deferred<T>(work: impl FnOnce() -> T) -> T {
-    // SAFETY: sigset_t is plain data, which sigemptyset initializes.
-    let mask = |how| unsafe {
-        let mut signals: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut signals);
-        libc::sigaddset(&mut signals, libc::SIGINT);
-        libc::sigaddset(&mut signals, libc::SIGTERM);
-        libc::pthread_sigmask(how, &signals, std::ptr::null_mut());
-    };
-    mask(libc::SIG_BLOCK);
+    let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+    let _ = signals.thread_block();
     let result = work();
-    mask(libc::SIG_UNBLOCK);
+    let _ = signals.thread_unblock();
     result
 }
 

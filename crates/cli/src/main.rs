@@ -1,10 +1,12 @@
 //! The `pg_ha` command. It sets servers up, and is otherwise a thin client of the SQL API: policy lives in the server.
+#![deny(unsafe_code)]
 
 #[macro_use]
 mod output;
 
 mod arguments;
 mod backup;
+mod compare;
 mod connection;
 mod debian;
 mod directory;
@@ -108,6 +110,8 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Reinit { node, yes, .. } => group::reinit(session()?, node, *yes)?,
         ClientCommand::Part { node, force, yes, .. } => group::part(session()?, node, *force, *yes)?,
         ClientCommand::Allow { networks, .. } => hba::allow_everywhere(&session()?, networks)?,
+        ClientCommand::Diff { options, .. } => return compare::diff(session()?, options),
+        ClientCommand::Repair { options, .. } => return compare::repair(session()?, options),
         ClientCommand::Backup { action, .. } => backup::run(session()?, action.as_ref())?,
     }
     Ok(true)

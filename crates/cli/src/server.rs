@@ -117,6 +117,11 @@ impl Server {
             && programs::run(&mut self.pg_ctl("status")).is_ok()
     }
 
+    /// Whether the running server says so in its lock file.
+    pub(crate) fn accepts_connections(&self) -> bool {
+        self.pid_file_line(7).is_some_and(|status| status == "ready")
+    }
+
     /// Waits for the end of a start or shutdown, which an interrupted command may have left going.
     pub(crate) fn wait_for_transition(&self) {
         let mut progress = Progress::new("waiting for the server, which is");

@@ -1,6 +1,7 @@
 //! `pg_ha join` and `pg_ha witness`: a server with a data directory of its own, which shares the cluster's logins.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use super::local::{self, Found, Local};
 use super::source::Source;
@@ -11,6 +12,9 @@ use crate::output::{self, Progress};
 use crate::session::POLL_INTERVAL;
 use crate::settings::Settings;
 use crate::{debian, hba, host};
+
+/// A failed step is tried again every ten seconds, and its cause may have been fixed just now.
+const RETRY_TIME: Duration = Duration::from_secs(15);
 
 pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
     let common = &options.server;
@@ -52,21 +56,12 @@ pub(crate) fn witness(options: &MemberOptions) -> Result<()> {
 
 pub(crate) fn join(options: &MemberOptions) -> Result<()> {
     let common = &options.server;
-    let mut found = Found::inspect(common)?;
+    let found = Found::inspect(common)?;
     if let Some((server, connection)) = found.resume_member(common)? {
-        if !connection.exists(
-            "SELECT FROM ha.status_join WHERE node_name = $1 AND state = 'failed'",
-            &[&common.name],
-        )? {
-            common.step("wait until the join is complete", || {
-                wait_for_join(&connection, &common.name)
-            })?;
-            return local::show(server, connection);
-        }
-        common.step("undo the join that failed", || {
-            connection.execute("SELECT ha.node_join_cancel()", &[])
+        common.step("wait until the join is complete", || {
+            wait_for_join(&connection, &common.name)
         })?;
-        found = Found::inspect(common)?;
+        return local::show(server, connection);
     } else if found.is_member {
         return Ok(());
     }
@@ -133,7 +128,7 @@ fn create_server<'a>(
     Ok((local, registered))
 }
 
-/// Creates the superuser, the link role, the database and its owner as the cluster has them.
+/// Creates the superuser, the link role and the database as the cluster has them.
 fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
     let server = local.server()?;
     let (here, there) = (server.connect("postgres")?, source.connection());
@@ -146,7 +141,7 @@ fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
         verifier(&there.user())?.as_deref(),
     )?;
     if !roles::has_database(&here, &source.database)? {
-        let sql = "SELECT pg_get_userbyid(datdba) AS owner, pg_encoding_to_char(encoding) AS encoding, datcollate, \
+        let sql = "SELECT pg_encoding_to_char(encoding) AS encoding, datcollate, \
                           datctype, datlocprovider, coalesce(j->>'datlocale', j->>'daticulocale') AS locale \
                      FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
         let rows = there.query(sql, &[])?;
@@ -166,11 +161,8 @@ fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
             literal("datcollate"),
             literal("datctype")
         );
-        let owner = row.text("owner");
-        if !roles::exists(&here, owner)? {
-            roles::put(&here, owner, "", verifier(owner)?.as_deref())?;
-        }
-        roles::create_database(&here, &source.database, owner, &properties)?;
+        // The join copies the real owner, with its attributes.
+        roles::create_database(&here, &source.database, &here.user(), &properties)?;
     }
     let here = server.connect(&source.database)?;
     roles::require_superuser(&here)?;
@@ -183,21 +175,22 @@ fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
 
 fn wait_for_join(connection: &Connection, name: &str) -> Result<()> {
     let mut progress = Progress::new("joining");
-    let mut reported = String::new();
+    let (started, mut reported) = (Instant::now(), String::new());
     loop {
         let rows = connection.query("SELECT * FROM ha.status_join WHERE node_name = $1", &[&name])?;
         let Some(row) = rows.iter().next().filter(|row| row.text("state") != "ready") else {
             return Ok(());
         };
         let error = row.text("last_error");
-        if !["waiting", "joining"].contains(&row.text("state")) {
+        let retrying = row.text("state") == "failed" && started.elapsed() < RETRY_TIME;
+        if !retrying && !["waiting", "joining"].contains(&row.text("state")) {
             return Err(Error::new(format!(
                 "could not join the cluster: the state is \"{}\"",
                 row.text("state")
             ))
             .detail(error)
             .hint(
-                "Fix the cause and run this command again, or give up with SELECT ha.node_join_cancel().",
+                "The server keeps trying. Fix the cause and run this command again, or give up with SELECT ha.node_join_cancel().",
             ));
         }
         if !error.is_empty() && error != reported {

@@ -1,6 +1,7 @@
 //! The server that is being set up: checks of this machine, its files, and its start.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use super::ServerOptions;
 use super::source::Source;
@@ -20,6 +21,9 @@ const SERVICE_PORTS: [(&str, &str, u16); 3] = [
     ("ha.router_read_port", "ha.router", 1001),
     ("ha.http_port", "ha.http", 1002),
 ];
+
+/// How long a member that has just started gets to find its role.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What was found at the path of the data directory.
 pub(super) struct Found {
@@ -117,10 +121,25 @@ impl Found {
             return Ok(None);
         }
         let database = server.setting("ha.database").filter(|name| !name.is_empty());
-        Ok(Some((
-            server,
-            server.connect(database.as_deref().unwrap_or("postgres"))?,
-        )))
+        let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
+        Ok(Some((server, connection)))
+    }
+}
+
+/// Connects to a member that has just started. A replaced primary comes up fenced, and then restarts as a standby.
+fn connect_when_settled(server: &Server, database: &str) -> Result<Connection> {
+    let fenced = "SELECT WHERE NOT pg_is_in_recovery() AND current_setting('transaction_read_only')::boolean";
+    let mut since = Instant::now();
+    loop {
+        let attempt = server.connect(database);
+        match attempt.and_then(|connection| Ok((connection.exists(fenced, &[])?, connection))) {
+            Ok((fenced, connection)) if !fenced || since.elapsed() > SETTLE_TIMEOUT => return Ok(connection),
+            // A rewind or a new base backup takes as long as it takes.
+            Err(_) if server.is_running() && !server.accepts_connections() => since = Instant::now(),
+            Err(error) if since.elapsed() > SETTLE_TIMEOUT => return Err(error),
+            _ => {}
+        }
+        std::thread::sleep(session::POLL_INTERVAL);
     }
 }
 

@@ -116,7 +116,7 @@ pub(super) fn wait_for_member(session: &mut Session, name: &str) -> Result<()> {
         let rows = connection.query(sql, &[])?;
         let row = rows.iter().find(|row| row.text("node_name") == name);
         let (role, state) = row.map_or(("", "unknown"), |row| (row.text("role"), row.text("state")));
-        if state == "streaming" || (state == "running" && role != "standby") {
+        if state == "streaming" || state == "delayed" || (state == "running" && role != "standby") {
             // It gets its vote and its place in the sync set a moment later. Settings may also rule it out for good.
             let since = *streams_since.get_or_insert_with(Instant::now);
             if row.is_some_and(|row| row.text("ready") == "t") || since.elapsed() > Duration::from_secs(10) {

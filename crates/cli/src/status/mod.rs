@@ -16,10 +16,6 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::session::{Login, Node, Session};
 
-/// The checks that apply to this server. A witness is a member without being a node.
-const CHECKS: &str = "SELECT * FROM ha.doctor() WHERE check_name <> 'local node' \
-                      OR NOT EXISTS (SELECT FROM ha.status WHERE is_local AND role = 'witness')";
-
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Print one JSON object; with --watch, one per line
@@ -212,6 +208,19 @@ fn read_group(connection: &Connection) -> Result<(String, Report)> {
         .objects("SELECT * FROM ha.explain_failover()", &[])
         .unwrap_or_default();
     report.findings = group_findings(&local, &report.nodes, &candidates);
+    // An older catalog lacks this view.
+    let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
+                WHERE node_name = $1 AND state <> 'ready'";
+    if let Ok(Some(state)) = connection.value(sql, &[&local["group_name"].as_str()]) {
+        let subject = format!("group {}", local["group_name"]);
+        let found = format!("takes no writes: {state}");
+        report.findings.push(finding(
+            &name,
+            &subject,
+            &found,
+            Some("See ha.status_join there."),
+        ));
+    }
     Ok((name, report))
 }
 
@@ -267,11 +276,9 @@ fn checks(connection: &Connection, name: &str) -> Vec<Value> {
     // Only a superuser may shorten it.
     let _ = connection.execute("SET ha.connect_timeout = '2s'", &[]);
     // A pause has a finding of its own.
-    let sql = format!(
-        "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ({CHECKS}) c \
-          WHERE NOT ok AND coalesce(found, '') NOT LIKE '%automatic failover is paused%'"
-    );
-    let rows = connection.objects(&sql, &[&name]);
+    let sql = "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ha.doctor() \
+          WHERE NOT ok AND coalesce(found, '') NOT LIKE '%automatic failover is paused%'";
+    let rows = connection.objects(sql, &[&name]);
     rows.unwrap_or_else(|error| {
         vec![finding(
             name,
@@ -284,7 +291,8 @@ fn checks(connection: &Connection, name: &str) -> Vec<Value> {
 
 /// `pg_ha doctor`. Returns whether all checks passed.
 pub(crate) fn doctor(connection: &Connection, all: bool, json: bool) -> Result<bool> {
-    let mut rows = connection.cancelable(|connection| connection.objects(CHECKS, &[]))?;
+    let mut rows =
+        connection.cancelable(|connection| connection.objects("SELECT * FROM ha.doctor()", &[]))?;
     let (total, failed) = (rows.len(), rows.iter().filter(|row| row["ok"] != true).count());
     rows.retain(|row| all || row["ok"] != true);
     if json {
