@@ -43,6 +43,8 @@ pub(crate) enum Need {
     BackupTools,
     /// SeaweedFS, see [`weed`].
     S3Server,
+    /// pg_ha's packages, and a clean Debian system to install them into.
+    Packages,
 }
 
 /// The program of SeaweedFS: the one that `PG_HA_WEED` names, or else the one in the path.
@@ -80,6 +82,7 @@ impl Need {
                 install.is_packaged() && answers("pgbackrest", "version") && answers("barman", "--version")
             }
             Need::S3Server => std::process::Command::new(weed()).arg("version").output().is_ok(),
+            Need::Packages => install.is_root() && std::env::var_os("PG_HA_DEBIAN").is_some(),
         };
         let reason = match self {
             Need::Root => "needs root (network namespaces or mounts)",
@@ -99,6 +102,7 @@ impl Need {
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
             Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
             Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",
+            Need::Packages => "needs root, and the packages and a Debian system in PG_HA_DEBIAN",
         };
         (!there).then_some(reason)
     }

@@ -2,6 +2,7 @@
 
 mod api;
 mod backup;
+mod command;
 mod conflict;
 mod ddl;
 mod environment;
@@ -16,11 +17,12 @@ mod router;
 mod support;
 mod tablesync;
 
-use crate::runner::scenario::Scenario;
+use crate::runner::scenario::{Need, Scenario};
 
 const SUBJECTS: &[&[&[Scenario]]] = &[
     api::FAMILIES,
     backup::FAMILIES,
+    command::FAMILIES,
     conflict::FAMILIES,
     ddl::FAMILIES,
     environment::FAMILIES,
@@ -50,11 +52,12 @@ pub(crate) fn all() -> Vec<Scenario> {
     families().flatten().copied().collect()
 }
 
-/// The first scenario of each family, except the families that test only volume.
+/// The first scenario of each family, except the families that test only volume or the packages.
 pub(crate) fn first_of_each() -> Vec<Scenario> {
     families()
         .filter_map(|family| family.first())
         .filter(|scenario| !["many_tables", "backlog"].contains(&scenario.name))
+        .filter(|scenario| !scenario.needs.contains(&Need::Packages))
         .copied()
         .collect()
 }

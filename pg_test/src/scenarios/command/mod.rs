@@ -1,0 +1,13 @@
+//! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
+
+mod bad_input;
+mod guides;
+mod hosts;
+mod operator;
+mod page;
+mod setup;
+
+use crate::runner::scenario::Scenario;
+
+/// In starting order: list long families first.
+pub(super) const FAMILIES: &[&[Scenario]] = &[guides::SCENARIOS, setup::SCENARIOS, bad_input::SCENARIOS];
