@@ -100,8 +100,6 @@ pub(crate) struct Run {
 pub(crate) struct ConcurrentIndex {
     pub(crate) table: TableName,
     pub(crate) name: String,
-    /// What follows CREATE INDEX, with qualified names.
-    pub(crate) definition: String,
 }
 
 /// `ha.ddl_history.state`.
@@ -235,9 +233,8 @@ pub(crate) fn after(id: i64) -> Result<Vec<Entry>, Error> {
 }
 
 /// The entry whose index is still to be built. It can only be the last one.
-pub(crate) fn building() -> Result<Option<(i64, ConcurrentIndex)>, Error> {
-    let found = entries("ddl_id = $1 AND state = 'building'", position())?.pop();
-    Ok(found.and_then(|(id, entry)| Some((id, entry.run()?.concurrent_index.clone()?))))
+pub(crate) fn building() -> Result<Option<(i64, Entry)>, Error> {
+    Ok(entries("ddl_id = $1 AND state = 'building'", position())?.pop())
 }
 
 pub(crate) fn set_applied(id: i64) -> Result<(), Error> {

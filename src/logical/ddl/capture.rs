@@ -374,11 +374,7 @@ fn complete(
         ("CREATE INDEX", Some(index)) if facts.builds_concurrently => {
             run.concurrent_index = effects::concurrent_index(index)?;
             // A failed build leaves an index on this node only, so other nodes could choose another name.
-            if let Some(index) = &run.concurrent_index {
-                entry.command = format!("CREATE INDEX {}", index.definition);
-                // Its constants are in canonical form, which other nodes' workers use by default.
-                run.settings.clear();
-            }
+            entry.command = text::name_index(&entry.command, &pgrx::spi::quote_identifier(&index.name));
         }
         ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
         ("CREATE ROLE" | "ALTER ROLE", _) => {

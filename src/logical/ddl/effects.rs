@@ -80,20 +80,17 @@ pub(super) fn reinsert(table: &Relation) -> String {
 }
 
 pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentIndex>> {
-    let found: Option<(Oid, String)> = server::with_canonical(|| {
-        spi::read_one(
-            "SELECT indrelid, pg_get_indexdef(indexrelid) FROM pg_index WHERE indexrelid = $1",
-            &[index.oid.into()],
-            |row| Ok((row.get(1)?, row.get(2)?)),
-        )
-    })?;
-    Ok(found.and_then(|(table, definition)| {
-        Some(ConcurrentIndex {
-            table: server::relation_name(table)?,
+    let table: Option<Oid> = spi::read_one(
+        "SELECT indrelid FROM pg_index WHERE indexrelid = $1",
+        &[index.oid.into()],
+        |row| row.get(1),
+    )?;
+    Ok(table
+        .and_then(server::relation_name)
+        .map(|table| ConcurrentIndex {
+            table,
             name: index.name.clone(),
-            definition: definition.strip_prefix("CREATE INDEX ")?.to_owned(),
-        })
-    }))
+        }))
 }
 
 /// Names the version that CREATE EXTENSION or ALTER EXTENSION UPDATE chose. Other nodes may have another default.

@@ -8,9 +8,7 @@ use pgrx::spi::quote_qualified_identifier;
 
 use super::{capture, privileged, sets};
 use crate::logical::catalog::ddl_locks::{self, REPLAY};
-use crate::logical::catalog::ddl_log::{
-    self, Action, ConcurrentIndex, Entry, POSITION_MESSAGE, Run, State, TableName,
-};
+use crate::logical::catalog::ddl_log::{self, Action, Entry, POSITION_MESSAGE, Run, State, TableName};
 use crate::logical::catalog::schema_mode;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
@@ -62,9 +60,9 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
             HAS_FREEZE.set(shared == Some(true));
         }
         // A build that was interrupted, or has not begun yet.
-        if let Some((id, index)) = ddl_log::building()? {
-            drop_unfinished(&index)?;
-            spi::run_script(&format!("CREATE INDEX {}", index.definition))?;
+        if let Some((id, unfinished)) = ddl_log::building()? {
+            drop_unfinished(&unfinished)?;
+            run_as_on_origin(&unfinished)?;
             ddl_log::set_applied(id)?;
         }
         let state = match &entry.action {
@@ -140,7 +138,7 @@ fn find_table((schema, name): &TableName) -> SqlResult<pgrx::pg_sys::Oid> {
 }
 
 fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> {
-    let role = require_role(entry)?;
+    require_role(entry)?;
     if run.has_password && run.with_verifier.is_none() {
         let message = format!(
             "{} of node \"{}\" was skipped: the log holds no passwords",
@@ -165,13 +163,35 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
             return Ok(State::Building);
         }
     }
-    let known = run
-        .settings
-        .iter()
-        .filter(|(name, _)| capture::is_sent_setting(name));
-    let mut settings: Vec<(&str, &str)> = known
+    run_as_on_origin(entry)?;
+    bgworker::with_latest_snapshot(|| finish_statement(run, automatic))?;
+    if automatic && run.needs_freeze && !HAS_FREEZE.get() {
+        let message = format!(
+            "{} of node \"{}\" was applied after its freeze had ended; rows that were written meanwhile may differ \
+             between the nodes",
+            entry.tag, entry.origin
+        );
+        return Ok(warn(entry, message, State::Unfrozen));
+    }
+    Ok(State::Applied)
+}
+
+/// The origin's settings, as far as this server has them.
+fn settings_of(entry: &Entry) -> Vec<(&str, &str)> {
+    let sent = entry.run().into_iter().flat_map(|run| &run.settings);
+    sent.filter(|(name, _)| capture::is_sent_setting(name))
         .map(|(name, value)| (name.as_str(), value.as_str()))
-        .collect();
+        .collect()
+}
+
+/// Runs an entry's statement as its role, under its settings and at its time.
+fn run_as_on_origin(entry: &Entry) -> SqlResult<()> {
+    let role = require_role(entry)?;
+    let command = entry
+        .run()
+        .and_then(|run| run.with_verifier.as_ref())
+        .unwrap_or(&entry.command);
+    let mut settings = settings_of(entry);
     // The origin has checked the body, perhaps against temporary tables. Parallel workers could not pass the freeze.
     let is_function = matches!(entry.tag.as_str(), "CREATE FUNCTION" | "CREATE PROCEDURE");
     settings.push(("check_function_bodies", if is_function { "off" } else { "on" }));
@@ -192,23 +212,12 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
     let running = Running;
     session::with_any_settings(&settings, || {
         session::with_start_times(entry.times, || {
-            session::as_role(role, restricted, || {
-                session::run_sql(run.with_verifier.as_ref().unwrap_or(&entry.command))
-            })
+            session::as_role(role, restricted, || session::run_sql(command))
         })
     })?;
     drop(running);
     session::next_command();
-    bgworker::with_latest_snapshot(|| finish_statement(run, automatic))?;
-    if automatic && run.needs_freeze && !HAS_FREEZE.get() {
-        let message = format!(
-            "{} of node \"{}\" was applied after its freeze had ended; rows that were written meanwhile may differ \
-             between the nodes",
-            entry.tag, entry.origin
-        );
-        return Ok(warn(entry, message, State::Unfrozen));
-    }
-    Ok(State::Applied)
+    Ok(())
 }
 
 pub(super) fn record_late_columns(run: &Run) -> SqlResult<()> {
@@ -272,9 +281,21 @@ pub(crate) fn announce_position() {
 }
 
 /// An interrupted build leaves an invalid index behind.
-fn drop_unfinished(index: &ConcurrentIndex) -> Result<(), spi::Error> {
+fn drop_unfinished(entry: &Entry) -> Result<(), spi::Error> {
+    let Some(index) = entry.run().and_then(|run| run.concurrent_index.as_ref()) else {
+        return Ok(());
+    };
     let name = quote_qualified_identifier(&index.table.0, &index.name);
     spi::run_script(&format!("DROP INDEX IF EXISTS {name}"))
+}
+
+/// Runs `work`, which commits, under settings. A nest level would end with the first commit.
+fn with_lasting_settings<R>(settings: &[(&str, &str)], work: &dyn Fn() -> R) -> R {
+    let Some(((name, value), others)) = settings.split_first() else {
+        return work();
+    };
+    let [name, value] = [name, value].map(|text| encoding::c_string(text).unwrap_or_default());
+    bgworker::with_setting(&name, &value, || with_lasting_settings(others, work))
 }
 
 /// Builds the index of an entry in state [`State::Building`], without blocking writers. Between transactions.
@@ -301,13 +322,14 @@ pub(crate) fn build_index() -> SqlResult<()> {
         crate::pg::latch::wait(super::waits::BLOCKER_CHECK_INTERVAL);
     }
     // An error releases the lock.
-    if let Some((id, index)) = pending()? {
-        bgworker::read(|| drop_unfinished(&index))?;
-        // The server runs the index's expressions as the table's owner.
-        let statement = encoding::c_string(&format!("CREATE INDEX CONCURRENTLY {}", index.definition))
-            .unwrap_or_default();
-        bgworker::catch(|| session::run_at_top_level(&statement)).map_err(|caught| {
-            Report::from(caught).prefixed(&format!("could not build index \"{}\"", index.name))
+    if let Some((id, entry)) = pending()? {
+        bgworker::read(|| drop_unfinished(&entry))?;
+        let role = bgworker::read(|| require_role(&entry))?;
+        let statement = encoding::c_string(&text::with_concurrently(&entry.command)).unwrap_or_default();
+        // As the role, since even parsing a constant can run its code. After an error the applier exits.
+        let build = || session::as_role(role, !entry.superuser, || session::run_at_top_level(&statement));
+        bgworker::catch(|| with_lasting_settings(&settings_of(&entry), &build)).map_err(|caught| {
+            Report::from(caught).prefixed(&format!("could not build the index of DDL {id}"))
         })?;
         bgworker::read(|| ddl_log::set_applied(id))?;
     }

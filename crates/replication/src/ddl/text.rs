@@ -53,6 +53,26 @@ pub fn drop_index_if_exists(text: &str) -> String {
     }
 }
 
+/// CREATE INDEX, without UNIQUE and CONCURRENTLY, with this name if it has none.
+#[must_use]
+pub fn name_index(text: &str, quoted_name: &str) -> String {
+    match tokens(text).as_slice() {
+        [_, (index, _), (_, next), ..] if next.eq_ignore_ascii_case("on") => {
+            replace(text, index.end..index.end, &format!(" {quoted_name}"))
+        }
+        _ => text.to_owned(),
+    }
+}
+
+/// The same statement with CONCURRENTLY.
+#[must_use]
+pub fn with_concurrently(text: &str) -> String {
+    match tokens(text).as_slice() {
+        [_, (index, _), ..] => replace(text, index.end..index.end, " CONCURRENTLY"),
+        _ => text.to_owned(),
+    }
+}
+
 /// CREATE or ALTER ROLE with `new` in the place of its password. None if it has no password.
 #[must_use]
 pub fn replace_password(text: &str, new: &str) -> Option<String> {

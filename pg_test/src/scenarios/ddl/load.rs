@@ -130,27 +130,28 @@ fn tightening(cluster: &Cluster) -> Result<()> {
 }
 
 fn index_build(stage: &Stage) -> Result<()> {
-    let schema = "CREATE TABLE big (id int PRIMARY KEY, pad text);
+    // The domain's check runs while the index's predicate is parsed.
+    let schema = "CREATE ROLE app; CREATE SCHEMA AUTHORIZATION app; SET LOCAL ROLE app;
+                  CREATE DOMAIN own AS int CHECK (current_user = 'app');
+                  CREATE TABLE big (id int PRIMARY KEY, pad varchar);
                   INSERT INTO big SELECT g, repeat('x', 1000) FROM generate_series(1, 6000) g";
     let cluster = three(stage, Plan::nodes(3), schema)?;
     let (db, one, two) = (&cluster.database, cluster.node(1)?, cluster.node(2)?);
     // The build on node 2 waits for this writer.
     let mut writer = two.session(db)?;
-    writer.exec("BEGIN; INSERT INTO big VALUES (0)")?;
-    run(
-        &cluster,
-        1,
-        "CREATE INDEX CONCURRENTLY big_pad ON big (length(pad))",
-    )?;
-    let valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('big_pad')";
+    writer.exec("BEGIN; INSERT INTO app.big VALUES (0)")?;
+    let mut owner = one.session(db)?;
+    owner.exec("SET ROLE app")?;
+    owner.exec("CREATE INDEX CONCURRENTLY big_pad ON big (length(pad)) WHERE pad IN ('a', 'b') AND '{1}'::own[] IS NOT NULL")?;
+    let valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('app.big_pad')";
     await_value(two, &cluster, valid, "f")?;
-    two.exec(db, "INSERT INTO big VALUES (-1)")?;
-    one.exec(db, "INSERT INTO big VALUES (-2)")?;
+    two.exec(db, "INSERT INTO app.big VALUES (-1)")?;
+    one.exec(db, "INSERT INTO app.big VALUES (-2)")?;
     two.kill_server()?;
     two.start()?;
     // This waits in ha.wait_for_sync_event, with a snapshot.
     cluster.sync(1, 2)?;
     cluster.on_all(|node| await_value(node, &cluster, valid, "t"))?;
-    run(&cluster, 3, "ALTER INDEX big_pad RENAME TO big_length")?;
+    run(&cluster, 3, "ALTER INDEX app.big_pad RENAME TO big_length")?;
     all_equal(&cluster)
 }
