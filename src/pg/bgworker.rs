@@ -207,10 +207,17 @@ pub(crate) fn handle_interrupts(code: i32) {
         }
         if pg_sys::ConfigReloadPending != 0 {
             pg_sys::ConfigReloadPending = 0;
+            RELOADS.set(RELOADS.get() + 1);
             pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP);
         }
     }
     pgrx::check_for_interrupts!();
+}
+
+/// How many reloads this worker has handled. Unlike the server's reload time, it counts those that found an error in
+/// `postgresql.conf`, after which the postmaster still reads `pg_hba.conf` and the certificates.
+pub(crate) fn reloads() -> u64 {
+    RELOADS.get()
 }
 
 /// Ends this worker. 0: permanently; 1: to be started again (the supervisor only).
@@ -231,6 +238,7 @@ pub(crate) fn at_exit(callback: fn(usize), argument: usize) {
 type ExitCallback = (fn(usize), usize);
 
 thread_local! {
+    static RELOADS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
     static AT_EXIT: RefCell<Vec<ExitCallback>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -153,8 +153,8 @@ impl Agent {
             if !guc::router_is_wanted() {
                 return link.send(&ToRouter::Stop);
             }
-            if configured != Some(server::reloaded_at()) {
-                configured = Some(server::reloaded_at());
+            if configured != Some(bgworker::reloads()) {
+                configured = Some(bgworker::reloads());
                 login::reload();
                 let config = config::current();
                 has_http = config.http.is_some();

@@ -3,7 +3,7 @@
 use pg_ha_router_api::config::{Config, TlsConfig};
 
 use crate::guc;
-use crate::pg::server;
+use crate::pg::{bgworker, server};
 
 pub(super) fn current() -> Config {
     let port = server::port();
@@ -15,7 +15,9 @@ pub(super) fn current() -> Config {
     let directories = guc::split_list(&text("unix_socket_directories"));
     let directory = directories.iter().find(|directory| !directory.starts_with('@'));
     Config {
-        reload: server::reloaded_at().cast_unsigned(),
+        reload: server::reloaded_at()
+            .cast_unsigned()
+            .wrapping_add(bgworker::reloads()),
         listen_addresses: guc::split_list(&text("listen_addresses")),
         authentication_timeout_ms: u64::from(number("authentication_timeout")) * 1000,
         max_connections: number("max_connections"),

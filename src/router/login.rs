@@ -8,7 +8,7 @@ mod catalog;
 mod hba;
 
 use std::ffi::{CStr, CString};
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::login::{
@@ -18,7 +18,7 @@ use pg_ha_router_api::login::{
 use self::catalog::{Role, RowTooLarge};
 use self::hba::Rule;
 pub(crate) use self::hba::register;
-use crate::pg::{bgworker, server};
+use crate::pg::bgworker;
 
 const DIRECT_HINT: &str = "Connect to the server's own port.";
 
@@ -47,9 +47,9 @@ impl From<RowTooLarge> for Refusal {
 
 /// Reads the rules again if the configuration was reloaded since the last call.
 pub(crate) fn reload() {
-    static LOADED_AT: AtomicI64 = AtomicI64::new(0);
+    static HANDLED: AtomicU64 = AtomicU64::new(0);
     // At the start the agent has the postmaster's rules. The files may have been edited since those were loaded.
-    if ![0, server::reloaded_at()].contains(&LOADED_AT.swap(server::reloaded_at(), Relaxed)) {
+    if HANDLED.swap(bgworker::reloads(), Relaxed) != bgworker::reloads() {
         hba::reload();
     }
 }

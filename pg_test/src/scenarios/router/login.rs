@@ -228,6 +228,16 @@ fn changes(cluster: &Cluster, node: &Node) -> Result<()> {
         routed()?.contains("rejects"),
         "an invalid pg_hba.conf changed the rules"
     );
+
+    // The postmaster reads the rules even if the settings have an error.
+    let settings = std::fs::read_to_string(node.data().join("postgresql.conf"))?;
+    node.write_file("postgresql.conf", &format!("{settings}\nno_such_setting = 1\n"))?;
+    node.write_file("pg_hba.conf", &HBA.replace("+team,", ""))?;
+    node.exec(database, "SELECT pg_reload_conf()")?;
+    wait::until("the rule applies in spite of the settings", TIMEOUT, || {
+        both(cluster, node, "user=app password=new", "no pg_hba.conf entry").map(Probe::Ready)
+    })?;
+    node.write_file("postgresql.conf", &settings)?;
     node.write_file("pg_hba.conf", HBA)
 }
 
