@@ -20,10 +20,12 @@ use pg_ha_router_api::backend::{
     BackendReport, COMMAND_PREFIX, Command, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
 };
 use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
+use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::guc;
 use crate::pg::comm::{CommMethods, METHODS};
+use crate::pg::error::Report;
 use crate::pg::utility::{self, AfterStep, Statement};
 use crate::pg::{self, server};
 
@@ -303,7 +305,8 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     None
 }
 
-/// Runs the router's command, if the statement carries one. A client gains nothing by sending one itself.
+/// Runs the router's command, if the statement carries one. A client can send one too, and so a command must do no more
+/// than a login could, and leave nothing that the next report lacks.
 fn run_command() {
     const STATEMENT_TIMEOUT: c_int = 3;
     unsafe extern "C-unwind" {
@@ -312,6 +315,20 @@ fn run_command() {
     let Some(command) = Command::decode(client_statement()) else {
         return;
     };
+    // A rollback would take back only a part of a command. After a simple query outside a block none can follow, unless
+    // an error ends the process. Only the portal of a simple query is invisible.
+    // SAFETY: this process's own state; the active portal is null or alive.
+    if unsafe {
+        pg_sys::IsTransactionBlock() || { pg_sys::ActivePortal }
+            .as_ref()
+            .is_none_or(|portal| portal.visible)
+    } {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            "a command of the router must be a simple query outside a transaction block",
+        )
+        .raise();
+    }
     // The limit is the previous client's, and is meant for its own statements.
     // SAFETY: removes a timer if it is set; it cannot raise.
     unsafe { disable_timeout(STATEMENT_TIMEOUT, false) };
@@ -326,7 +343,8 @@ fn run_command() {
             let replayed = || match server::in_recovery() {
                 // SAFETY: reads shared memory under its spinlock.
                 true => unsafe { pg_sys::GetXLogReplayRecPtr(null_mut()) },
-                false => position,
+                // The router takes a primary's position for the last commit of the whole pool.
+                false => pg::flushed_wal(),
             };
             while replayed() < position && began.elapsed() < AWAIT_LIMIT {
                 std::thread::sleep((began.elapsed() / 4).max(Duration::from_micros(100)));

@@ -165,9 +165,16 @@ pub(super) unsafe fn adopt(state: &str) {
             };
             for (name, new) in &startup.settings {
                 let name = text(name);
-                let origin = compat::guc::find(&name)
-                    .as_ref()
-                    .map(|record| (record.scontext, record.source));
+                let record = compat::guc::find(&name).as_ref();
+                if record.is_some_and(|record| {
+                    matches!(
+                        record.context,
+                        GucContext::PGC_BACKEND | GucContext::PGC_SU_BACKEND
+                    )
+                }) {
+                    refuse_fixed(&name);
+                }
+                let origin = record.map(|record| (record.scontext, record.source));
                 let (old_context, source) =
                     origin.unwrap_or((GucContext::PGC_USERSET, GucSource::PGC_S_DEFAULT));
                 let old = value(&name);
@@ -192,6 +199,20 @@ pub(super) unsafe fn adopt(state: &str) {
         }
         pg_sys::ExitOnAnyError = false;
     }
+}
+
+/// Refuses a setting that is fixed for the life of a backend. The server would not take it back for the next client.
+fn refuse_fixed(name: &CStr) -> ! {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_CANT_CHANGE_RUNTIME_PARAM,
+        format!(
+            "parameter \"{}\" cannot be set through the router",
+            name.to_string_lossy()
+        ),
+    )
+    .detail("It is fixed when a backend starts, and backends are shared.")
+    .hint("Connect to the server's own port.")
+    .raise()
 }
 
 /// Takes back a startup packet's settings, in the way that the server takes back a line of its configuration file.

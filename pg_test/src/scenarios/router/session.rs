@@ -27,6 +27,7 @@ fn scenario(stage: &Stage) -> Result<()> {
              AS $$ BEGIN SET deadlock_timeout = '7s'; RETURN 1; END $$",
     )?;
     settings(stage, &cluster, node).context("settings")?;
+    commands(&cluster, node).context("the router's commands")?;
     statements(&cluster, node).context("prepared statements")?;
     pins(&cluster, node).context("pins")?;
     streams(&cluster, node).context("COPY and large messages")
@@ -78,6 +79,12 @@ fn settings(stage: &Stage, cluster: &Cluster, node: &Node) -> Result<()> {
         .check("SELECT current_user, date '2001-02-03'", "other|03.02.2001")?;
     plain.check("SELECT current_user, date '2001-02-03'", "app|2001-02-03")?;
 
+    for option in ["-c ignore_system_indexes=on", "-c log_disconnections=on"] {
+        let refusal = app(&[("options", option)]).err().context(option)?;
+        ensure!(refusal.to_string().contains("ERROR 55P02"), "{refusal}");
+        plain.check("SHOW ignore_system_indexes", "off")?;
+    }
+
     let (mut first, mut second) = (connect(cluster, node)?, connect(cluster, node)?);
     first.run("SET deadlock_timeout = '3s'; SET SESSION AUTHORIZATION app; SET ROLE other")?;
     const IDENTITY: &str = "SELECT session_user, current_user, current_setting('deadlock_timeout')";
@@ -116,6 +123,43 @@ fn settings(stage: &Stage, cluster: &Cluster, node: &Node) -> Result<()> {
             .is_none()
     );
     second.check("SELECT count(*) FROM t", "0").map(drop)
+}
+
+/// A client that sends the router's commands itself changes nothing for the others.
+fn commands(cluster: &Cluster, node: &Node) -> Result<()> {
+    const ADOPT: &str = "DISCARD SEQUENCES /*pg_ha adopt ;*/";
+    const SET: &str = "SET work_mem = '10MB'";
+    let app = |port, more: &[(&str, &str)]| Wire::connect(port, "app", &cluster.database, more);
+    let mut other = app(node.router_port(), &[])?;
+    for is_block in [true, false] {
+        let mut client = app(node.router_port(), &[("work_mem", "9MB")])?;
+        let answer = if is_block {
+            client.run(&format!("BEGIN; {SET}"))?;
+            client.ask(&[&query(ADOPT)])?
+        } else {
+            let batch = [SET, ADOPT, "SELECT 1 / 0"].map(|text| [parse("", text), execute("")].concat());
+            client.ask(&[&batch.concat(), SYNC])?
+        };
+        ensure!(
+            answer.lines.first().is_some_and(|line| line == "ERROR 08P01"),
+            "{answer:?}"
+        );
+        drop(client);
+        other.check("SHOW work_mem", "4MB")?;
+    }
+    // The pool's reads would wait for the position in this report.
+    let mut backend = app(node.port, &[("ha.router_backend", "1")])?;
+    backend.send(&[&query(&format!("DISCARD SEQUENCES /*pg_ha await {}*/", u64::MAX))])?;
+    let report = loop {
+        if let (b'S', body) = backend.receive()?.context("the connection ended")? {
+            break String::from_utf8(body)?;
+        }
+    };
+    ensure!(
+        report.starts_with("ha.router\0") && !report.contains("ffffffffffffffff"),
+        "{report}"
+    );
+    Ok(())
 }
 
 fn statements(cluster: &Cluster, node: &Node) -> Result<()> {
