@@ -300,7 +300,7 @@ impl<'a> Local<'a> {
                 &listen_addresses(&adopted.unwrap_or_default(), &self.host),
             );
         }
-        for (name, default) in [("ha.router", "session"), ("ha.http", "on")] {
+        for (name, default) in [("ha.router", "transaction"), ("ha.http", "on")] {
             let value = current(name).unwrap_or_else(|| default.to_owned());
             settings.set(name, &value);
         }

@@ -40,7 +40,7 @@ pub(crate) struct ServerOptions {
     /// Admit members and clients from this network; can be repeated [default for init: the subnet of --host]
     #[arg(long, value_name = "NETWORK", value_parser = Network::parse)]
     allow: Vec<Network>,
-    /// A PostgreSQL setting for this server, such as ha.router=transaction; can be repeated
+    /// A PostgreSQL setting for this server, such as ha.router=session; can be repeated
     #[arg(short = 'c', long = "set", value_name = "NAME=VALUE", value_parser = settings::parse_assignment)]
     settings: Vec<(String, String)>,
     /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
