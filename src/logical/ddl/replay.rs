@@ -200,8 +200,9 @@ fn run_as_on_origin(entry: &Entry) -> SqlResult<()> {
         ("session_replication_role", "replica"),
     ]);
     // REFRESH restricts the owner's code by itself, and CONCURRENTLY needs a temporary table.
-    let restricted = !entry.superuser
-        && !(entry.tag == "REFRESH MATERIALIZED VIEW" && text::has_word(&entry.command, "concurrently"));
+    let refreshes_concurrently =
+        entry.tag == "REFRESH MATERIALIZED VIEW" && text::has_word(&entry.command, "concurrently");
+    let restricted = !entry.superuser && !refreshes_concurrently;
     struct Running;
     impl Drop for Running {
         fn drop(&mut self) {

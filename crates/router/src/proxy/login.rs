@@ -62,6 +62,9 @@ impl Peer {
     }
 }
 
+/// A client's pool and cancel key.
+type Admitted = (Arc<PoolData>, Vec<u8>);
+
 /// Counts a connection while it logs in.
 struct Ticket(Arc<AtomicUsize>);
 
@@ -427,7 +430,7 @@ impl Login {
         verdict: &LoginVerdict,
         credentials: Credentials,
         context: &mut EventLoop,
-    ) -> Result<Option<(Arc<PoolData>, Vec<u8>)>, SqlError> {
+    ) -> Result<Option<Admitted>, SqlError> {
         if let Some(refusal) = &verdict.refusal {
             return Err(refusal.into());
         }
