@@ -264,15 +264,26 @@ impl Store for PgBackRest {
     }
 
     fn expire(&self, expired: &[&Backup]) -> Result<()> {
-        let full = |backup: &&Backup| backup.parent.is_none();
-        let kept = self
-            .list()?
-            .iter()
-            .filter(full)
-            .filter(|backup| !expired.contains(backup))
+        let full = expired.iter().filter(|backup| backup.parent.is_none());
+        let Some(last) = full.map(|backup| backup.label.as_str()).max() else {
+            return Ok(());
+        };
+        // pgBackRest also counts what `list` leaves out, such as offline backups. Labels begin with their time.
+        let info = self.info()?;
+        let all = info["backup"].as_array().into_iter().flatten();
+        let kept = all
+            .filter(|entry| entry["type"] == "full" && entry["database"]["repo-key"] == 1)
+            .filter(|entry| entry["label"].as_str() > Some(last))
             .count();
         let mut command = self.command("expire");
-        command.args(["--repo=1", "--repo1-retention-full-type=count"]);
+        command.args([
+            "--repo=1",
+            "--repo1-retention-full-type=count",
+            // In the user's configuration, these would remove backups and WAL within the recoverable window.
+            "--reset-repo1-retention-diff",
+            "--reset-repo1-retention-archive",
+            "--reset-repo1-retention-archive-type",
+        ]);
         process::run(command.arg(format!("--repo1-retention-full={}", kept.max(1)))).map(drop)
     }
 }
