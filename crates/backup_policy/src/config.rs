@@ -98,7 +98,12 @@ impl Repository {
         if is_own_command(archive_command) {
             return archive_command == self.archive_command();
         }
-        self.driver != Driver::Directory || archive_command.contains(PROGRAM)
+        // The user's command may still name an earlier location.
+        let location = self.location.trim_end_matches('/');
+        let is_location = |word: &str| word.trim_matches(['\'', '"']).trim_end_matches('/') == location;
+        let names_location =
+            archive_command.contains(&self.words()) || archive_command.split_whitespace().any(is_location);
+        self.driver != Driver::Directory || archive_command.contains(PROGRAM) && names_location
     }
 }
 
@@ -135,6 +140,22 @@ pub fn next_run(schedule: Option<&str>, time: i64) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_for_another_location_does_not_feed_the_repository() {
+        let at = |location: &str| Repository {
+            driver: Driver::Directory,
+            location: location.to_owned(),
+        };
+        let appended = format!("cp %p /other/%f && {}", at("/b/shop2").archive_command());
+        for command in [
+            appended.as_str(),
+            "/usr/bin/pg_ha_backup wal-push directory /b/shop2/ %p",
+        ] {
+            assert!(at("/b/shop2").is_fed_by(command), "{command}");
+            assert!(!at("/b/shop").is_fed_by(command), "{command}");
+        }
+    }
 
     #[test]
     fn a_location_stays_one_word() {
