@@ -36,7 +36,12 @@ wal-push)
     mv "$home/$server/$3.tmp" "$home/$server/incoming/$3"
     sync "$home/$server/incoming"
     run archive-wal "$server" ;;
-wal-fetch) run get-wal "$server" "$2" >"$3" || { rm -f "$3"; exit 1; } ;;
+wal-fetch)
+    run get-wal "$server" "$2" >"$3" && exit 0
+    rm -f "$3"
+    # Barman exits with 1 on any error. Only a missing file may look like the archive's end.
+    found=$(find "$home/$server/wals" -name "$2") && [ -z "$found" ] && exit 1
+    exit 2 ;;
 backup)
     # Barman refuses a backup until it has seen a WAL file.
     [ -s "$home/$server/wals/xlog.db" ] || run switch-wal --force --archive "$server"
