@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use pg_ha_model::raw_text;
@@ -125,7 +126,16 @@ pub(crate) fn save(entries: &[Entry]) -> Result<()> {
     // The file itself is replaced, so its directory carries the lock.
     let lock = File::open(parent(&file)).and_then(|lock| lock.lock().map(|()| lock));
     let _lock = lock.context(|| format!("could not lock \"{}\"", file.display()))?;
-    directory::edit_file(&file, |text| merge(text, entries))
+    add_to(&file, entries)
+}
+
+fn add_to(file: &Path, entries: &[Entry]) -> Result<()> {
+    // An existing file keeps its mode, with which others might read it. libpq ignores such a file, too.
+    if fs::metadata(file).is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
+        fs::set_permissions(file, fs::Permissions::from_mode(0o600))
+            .context(|| format!("could not make \"{}\" private", file.display()))?;
+    }
+    directory::edit_file(file, |text| merge(text, entries))
 }
 
 /// New entries come first, because libpq takes the first line that matches.
@@ -157,6 +167,17 @@ mod tests {
             merge(old, &[entry("h", "a", "new")]),
             "h:5432:*:a:new\n# mine\nh:5432:db:a:other\n*:*:*:b:x\n"
         );
+    }
+
+    #[test]
+    fn a_password_is_not_saved_where_others_can_read_it() {
+        let file = std::env::temp_dir().join(format!("pg_ha_pgpass_{}", std::process::id()));
+        fs::write(&file, "").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(add_to(&file, &[entry("h", "a", "new")]).is_ok());
+        let mode = fs::metadata(&file).unwrap().permissions().mode();
+        fs::remove_file(&file).unwrap();
+        assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
