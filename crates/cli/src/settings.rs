@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use pg_ha_model::auto_conf;
+use pg_ha_model::{auto_conf, raw_text};
 
 use crate::directory;
 use crate::error::Result;
 
 pub(crate) const FILE: &str = "pg_ha.conf";
 const INCLUDE: &str = "include = 'pg_ha.conf'";
+const HEADING: &str = "# Written by the pg_ha command. These settings override postgresql.conf.\n";
 
 /// Room for a dozen members and subscriptions beside the server's other work. An idle slot or worker costs little.
 pub(crate) const MINIMUMS: [(&str, u32); 4] = [
@@ -67,12 +68,22 @@ impl Settings {
         self.0.iter().map(|(name, value)| line(name, value)).collect()
     }
 
-    /// Writes `pg_ha.conf` beside `configuration_file`, and includes it there.
+    /// Writes `pg_ha.conf` beside `configuration_file`, and includes it there. If the administrator has a file of that
+    /// name, its lines stay above the new ones; or, unless they were in effect, move to `pg_ha.conf.orig`.
     pub(crate) fn write(&self, configuration_file: &Path) -> Result<()> {
-        let heading = "# Written by the pg_ha command. These settings override postgresql.conf.\n";
+        let file = configuration_file.with_file_name(FILE);
+        let read = |path: &Path| raw_text::decode(&std::fs::read(path).unwrap_or_default());
+        let old = read(&file);
+        let mut foreign = old.split(HEADING).next().unwrap_or_default();
+        let includes = |line: &str| line.trim_start().starts_with("include") && line.contains(FILE);
+        if !foreign.is_empty() && !read(configuration_file).lines().any(includes) {
+            directory::write_file(&directory::with_suffix(&file, ".orig"), raw_text::encode(foreign))?;
+            foreign = "";
+        }
+        let kept: String = foreign.lines().flat_map(|line| [line, "\n"]).collect();
         directory::write_file(
-            &configuration_file.with_file_name(FILE),
-            format!("{heading}{}", self.text()),
+            &file,
+            raw_text::encode(&format!("{kept}{HEADING}{}", self.text())),
         )?;
         include_last_in(configuration_file)
     }
@@ -149,6 +160,28 @@ mod tests {
         let once = include_last("a = 1\ninclude = 'pg_ha.conf'\nb = 2");
         assert_eq!(once, "a = 1\nb = 2\ninclude = 'pg_ha.conf'\n");
         assert_eq!(include_last(&once), once);
+    }
+
+    #[test]
+    fn an_administrators_file_of_the_same_name_is_not_lost() {
+        let directory = std::env::temp_dir().join(format!("pg_ha_settings_{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let main = directory.join("postgresql.conf");
+        let read = |name: &str| std::fs::read_to_string(directory.join(name)).unwrap();
+        let write_twice = |main_text: &str| {
+            std::fs::write(&main, main_text).unwrap();
+            std::fs::write(directory.join(FILE), "a = 1").unwrap();
+            let settings = Settings(vec![("b".to_owned(), "2".to_owned())]);
+            assert!(settings.write(&main).is_ok() && settings.write(&main).is_ok());
+            read(FILE)
+        };
+        assert_eq!(
+            write_twice("include 'pg_ha.conf'"),
+            format!("a = 1\n{HEADING}b = '2'\n")
+        );
+        assert_eq!(write_twice(""), format!("{HEADING}b = '2'\n"));
+        assert_eq!(read("pg_ha.conf.orig"), "a = 1");
+        std::fs::remove_dir_all(&directory).unwrap();
     }
 
     #[test]
