@@ -191,8 +191,13 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options) -> Result<Re
 /// another server.
 fn separate(server: &Server, progress: &Progress) -> Result<()> {
     const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING subname";
-    const FORGET: &str =
-        "SELECT ha.sub_drop(subscription_name) FROM ha.subscriptions; DELETE FROM ha.node_catalog";
+    // What ha.node_drop() does on a node. Foreign keys cascade only in the role origin, and the catalog of 0.1.0 has
+    // neither a schema mode nor joins.
+    const FORGET: &str = "SET session_replication_role = origin; \
+        SELECT ha.sub_drop(subscription_name) FROM ha.subscriptions; DELETE FROM ha.node_catalog; \
+        DO $$ BEGIN IF to_regclass('ha.schema_state') IS NOT NULL THEN \
+            PERFORM ha.ddl_start_at(0, 'manual'); DELETE FROM ha.joins; \
+        END IF; END $$";
     let rows = |text: &str| text.split_terminator('\0').map(str::to_owned).collect::<Vec<_>>();
     for name in rows(&server.query("template1", DISABLE)?) {
         progress.step(&format!(

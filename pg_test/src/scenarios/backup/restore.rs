@@ -59,6 +59,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     let test = Backed::start(stage, driver, plan(2))?;
+    // Neither the verification nor the restored server may try to replicate DDL.
+    test.exec("ALTER TABLE t ADD PRIMARY KEY (id)")?;
+    test.exec("SELECT ha.set_schema_mode('automatic')")?;
     let too_early = test.text("SELECT now()")?;
     test.configure("NULL")?;
     test.backup()?;
@@ -126,7 +129,9 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
             .context("a restore went into a data directory")?
     );
     ensure!(refusal.contains("is not empty"), "{refusal}");
-    restored.session.exec("INSERT INTO t DEFAULT VALUES")
+    restored
+        .session
+        .exec("INSERT INTO t DEFAULT VALUES; CREATE TABLE more ()")
 }
 
 /// Changes one byte in the middle of a file; a second call changes it back.
