@@ -1042,7 +1042,7 @@ CREATE FUNCTION ha.table_diff(relation regclass DEFAULT NULL, node_name name DEF
 COMMENT ON FUNCTION ha.table_diff(regclass, name) IS
     'compares a table (NULL: all replicated tables) with another node (NULL: all) while they are in use. kind is '
     'missing_local, missing_remote, differs, or undecided for a row that kept changing. A change in flight is no '
-    'difference. The caller must be able to read the table';
+    'difference. The caller must be able to read the table on both nodes';
 
 CREATE FUNCTION ha.repair_table(relation regclass, source name, dry_run boolean)
     RETURNS TABLE (node_name name, key text, action text)

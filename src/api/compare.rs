@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use crate::node::peer::connection::literal;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::spi;
 use cluster::{Cluster, LOCAL};
@@ -20,6 +21,10 @@ use comparison::{Comparison, Difference};
 
 /// The caller's role, whatever a `SECURITY DEFINER` function has switched to.
 const CALLER: &str = "coalesce(nullif(current_setting('role'), 'none'), session_user)::name";
+
+/// The condition that row security hides no row of table `c` from role `r`.
+const SEES_ALL_ROWS: &str = "(NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls \
+                             OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity)";
 
 /// Comparisons that are still to be finished.
 struct Run {
@@ -74,6 +79,7 @@ pub(crate) fn table_diff(
         for table in tables {
             let comparison = Comparison::prepare(&mut cluster, &table, [LOCAL, other])?;
             readable_table(comparison.relation(), &["SELECT"])?;
+            require_readable_there(&mut cluster, &comparison)?;
             match comparison.reject_filtered() {
                 Ok(()) => comparisons.push_back(comparison),
                 Err(report) if named.is_none() => report.warn(),
@@ -97,13 +103,43 @@ pub(crate) fn table_diff(
     }))
 }
 
+/// Fails unless the role of the caller's name may read the other node's table. Otherwise a caller could read any table there
+/// by creating one of the same name here.
+fn require_readable_there(cluster: &mut Cluster, comparison: &Comparison) -> SqlResult<()> {
+    let query = format!("SELECT rolname::text FROM pg_roles WHERE rolname = {CALLER} AND NOT rolsuper");
+    let Some(caller) = spi::read_one(&query, &[], |row| row.get::<String>(1))? else {
+        return Ok(());
+    };
+    let (group, shape) = (comparison.groups[1], &comparison.shapes[1]);
+    let query = format!(
+        "SELECT 1 FROM pg_class c, pg_roles r \
+          WHERE c.oid = {} AND r.rolname = {} AND has_table_privilege(r.oid, c.oid, 'SELECT') AND {SEES_ALL_ROWS}",
+        shape.oid,
+        literal(&caller)
+    );
+    if !cluster.query(group, &query)?.is_empty() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+        format!(
+            "permission denied for table {} on \"{}\"",
+            shape.name,
+            cluster.name(group)
+        ),
+    )
+    .detail(format!(
+        "Role \"{caller}\" needs SELECT on all rows of the table on both nodes."
+    ))
+    .hint("Grant it there, or call it as a superuser."))
+}
+
 /// The qualified name of a table on all of whose rows the caller has these privileges.
 fn readable_table(relation: Oid, privileges: &[&str]) -> SqlResult<String> {
     let query = format!(
         "SELECT c.oid::regclass::text, c.relkind IN ('r', 'p'), \
                 (SELECT bool_and(has_table_privilege(r.oid, c.oid, p)) FROM unnest(string_to_array($2, ',')) p) \
-                AND (NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls \
-                     OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity) \
+                AND {SEES_ALL_ROWS} \
            FROM pg_class c, pg_roles r WHERE c.oid = $1 AND r.rolname = {CALLER}"
     );
     let found = spi::read_one(&query, &[relation.into(), privileges.join(",").into()], |row| {

@@ -74,9 +74,12 @@ pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> S
     );
     let arguments = [Oid::from(shape.oid).into(), privileges.into()];
     if spi::read_one(&query, &arguments, |row| row.get::<bool>(1))? != Some(true) {
-        return Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, format!("permission denied for table {table}"))
-            .detail("This node does not replicate the table in that direction, and the connection's role lacks privileges.")
-            .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("permission denied for table {table}"),
+        )
+        .detail("The connection's role needs privileges of its own on this table.")
+        .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
     }
     Ok(shape)
 }

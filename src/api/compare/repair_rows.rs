@@ -9,6 +9,7 @@ use super::read_rows::{as_owner, invalid, permitted_shape};
 use super::shape::{Column, Shape, value_from};
 use crate::api::arguments::required;
 use crate::logical::apply::conflict::tombstones;
+use crate::logical::catalog::trust::IS_TRUSTED;
 use crate::pg::error::SqlResult;
 use crate::pg::run_as::Operation;
 use crate::pg::{origin, server, spi};
@@ -30,11 +31,11 @@ pub(crate) fn repair_rows(table: Option<String>, changes: Option<String>) -> Sql
     let table = required("relation", table)?;
     let changes: Vec<Change> =
         serde_json::from_str(&required("changes", changes)?).map_err(|error| invalid(error.to_string()))?;
-    // A connecting role may repair what other nodes write anyway, and what it may write itself.
+    // A connecting role may repair what it may write itself, and if it is trusted, what other nodes write anyway.
     let shape = permitted_shape(
         &table,
         "INSERT, UPDATE, DELETE",
-        "EXISTS (SELECT FROM ha.subscriptions)",
+        &format!("EXISTS (SELECT FROM ha.subscriptions) AND {IS_TRUSTED}"),
     )?;
     if shape.key.is_empty() || shape.has_merge_rules {
         return Err(invalid(format!(

@@ -20,7 +20,7 @@ use crate::api::{arguments, reject_in_recovery, require_origin};
 use crate::guc;
 use crate::logical::catalog::join_state;
 use crate::logical::join::ddl;
-use crate::logical::join::member::{Member, descriptions, require_running, tell_all};
+use crate::logical::join::member::{Member, descriptions, is_refusal, require_running, tell_all};
 use crate::node::catalog::{self, Node};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::latch;
@@ -116,7 +116,7 @@ fn connect_survivors(nodes: &[Node], target: Option<&Group>, force: bool) -> Sql
     for node in nodes.iter().filter(survives) {
         match Member::connect(nodes, &node.group_name) {
             Ok(member) => survivors.push(member),
-            Err(error) if force && error.code() != Code::ERRCODE_FEATURE_NOT_SUPPORTED => error
+            Err(error) if force && !is_refusal(error.code()) => error
                 .with_code(Code::ERRCODE_WARNING)
                 .hint("That group is left out. When it is back, call ha.node_part() again to finish the part there.")
                 .warn(),

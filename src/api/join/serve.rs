@@ -15,6 +15,7 @@ use crate::api::wait::sync_event;
 use crate::api::{arguments, reject_in_recovery, require_origin};
 use crate::logical::catalog::join_state;
 use crate::logical::catalog::subscriptions::{self, Subscription};
+use crate::logical::catalog::trust::require_trusted;
 use crate::logical::join::member::{Member, invalid};
 use crate::logical::join::{self, contents};
 use crate::node::catalog::{self, Node};
@@ -34,6 +35,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
     let request: Request = serde_json::from_value(request).map_err(invalid)?;
     reject_in_recovery("take part in a join or part")?;
     let local = require_origin()?;
+    require_trusted("add or remove a node")?;
     match request {
         Request::Describe => json(describe(&local)),
         Request::Inventory => json(contents::inventory()),

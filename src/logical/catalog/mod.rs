@@ -26,5 +26,6 @@ pub(crate) mod subscription_names;
 pub(crate) mod subscription_tables;
 pub(crate) mod subscriptions;
 pub(crate) mod tombstones;
+pub(crate) mod trust;
 pub(crate) mod worker_config;
 pub(crate) mod worker_errors;

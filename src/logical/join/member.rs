@@ -57,7 +57,7 @@ impl Member {
             return Err(unreachable(group, "None of its members is known."));
         };
         let member = Member::find(&first.dsn, &members, interrupts).map_err(|error| match error.code() {
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED => error,
+            code if is_refusal(code) => error,
             _ => unreachable(group, &sentence(error.message())),
         })?;
         if !of_group().any(|node| node.node_uid == member.about.group.node_uid) {
@@ -161,6 +161,14 @@ impl Member {
         }
         Ok(())
     }
+}
+
+/// Whether a group that fails with this code is running, and needs an administrator.
+pub(crate) fn is_refusal(code: Code) -> bool {
+    matches!(
+        code,
+        Code::ERRCODE_FEATURE_NOT_SUPPORTED | Code::ERRCODE_INSUFFICIENT_PRIVILEGE
+    )
 }
 
 fn unreachable(group: &str, detail: &str) -> Report {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{self, Column, Name, Sequence};
 use super::convert;
+use crate::logical::catalog::trust::require_trusted;
 use crate::node::peer::connection::Peer;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::sequence;
@@ -55,8 +56,14 @@ fn invalid(error: serde_json::Error) -> Report {
 
 /// The SQL function.
 pub(crate) fn respond(request: &str) -> SqlResult<String> {
-    let response = perform(&serde_json::from_str(request).map_err(invalid)?)?;
-    serde_json::to_string(&response).map_err(invalid)
+    let request = serde_json::from_str(request).map_err(invalid)?;
+    if !matches!(
+        request,
+        Request::List { lock: false } | Request::Read { lock: false, .. }
+    ) {
+        require_trusted("convert sequences")?;
+    }
+    serde_json::to_string(&perform(&request)?).map_err(invalid)
 }
 
 /// Whether the peer has the function.

@@ -170,6 +170,7 @@ fn planted(stage: &Stage) -> Result<()> {
         &["integer"],
     )?;
     runs_as_owner(&cluster)?;
+    needs_privileges(&cluster)?;
     orphans(&cluster)?;
     two.kill_server()?;
     refused(one, database, "SELECT ha.table_diff()", &["08006"], &["n2"]).map(drop)
@@ -195,6 +196,30 @@ fn runs_as_owner(cluster: &Cluster) -> Result<()> {
         "insert",
     )?;
     expect(cluster, one, "SELECT count(*) FROM ha.table_diff('owned')", "0")
+}
+
+/// A namesake of another node's table does not open it, and a link's role repairs only when it is allowed to.
+fn needs_privileges(cluster: &Cluster) -> Result<()> {
+    let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, cluster.database.as_str());
+    cluster.everywhere("CREATE TABLE salary (n int)")?;
+    one.exec(database, "ALTER TABLE salary OWNER TO watcher")?;
+    two.exec(database, "CREATE ROLE watcher; INSERT INTO salary VALUES (1)")?;
+    let diff = "SET LOCAL ROLE watcher; SELECT ha.table_diff('salary')";
+    refused(one, database, diff, &["42501"], &["salary on \"n2\""])?;
+    two.exec(database, "GRANT SELECT ON salary TO watcher")?;
+    one.exec(database, diff)?;
+
+    one.exec(database, "CREATE ROLE link IN ROLE ha_replication")?;
+    let repair = "SET LOCAL SESSION AUTHORIZATION link; SELECT ha.repair_rows('public.parent', '[]')";
+    refused(
+        one,
+        database,
+        repair,
+        &["42501"],
+        &["Grant INSERT, UPDATE, DELETE"],
+    )?;
+    one.exec(database, "GRANT EXECUTE ON FUNCTION ha.node_join TO link")?;
+    one.exec(database, repair)
 }
 
 fn orphans(cluster: &Cluster) -> Result<()> {

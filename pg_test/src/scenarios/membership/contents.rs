@@ -98,6 +98,16 @@ fn contents(stage: &Stage) -> Result<()> {
         dsn(one),
         dsn(new)
     );
+    let trust = "GRANT EXECUTE ON FUNCTION ha.node_join TO ha_link";
+    refused(new, database, &join, &["42501"], &[trust])?;
+    for call in [
+        r#"ha.join_request('{"request": "inventory"}')"#,
+        r#"ha.sequence_exchange('{"apply": {"slots": [], "changes": []}}')"#,
+    ] {
+        let as_link = format!("SET LOCAL SESSION AUTHORIZATION ha_link; SELECT {call}");
+        refused(one, database, &as_link, &["42501"], &[trust])?;
+    }
+    one.exec(database, trust)?;
     refused(
         new,
         database,
