@@ -276,7 +276,7 @@ fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
         interleave::CROWDED_PERCENT
     ))
     .hint(format!(
-        "Create a new column as integer or bigint. Widen an existing one, and the foreign keys that refer to it: \
+        "Widen it, its columns and the foreign keys that refer to them: \
          {widen}ALTER SEQUENCE {} AS bigint NO {bound}. If only one group draws from it, keep it local: {}",
         found.name,
         keep_local(found)

@@ -75,7 +75,9 @@ fn created(oid: Oid) -> SqlResult<()> {
     }
     let series = Series::of(new.increment, new.start, slot.stride);
     let position = new.position()?;
-    convert::require_room(&new, &[], position, series, slot.stride)?;
+    convert::require_room(&new, &[], position, series, slot.stride).map_err(|error| {
+        error.hint("Use integer or bigint (serial or bigserial), with a range that the groups can share.")
+    })?;
     convert::apply(&new, Some(series), position, &slot)
 }
 
