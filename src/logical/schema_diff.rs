@@ -88,7 +88,7 @@ fn difference(name: &str, here: &Objects, there: &Objects) -> Option<Difference>
         (Some(a), Some(b)) if a.summary != b.summary => {
             (a, format!("is {} here, but {} there", a.summary, b.summary))
         }
-        (Some(a), Some(b)) if a.definition != b.definition => (
+        (Some(a), Some(b)) if comparable(a) != comparable(b) => (
             a,
             format!("is defined as {} here, but as {} there", shown(a), shown(b)),
         ),
@@ -99,6 +99,17 @@ fn difference(name: &str, here: &Objects, there: &Objects) -> Option<Difference>
         difference,
         parent: object.parent.clone(),
     })
+}
+
+/// A dump and restore moves the cast of `varchar_column IN (…)` from the array to its elements.
+fn comparable(object: &Object) -> Option<String> {
+    let definition = object.definition.as_deref()?;
+    if !definition.contains("ARRAY[") {
+        return Some(definition.to_owned());
+    }
+    let on_elements = definition.replace("::character varying)::text", "::character varying");
+    let without_casts = on_elements.replace("])::text[]", "]").replace("('", "'");
+    Some(without_casts.replace("((ARRAY[", "(ARRAY["))
 }
 
 fn shown(object: &Object) -> String {

@@ -1,6 +1,6 @@
 //! Dump scripts: adapts a schema dump, so that it can run inside a transaction on a subscriber.
 //!
-//! Whole statements are dropped or replaced, recognized by their tokens. Every other byte stays as pg_dump wrote it.
+//! Statements are dropped or edited, recognized by their tokens. Every other byte stays as pg_dump wrote it.
 
 pub(crate) mod lexer;
 #[cfg(test)]
@@ -84,10 +84,52 @@ fn edit(script: &str, statement: &Statement<'_>, roles: &[String]) -> Edit {
         ["SET", name, "=", ..] if name.ends_with("_timeout") || *name == "client_encoding" => Edit::Drop,
         ["SET", _, "=", ..] => Edit::Replace(text.replacen("SET", "SET LOCAL", 1)),
         ["ALTER", "TABLE", .., ")", ";"] | ["ALTER", "FOREIGN", "TABLE", .., ")", ";"] => {
-            without_internal_option(script, statement).unwrap_or(Edit::Keep)
+            without_internal_option(script, statement).unwrap_or_else(|| with_typed_arrays(script, statement))
         }
-        _ => Edit::Keep,
+        _ => with_typed_arrays(script, statement),
     }
+}
+
+/// pg_dump writes `varchar_column IN ('a', 'b')` with `(ARRAY['a'::character varying, …])::text[]`. The parser would move
+/// that cast to the elements, so that the copy's own dump differs from the original's. A cast in between prevents it.
+fn with_typed_arrays(script: &str, statement: &Statement<'_>) -> Edit {
+    let tokens = statement.tokens.as_slice();
+    let cast_after = |first: usize| {
+        let mut rest = tokens.get(first..)?.strip_prefix(&["(", "ARRAY", "["])?;
+        loop {
+            rest = match rest {
+                [_, ":", ":", "character", "varying", ",", more @ ..] => more,
+                [
+                    _,
+                    ":",
+                    ":",
+                    "character",
+                    "varying",
+                    "]",
+                    ")",
+                    ":",
+                    ":",
+                    "text",
+                    "[",
+                    "]",
+                    ..,
+                ] => {
+                    return statement.starts.get(tokens.len() - rest.len() + 7).copied();
+                }
+                _ => return None,
+            };
+        }
+    };
+    let (mut text, mut copied) = (String::new(), statement.range.start);
+    for at in (0..tokens.len()).filter_map(cast_after) {
+        text.push_str(script.get(copied..at).unwrap_or_default());
+        text.push_str("::character varying[]");
+        copied = at;
+    }
+    if text.is_empty() {
+        return Edit::Keep;
+    }
+    Edit::Replace(text + script.get(copied..statement.range.end).unwrap_or_default())
 }
 
 /// For `… SET (options);` that has [`INTERNAL_OPTION`] among them.

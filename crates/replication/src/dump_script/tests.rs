@@ -14,6 +14,16 @@ fn left(script: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_list_of_varchar_values_keeps_its_form() {
+    let array = "(ARRAY['a'::character varying, 'b'::character varying])";
+    let index =
+        |cast: &str| format!("CREATE INDEX i ON t USING btree (n) WHERE ((s)::text = ANY ({array}{cast}));");
+    assert_eq!(left(&index("::text[]")), [index("::character varying[]::text[]")]);
+    let comment = format!("COMMENT ON TABLE t IS $${array}::text[]$$;");
+    assert_eq!(left(&comment), [comment]);
+}
+
+#[test]
 fn the_internal_column_option_is_left_out() {
     let script = "ALTER TABLE ONLY public.a ALTER COLUMN b SET (pg_attver=23);\n\
                   ALTER TABLE ONLY public.a ALTER COLUMN c SET (n_distinct=-0.5, pg_attver=23);\n\
