@@ -11,6 +11,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::catalog::{self, Column, Name, Sequence};
 use super::exchange::{self, Change, Request, Response, State};
+use super::keep;
 use crate::guc;
 use crate::logical::catalog::schema_mode;
 use crate::node::peer::connection::Peer;
@@ -18,6 +19,9 @@ use crate::node::peer::groups::{self, OtherGroup};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::sequence;
 use crate::pg::utility::as_extension_owner;
+
+/// How many values a group skips in a slot that may have been another's, if no column shows how far that one got.
+const SKIPPED_IN_REUSED_SLOT: i64 = 1_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -341,6 +345,10 @@ pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
             names: names.iter().cloned().collect(),
             lock: false,
         };
+        // A slot is reused only when all have been used.
+        let may_be_reused = slots
+            .last()
+            .is_some_and(|last| usize::try_from(last.stride) == Ok(slots.len()));
         let record = Request::Apply {
             slots,
             changes: Vec::new(),
@@ -355,11 +363,20 @@ pub(crate) fn join(peers: &mut [Peer]) -> SqlResult<()> {
             return Ok(());
         };
         for name in &names {
-            let (Some(change), Some(mut found)) =
+            let (Some(mut change), Some(mut found)) =
                 (furthest(&states_of(&reads, name)), catalog::by_name(name)?)
             else {
                 continue;
             };
+            if may_be_reused && change.series.is_some() && found.columns()?.is_empty() {
+                let skipped = found.increment.saturating_mul(SKIPPED_IN_REUSED_SLOT);
+                let beyond = change.floor.value.saturating_add(skipped);
+                if (found.min..=found.max).contains(&beyond) {
+                    change.floor.value = beyond;
+                    // The next group in this slot skips from where the others are.
+                    keep::announce(name.clone(), change.floor);
+                }
+            }
             // The rows may come from a group that had this slot before.
             let recorded = std::mem::replace(&mut found.series, change.series);
             let floor = found.position()?.furthest(change.floor, found.increment);

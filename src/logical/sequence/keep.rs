@@ -153,7 +153,7 @@ fn with_share(found: Option<Sequence>) -> SqlResult<Option<(Sequence, Share)>> {
     Ok(share.map(|share| (found, share)))
 }
 
-fn announce(sequence: Name, position: Position) {
+pub(super) fn announce(sequence: Name, position: Position) {
     // An applier repeats what the other groups get from its origin.
     if origin::of_changes().is_none()
         && let Ok(content) = serde_json::to_string(&Floor { sequence, position })
