@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod account;
+pub mod application;
 pub mod cleanup;
 pub mod command;
 pub mod group;
@@ -11,7 +12,21 @@ pub mod network;
 pub mod process;
 pub mod server;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
+
+/// The directory for large downloads that all checkouts share. It may not exist yet.
+pub fn cache_directory() -> PathBuf {
+    if let Some(chosen) = std::env::var_os("PG_HA_CACHE") {
+        PathBuf::from(chosen)
+    } else if nix::unistd::geteuid().is_root() {
+        PathBuf::from("/var/cache/pg_ha")
+    } else if let Some(home) = std::env::var_os("HOME") {
+        PathBuf::from(home).join(".cache/pg_ha")
+    } else {
+        std::env::temp_dir().join("pg_ha-cache")
+    }
+}
 
 /// Polls until `done` is true. Returns false if `timeout` passes first.
 fn poll(timeout: Duration, interval: Duration, mut done: impl FnMut() -> bool) -> bool {

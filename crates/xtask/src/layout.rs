@@ -38,15 +38,7 @@ pub(crate) fn target(subdirectory: Option<&str>) -> PathBuf {
 
 /// The directory for large downloads that all checkouts share.
 pub(crate) fn cache() -> Result<PathBuf> {
-    let path = if let Some(chosen) = std::env::var_os("PG_HA_CACHE") {
-        PathBuf::from(chosen)
-    } else if nix::unistd::geteuid().is_root() {
-        PathBuf::from("/var/cache/pg_ha")
-    } else if let Some(home) = std::env::var_os("HOME") {
-        PathBuf::from(home).join(".cache/pg_ha")
-    } else {
-        std::env::temp_dir().join("pg_ha-cache")
-    };
+    let path = testkit::cache_directory();
     make_readable(&path)?;
     Ok(path)
 }

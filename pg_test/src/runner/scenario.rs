@@ -29,6 +29,8 @@ pub(crate) enum Need {
     HttpTools,
     /// Clients of the router: psycopg, the JDBC driver, and the exporter for PgBouncer.
     Drivers,
+    /// Python, to install real applications from PyPI.
+    Python,
     /// pg_repack, installed for this server.
     Repack,
     /// The sources of locales.
@@ -73,6 +75,7 @@ impl Need {
                         .iter()
                         .all(|path| Path::new(path).exists())
             }
+            Need::Python => testkit::application::is_available(),
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::OtherVersion => install.other.is_some(),
@@ -95,6 +98,7 @@ impl Need {
             Need::Drivers => {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }
+            Need::Python => "needs python3 with venv (Debian package: python3-venv)",
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",

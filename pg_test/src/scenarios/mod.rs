@@ -52,12 +52,13 @@ pub(crate) fn all() -> Vec<Scenario> {
     families().flatten().copied().collect()
 }
 
-/// The first scenario of each family, except the families that test only volume or the packages.
+/// The first scenario of each family, except the families that test only volume, the packages or applications.
 pub(crate) fn first_of_each() -> Vec<Scenario> {
     families()
         .filter_map(|family| family.first())
         .filter(|scenario| !["many_tables", "backlog"].contains(&scenario.name))
         .filter(|scenario| !scenario.needs.contains(&Need::Packages))
+        .filter(|scenario| !scenario.needs.contains(&Need::Python))
         .copied()
         .collect()
 }

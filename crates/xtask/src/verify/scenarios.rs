@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::Result;
+use testkit::application;
 
 use super::counting::Counting;
 use super::parts::Run;
@@ -60,6 +61,9 @@ impl Run {
             && mixes_versions(selection)?
         {
             command.env("PG_HA_INSTALL_OTHER", self.installed(other)?.root);
+        }
+        if full_only_need(selection, "python")? && !application::is_available() {
+            prerequisites::install(&[application::PACKAGE])?;
         }
         if full_only_need(selection, "backuptools")? {
             prerequisites::install(&["pgbackrest", "barman"])?;

@@ -4,20 +4,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use anyhow::{Result, anyhow, ensure};
+use testkit::command;
 
+use super::mesh;
 use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::compare;
 use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{compare, template};
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::{call, join, wait_ready};
+use crate::scenarios::quarantine::basic::expect;
 use crate::scenarios::support::{self, refused};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "interleaved_manual",
-    "groups draw the same ids after a conversion, setval or restart, or nothing reports that schemas differ",
-    manual,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "interleaved_manual",
+        "groups draw the same ids after a conversion, setval or restart, or nothing reports that schemas differ",
+        manual,
+    ),
+    Scenario::new(
+        "interleaved_automatic",
+        "groups draw the same ids from a new sequence, or after a restore, a failover or a join",
+        automatic,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "interleaved_reused_slot",
+        "a group repeats the ids of the parted group whose slot it has, or joins without a slot",
+        reused_slot,
+    )
+    .full_only(),
+];
 
 /// Every way to draw from a sequence. Each column is unique, so a duplicate loses or parks a row.
 const SCHEMA: &str = "
@@ -34,16 +53,6 @@ const WRITE: &str = "INSERT INTO orders (ticket) SELECT nextval('tickets') FROM 
 const CONVERT: &str = "SELECT ha.sequence_set_kind(oid, 'interleaved') FROM pg_class
                         WHERE relkind = 'S' AND relnamespace = 'public'::regnamespace";
 
-fn expect(node: &Node, database: &str, query: &str, wanted: &str) -> Result<()> {
-    let found = sql::show(&node.rows(database, query)?);
-    ensure!(
-        found == wanted,
-        "{} answers {query}\nwith:\n{found}\ninstead of:\n{wanted}",
-        node.name
-    );
-    Ok(())
-}
-
 /// All rows have arrived everywhere, and none has replaced another.
 fn expect_rows(cluster: &Cluster, count: i64) -> Result<()> {
     cluster.sync_all()?;
@@ -51,7 +60,7 @@ fn expect_rows(cluster: &Cluster, count: i64) -> Result<()> {
     let query =
         "SELECT count(*), (SELECT count(*) FROM ha.conflicts), max(greatest(big, by_default, ticket)) < 2^53
                    FROM orders";
-    cluster.on_all(|node| expect(node, &cluster.database, query, &format!("{count} | 0 | t")))
+    cluster.on_all(|node| expect(node, cluster, query, &format!("{count} | 0 | t")))
 }
 
 fn manual(stage: &Stage) -> Result<()> {
@@ -77,10 +86,10 @@ fn manual(stage: &Stage) -> Result<()> {
     refused(n1, db, &too_many, &["54000"], &["stride", "2 groups"])?;
 
     let mut rows = convert_under_load(&cluster)?;
-    expect(n3, db, findings, "(no rows)")?;
+    expect(n3, &cluster, findings, "(no rows)")?;
     expect(
         n3,
-        db,
+        &cluster,
         "SELECT pg_typeof(id), pg_typeof(always) FROM orders LIMIT 1",
         "integer | integer",
     )?;
@@ -117,7 +126,14 @@ fn manual(stage: &Stage) -> Result<()> {
     cluster.everywhere("INSERT INTO orders (ticket) VALUES (nextval('tickets'))")?;
     expect_rows(&cluster, 3)?;
     let firsts = "SELECT id, always, ticket FROM orders ORDER BY 1";
-    expect(n1, db, firsts, "1 | 1 | 1\n2 | 2 | 2\n3 | 3 | 3")?;
+    expect(n1, &cluster, firsts, "1 | 1 | 1\n2 | 2 | 2\n3 | 3 | 3")?;
+
+    // A value that arrives through a replication set is recorded as set, or each node would send it on for ever.
+    n1.exec(db, "SELECT ha.repset_add_seq('default', 'tickets', true)")?;
+    cluster.sync(1, 2)?;
+    let received =
+        "SELECT last_value, received_value FROM ha.status_sequences WHERE relation = 'tickets'::regclass";
+    expect(n2, &cluster, received, "16002 | 16002")?;
 
     schemas_differ(&cluster, findings)
 }
@@ -170,7 +186,16 @@ fn schemas_differ(cluster: &Cluster, findings: &str) -> Result<()> {
         "CREATE TYPE mood AS ENUM ('calm'); CREATE TYPE span AS RANGE (subtype = float8); CREATE VIEW v AS SELECT 1 AS n;
          CREATE FUNCTION f(int) RETURNS int LANGUAGE sql AS 'SELECT 1'; CREATE INDEX ON orders (lower(note))",
     )?;
-    expect(n1, db, "SELECT * FROM ha.schema_diff()", "(no rows)")?;
+    // The same index, as an application creates it and as a restore does.
+    n1.exec(
+        db,
+        "CREATE INDEX listed ON orders (id) WHERE note::varchar IN ('a', 'b')",
+    )?;
+    let dumped = n1.text(db, "SELECT pg_get_indexdef('listed'::regclass)")?;
+    for node in [n2, cluster.node(3)?] {
+        node.exec(db, &dumped)?;
+    }
+    expect(n1, cluster, "SELECT * FROM ha.schema_diff()", "(no rows)")?;
     n1.exec(
         db,
         "CREATE TABLE extra (id int PRIMARY KEY); ALTER TABLE orders ADD total numeric",
@@ -182,8 +207,8 @@ fn schemas_differ(cluster: &Cluster, findings: &str) -> Result<()> {
     )?;
     expect(
         n1,
-        db,
-        "SELECT object, difference FROM ha.schema_diff('n2') WHERE object !~ 'lower'",
+        cluster,
+        "SELECT object, difference FROM ha.schema_diff('n2') WHERE object !~ 'lower|listed'",
         "column public.orders.note | is text here, but character varying(9) there\n\
          column public.orders.total | is missing there\n\
          index one on public.orders | is missing here\n\
@@ -193,9 +218,125 @@ fn schemas_differ(cluster: &Cluster, findings: &str) -> Result<()> {
     )?;
     expect(
         n1,
-        db,
+        cluster,
         &format!("{findings} AND check_name !~ 'n2'"),
         "tables: in no replication set | public.extra\n\
          node n3: schema | column public.orders.total is missing there",
     )
+}
+
+fn automatic(stage: &Stage) -> Result<()> {
+    let cluster = mesh::start(stage)?;
+    let (db, n1, n2, n3, n4) = (
+        &cluster.database,
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        cluster.node(4)?,
+    );
+    let mut rows = 0;
+    let mut write_on = |nodes: &[&Node]| -> Result<()> {
+        mesh::wait_equal(&cluster, nodes)?;
+        nodes.iter().try_for_each(|node| node.exec(db, WRITE))?;
+        mesh::wait_equal(&cluster, nodes)?;
+        rows += 100 * nodes.len();
+        expect(
+            nodes[0],
+            &cluster,
+            "SELECT count(*) FROM orders",
+            &rows.to_string(),
+        )
+    };
+    refused(
+        n2,
+        db,
+        "CREATE TABLE small (id smallserial PRIMARY KEY)",
+        &["2200H"],
+        &["smallint"],
+    )?;
+    // The first value is safe already, in the transaction that creates the sequence.
+    let first = "CREATE TABLE early (id serial PRIMARY KEY); INSERT INTO early DEFAULT VALUES RETURNING id";
+    expect(n3, &cluster, first, "3")?;
+    n2.exec(db, SCHEMA)?;
+    write_on(&[n1, n2, n3])?;
+
+    // A dump has the positions of one group, and the rows of all.
+    let dump = command::run(
+        n1.client("pg_dump")
+            .args(["--inserts", "-t", "orders*", "-t", "tickets", db]),
+    )?;
+    let script = n3.paths.socket_directory.join("dump.sql");
+    std::fs::write(&script, dump)?;
+    n3.exec(db, "DROP TABLE orders; DROP SEQUENCE tickets")?;
+    command::run(
+        n3.client("psql")
+            .args(["-X", "-v", "ON_ERROR_STOP=1", "-d", db, "-f"])
+            .arg(&script),
+    )?;
+    let increments = "SELECT DISTINCT increment_by FROM pg_sequences WHERE schemaname = 'public'";
+    expect(n3, &cluster, increments, "16")?;
+    cluster.sync(3, 1)?;
+    cluster.sync(3, 2)?;
+    // No column draws from this sequence, so only the dumped group's position in it is known.
+    n3.exec(db, "SELECT setval('tickets', max(ticket)) FROM orders")?;
+    cluster.sync(3, 1)?;
+    cluster.sync(3, 2)?;
+    write_on(&[n1, n2, n3])?;
+
+    let promoted = mesh::fail_over(&cluster)?;
+    write_on(&[promoted, n2, n3])?;
+    join(&cluster, 4, 3)?;
+    write_on(&[promoted, n2, n3, n4])?;
+    expect(
+        n4,
+        &cluster,
+        "INSERT INTO early DEFAULT VALUES RETURNING id % 16",
+        "4",
+    )
+}
+
+/// A cluster with a stride of 2.
+fn reused_slot(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(3).with("ha.sequence_stride", "2"))?;
+    let (db, n1, n2, n3) = (
+        &cluster.database,
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+    );
+    [n1, n3]
+        .iter()
+        .try_for_each(|node| template::use_ready_database(node, db))?;
+    n1.exec(
+        db,
+        &format!("{SCHEMA}; {WRITE}; CREATE TABLE small (id smallserial PRIMARY KEY)"),
+    )?;
+    let create = format!("SELECT ha.cluster_create('n1', {})", sql::literal(&n1.dsn(db)));
+    refused(
+        n1,
+        db,
+        &create,
+        &["2200H"],
+        &["ALTER TABLE public.small ALTER COLUMN id TYPE bigint"],
+    )?;
+    expect(n1, &cluster, "SELECT count(*) FROM ha.nodes", "0")?;
+    n1.exec(db, "SELECT ha.sequence_set_kind('small_id_seq', 'local')")?;
+    n1.exec(db, &create)?;
+    join(&cluster, 2, 1)?;
+    refused(
+        n3,
+        db,
+        &call(&cluster, 3, 1)?,
+        &["54000"],
+        &["stride", "2 groups"],
+    )?;
+
+    // Node 2 gets far ahead of node 1, and leaves.
+    n2.exec(db, &[WRITE; 5].join(";"))?;
+    n1.exec(db, "SELECT ha.node_part('n2')")?;
+    n3.exec(db, &call(&cluster, 3, 1)?)?;
+    wait_ready(&cluster, n3)?;
+    [n1, n3].iter().try_for_each(|node| node.exec(db, WRITE))?;
+    mesh::wait_equal(&cluster, &[n1, n3])?;
+    expect(n3, &cluster, "SELECT count(*) FROM orders", "800")
 }

@@ -1,10 +1,12 @@
 //! Logical replication: types, table shapes, transactions and apply options.
 
+pub(crate) mod applications;
 pub(crate) mod apply_as_owner;
 pub(crate) mod apply_errors;
 pub(crate) mod delay_and_skip;
 pub(crate) mod interleaved;
 pub(crate) mod many_tables;
+pub(crate) mod mesh;
 pub(crate) mod mixed_sets;
 pub(crate) mod mixed_versions;
 pub(crate) mod one_way;
@@ -25,6 +27,7 @@ use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    applications::SCENARIOS,
     random_changes::SCENARIOS,
     mixed_versions::SCENARIOS,
     many_tables::SCENARIOS,
