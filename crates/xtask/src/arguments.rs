@@ -216,7 +216,7 @@ pub(crate) struct BenchArguments {
     /// Size of the TPC-B backlog
     #[arg(long, value_name = "N")]
     pub(crate) transactions: Option<usize>,
-    /// Only these workloads; backup, failover, overhead, idle and router run only when named
+    /// Only these workloads; backup, cluster, failover, overhead, idle and router run only when named
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) parts: Option<Vec<String>>,
     /// Only these systems, for example native,pg_ha

@@ -6,10 +6,12 @@
 //!
 //! More parts run only when they are named: `failover` (against Patroni and pg_auto_failover), `overhead` (the
 //! extension's cost for a server's own sessions), `idle` (CPU use of its idle processes), `router` (against
-//! PgBouncer and Pgpool-II) and `backup` (against pgBackRest). `--jobs N` runs N groups of Patroni and pg_auto_failover
-//! in parallel, since they mostly wait for timeouts.
+//! PgBouncer and Pgpool-II), `backup` (against pgBackRest) and `cluster` (DDL, sequences, migrations and a join on three
+//! writable groups). `--jobs N` runs N groups of Patroni and pg_auto_failover in parallel, since they mostly wait for
+//! timeouts.
 
 mod backup;
+mod cluster;
 mod copy;
 mod cpu;
 mod drain;
@@ -226,15 +228,17 @@ enum StandaloneBench {
     Idle,
     Router,
     Backup,
+    Cluster,
 }
 
 impl StandaloneBench {
-    const ALL: [(&'static str, StandaloneBench); 5] = [
+    const ALL: [(&'static str, StandaloneBench); 6] = [
         ("failover", StandaloneBench::Failover),
         ("overhead", StandaloneBench::Overhead),
         ("idle", StandaloneBench::Idle),
         ("router", StandaloneBench::Router),
         ("backup", StandaloneBench::Backup),
+        ("cluster", StandaloneBench::Cluster),
     ];
 }
 
@@ -260,6 +264,7 @@ fn measure_standalone(arguments: &BenchArguments, parts: &[StandaloneBench]) -> 
                 let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
                 overhead::run(&prefix, &user, &directory.path, rounds)?
             }
+            StandaloneBench::Cluster => cluster::run(&prefix, &user, &directory.path)?,
             StandaloneBench::Router => router::run(
                 &prefix,
                 &user,
