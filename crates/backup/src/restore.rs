@@ -86,6 +86,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let repository = driver::recognize(&options.from, options.driver)?;
     let data: PathBuf = std::path::absolute(&options.data)?.components().collect();
+    // pg_ctl puts the path between double quotes and gives it to a shell.
+    if (data.to_string_lossy()).contains(|c: char| c.is_control() || "\"$`\\".contains(c)) {
+        return Err(Error::new(format!("cannot use the path \"{}\"", data.display()))
+            .hint("PostgreSQL's programs cannot handle \", $, `, \\ or control characters in a path."));
+    }
     let destination = Destination {
         tablespaces: files::with_suffix(&data, ".tablespaces"),
         data: data.clone(),

@@ -37,6 +37,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::BackupTools])
     .full_only(),
     Scenario::new(
+        "backup_retention_pgbackrest",
+        "pgBackRest's own retention settings remove WAL within the recoverable window",
+        foreign_retention,
+    )
+    .needs(&[Need::BackupTools])
+    .full_only(),
+    Scenario::new(
         "backup_locations",
         "backups go to a location that is full, missing or another cluster's",
         locations,
@@ -118,6 +125,12 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
         state == "6 0 f off t",
         "the restored server is not one of its own: {state}"
     );
+    let mut unsafe_path = test.install.command("pg_ha", None);
+    unsafe_path
+        .args(["restore", "--from", &test.location, "-D"])
+        .arg(test.install.inside(&test.work.join("a$b")));
+    let refusal = String::from_utf8(unsafe_path.output()?.stderr)?;
+    ensure!(refusal.contains("cannot use the path"), "{refusal}");
     let mut again = test.install.command("pg_ha", None);
     again
         .args(["restore", "--from", &test.location, "-D"])
@@ -132,6 +145,30 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     restored
         .session
         .exec("INSERT INTO t DEFAULT VALUES; CREATE TABLE more ()")
+}
+
+fn foreign_retention(stage: &Stage) -> Result<()> {
+    let mut test = Backed::start(stage, PGBACKREST, plan(1))?;
+    let text = format!(
+        "[global]\nrepo1-path={}\nlock-path={}\nlog-level-file=off\ncompress-type=zst\n\
+         repo1-retention-diff=1\nrepo1-retention-archive=1\nrepo1-retention-archive-type=incr\n[shop]\n",
+        test.install.inside(&test.repository).display(),
+        test.install.inside(&test.work).display()
+    );
+    test.location = test.write_file("pgbackrest.conf", &text)?;
+    test.configure("NULL")?;
+    test.backup()?;
+    test.write(1)?;
+    let time = test.text("SELECT now()")?;
+    test.write(1)?;
+    test.backup()?;
+    test.expect_rows(&["--target-time", &time], 1)?;
+    test.configure("NULL, '1 ms'")?;
+    test.backup()?;
+    test.expect(
+        "SELECT string_agg(state, ' ' ORDER BY backup_id) FROM ha.backups",
+        "expired expired completed",
+    )
 }
 
 /// Changes one byte in the middle of a file; a second call changes it back.
