@@ -138,7 +138,7 @@ fn find_table((schema, name): &TableName) -> SqlResult<pgrx::pg_sys::Oid> {
 }
 
 fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> {
-    require_role(entry)?;
+    let role = require_role(entry)?;
     if run.has_password && run.with_verifier.is_none() {
         let message = format!(
             "{} of node \"{}\" was skipped: the log holds no passwords",
@@ -164,7 +164,7 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
         }
     }
     run_as_on_origin(entry)?;
-    bgworker::with_latest_snapshot(|| finish_statement(run, automatic))?;
+    bgworker::with_latest_snapshot(|| finish_statement(run, role, automatic))?;
     if automatic && run.needs_freeze && !HAS_FREEZE.get() {
         let message = format!(
             "{} of node \"{}\" was applied after its freeze had ended; rows that were written meanwhile may differ \
@@ -228,10 +228,12 @@ pub(super) fn record_late_columns(run: &Run) -> SqlResult<()> {
     Ok(())
 }
 
-fn finish_statement(run: &Run, automatic: bool) -> SqlResult<()> {
+fn finish_statement(run: &Run, role: pgrx::pg_sys::Oid, automatic: bool) -> SqlResult<()> {
     for (table, column, value) in &run.missing_values {
         let table = find_table(table)?;
-        server::with_canonical(|| session::set_missing_value(table, column, value));
+        // As the role, since reading the value runs the checks of the domains within its type.
+        let set = || session::as_role(role, true, || session::set_missing_value(table, column, value));
+        server::with_canonical(|| server::with_settings_restored(set));
     }
     record_late_columns(run)?;
     for table in &run.empty_tables {
